@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from unbroken.cli import app
-from unbroken.worker.restarting import exit_process
+from unbroken.core.first_process import continue_as_child
 
 
 def main() -> None:
     """Run the command, and end the process."""
+    continue_as_child()  # before the imports, which take a second
+    from unbroken.cli import app
+    from unbroken.worker.restarting import exit_process
+
     try:
         app.main()
     except SystemExit as end:

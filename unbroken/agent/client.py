@@ -63,7 +63,9 @@ def raise_error(error: Error) -> None:
         path, _, reason = error.text.partition(": ")
         raise errors.Damaged(path, reason)
     if isinstance(kind, type) and issubclass(kind, errors.UnbrokenError):
-        raise kind(error.text)
+        refusal = kind(error.text)
+        refusal.exit_code = max(refusal.exit_code, error.code)
+        raise refusal
     if error.kind in ("ValueError", "TypeError"):
         raise ValueError(error.text)
     failed = errors.UnbrokenError(f"{error.kind}: {error.text}")

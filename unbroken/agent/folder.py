@@ -20,6 +20,7 @@ from unbroken.agent.remover import Remover
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.restore_plan import Choice, Key, MemoryCut, choose
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, StoreError, UnbrokenError
+from unbroken.core.hosts import is_first_round
 from unbroken.core.limits import MAX_HANG_FILES, REMOVAL_WAIT_S
 from unbroken.core.messages import Bad, Begin, Opened, Plan, Rules
 from unbroken.core.ports import Clock, Nonces
@@ -104,6 +105,8 @@ class RunFolder:
         ask for.
         """
         self.is_after_outage = False
+        self.is_untried = False
+        """The first attempt of a launch is opening the run."""
         self._turn = threading.Lock()
         self._is_starting = False
 
@@ -183,6 +186,7 @@ class RunFolder:
         see it.
         """
         self.rules = request.rules
+        self.is_untried = is_first_round() and not request.restart_count and not self._live_journal
         if request.world_size < 1:
             raise ValueError(f"world_size {request.world_size}: must be at least 1")
         with self._turn:
@@ -299,6 +303,7 @@ class RunFolder:
         self._start = None
         self._is_starting = False
         self._live_journal = journal
+        self.is_untried = False
         return journal
 
     def withdraw(self, repository: Repository) -> None:

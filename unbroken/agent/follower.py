@@ -33,12 +33,12 @@ from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core import messages as m
-from unbroken.core.events import UNPROTECTED
+from unbroken.core.events import NOT_RESCUED, UNPROTECTED
 from unbroken.core.hosts import own_node_name
 from unbroken.core.lag import LAG
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
-from unbroken.health.network.routes import Routes
+from unbroken.health.network.routes import RecentRoutes
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.store.tiers.choose import tier_at
 
@@ -72,6 +72,8 @@ class Follower(NodeAgent):
         self._persister = ThreadPoolExecutor(1, "persist", initializer=yield_to_others)
         self._writer = NodeWriter(tier_at(self._directory), folder.lineage)
         self._tasks: deque[Future[Done]] = deque()
+        self._not_rescued = ""
+        self._routes = RecentRoutes(self._directory, folder.lineage, first_rank, self._clock)
         self._answers |= {
             m.Join: self._join,
             m.Resumed: self._resumed,
@@ -84,7 +86,11 @@ class Follower(NodeAgent):
 
     def write_events(self, events: Iterable[EventRecord]) -> None:
         """Send events to the coordinator's journal."""
-        self._send(m.Journal(generation=self.generation, records=tuple(events)))
+        records = tuple(events)
+        for event in records:
+            if event.name == NOT_RESCUED.name:
+                self._not_rescued = f"step {event.step} was not rescued: {event.facts['reason']}"
+        self._send(m.Journal(generation=self.generation, records=records))
 
     def _turn(self) -> None:
         if self._is_retired and self._has_resumed and not self._held:
@@ -101,9 +107,7 @@ class Follower(NodeAgent):
                 self._tasks.append(self._persister.submit(self._run, message))
                 self._tasks[-1].add_done_callback(lambda _: self._server.wake())
             elif isinstance(message, CopyPart):
-                self._memory.start_copy(
-                    message, Routes.load(self._directory, self._folder.lineage, self._first_rank)
-                )
+                self._memory.start_copy(message, self._routes())
             elif message.ranks is None:
                 self._server.tell(message.message)
             else:
@@ -150,6 +154,7 @@ class Follower(NodeAgent):
             ranks=self._server.ranks,
             snapshots=snapshots,
             stall=self._watchdog.stall,
+            not_rescued=self._not_rescued,
         )
         if inventory != self._reported and self._send(inventory):
             self._reported = inventory
@@ -232,6 +237,7 @@ class Follower(NodeAgent):
         self._require_member(client)
         self.generation = message.generation
         self._has_resumed = True
+        self._not_rescued = ""
         self._table.discard_after(message.keep_step)
         self._hold(self._directive.hold)
         client.send(message)

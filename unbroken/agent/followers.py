@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView
-from functools import partial
 from typing import TYPE_CHECKING
 
 from unbroken.agent.cluster_table import LOCAL
@@ -23,7 +22,7 @@ from unbroken.agent.server import Server
 from unbroken.core import messages as m
 from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.ports import Clock
-from unbroken.health.network.routes import Routes
+from unbroken.health.network.routes import RecentRoutes, Routes
 
 if TYPE_CHECKING:
     from unbroken.agent.network import CoordinatorSocket
@@ -104,7 +103,7 @@ class Followers:
             self._socket = CoordinatorSocket(directory, lineage, host)
             self._server.wake_on(self._socket.fd)
             self._registry.table.memory.serve(self._socket.invitation, self._socket.secret)
-        self._routes = partial(Routes.load, directory, lineage, 0)
+        self._routes = RecentRoutes(directory, lineage, 0, self._clock)
         return self._socket.invitation
 
     def retain(self, agents: Collection[str]) -> None:

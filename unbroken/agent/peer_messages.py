@@ -41,13 +41,17 @@ class LocalSnapshot(Struct, frozen=True, gc=False):
 
 
 class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
-    """A follower's state, sent when it changes. `ranks` are its connected workers."""
+    """A follower's state, sent when it changes. `ranks` are its connected workers.
+
+    `not_rescued` is for the successor of a coordinator that could no longer journal that event.
+    """
 
     host: str
     name: str = ""
     ranks: tuple[int, ...] = ()
     snapshots: tuple[LocalSnapshot, ...] = ()
     stall: Stall | None = None
+    not_rescued: str = ""
 
 
 class Directive(Struct, frozen=True, kw_only=True, tag="directive"):

@@ -248,8 +248,13 @@ class SnapshotRegistry:
                 )
             )
         self._unsynced += len(records)
-        if self.table.inventories.by_agent and not is_object(self._folder.directory):
+        has_followers = bool(self.table.inventories.by_agent)
+        is_in_folder = not is_object(self._folder.directory)
+        if is_in_folder and (has_followers or self._unsynced >= SYNC_LINES):
+            self._current.may_have_successor |= has_followers
             self._prompt_sync.request(self._current)
+            if self._prompt_sync.is_working:
+                self._unsynced = 0
         events = {record.name for record in records if isinstance(record, EventRecord)}
         self._has_closed |= CLOSED.name in events
         # without "continued" on disk, the steps that it takes over from the previous journal would

@@ -9,6 +9,7 @@ folder and from the workers that connect.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import socket
@@ -34,6 +35,7 @@ from unbroken.core.limits import COPY_TIMEOUT_S, DRAIN_TIMEOUT_S, LINGER_S
 from unbroken.core.optional_part import TURNED_OFF, OptionalPart
 from unbroken.core.os import hostname, is_alive
 from unbroken.core.ports import SystemClock, SystemNonces
+from unbroken.core.runtime import runtime_directory
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 
 MAX_TEXT_CHARS = 8000
@@ -44,6 +46,9 @@ SERVE_AFTER_SIGNAL_S = 60.0
 
 Most schedulers allow 30 s.
 """
+
+_UNUSABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
+"""The user may not write to the run folder, or its file system cannot hold a run."""
 
 TICK_S = 1.0
 SHORT_TICK_S = 0.05
@@ -70,11 +75,14 @@ class NodeAgent(ABC):
         self._first_rank = first_rank
         self._id = SystemNonces().nonce()
         self._place = lock
+        # Computing it looks up the run folder, which may be on a file server.
+        self._socket_name = os.path.basename(address(folder.directory, folder.lineage, first_rank))
         self._is_lost = False
         self._server = Server(listener, self._answer, self._gone)
         self._lonely_since: float | None = self._clock.monotonic()
         self._ending_since: float | None = None
         self._serve_until_s = 0.0
+        self._is_awaited = False
         self._board = m.Posted(time_s=0.0, waiting=None)
         self._diagnosis = OptionalPart("hang detection", on_off=self._warn)
         self._answers: dict[type[Struct], Callable[[Client, Any], None]] = {
@@ -180,7 +188,7 @@ class NodeAgent(ABC):
         if self._ending_since is not None:
             return
         try:
-            path = address(self._directory, self._folder.lineage, self._first_rank)
+            path = os.path.join(runtime_directory(), self._socket_name)
             if self._server.is_at(path):
                 return
             if self._place.take(path, self._clock):
@@ -205,9 +213,9 @@ class NodeAgent(ABC):
 
     def _is_over(self) -> bool:
         now = self._clock.monotonic()
-        needed = bool(self._server.keepers) or any(
-            client.role in ("worker", "launcher") for client in self._server
-        )
+        # The supervisor of an attached command stays connected until its launcher has exited.
+        roles = ("worker",) if self._is_awaited else ("worker", "launcher")
+        needed = bool(self._server.keepers) or any(client.role in roles for client in self._server)
         if needed:
             self._lonely_since = None
         elif self._lonely_since is None:
@@ -222,7 +230,9 @@ class NodeAgent(ABC):
             self._server.hear_queued()
         if self._is_persisting():
             return now - since > DRAIN_TIMEOUT_S
-        if self._ending_since is None and now - since < LINGER_S:
+        # A follower may yet be asked for its share of a checkpoint.
+        lingers = self._first_rank > 0 or not self._is_awaited
+        if self._ending_since is None and lingers and now - since < LINGER_S:
             return False
         if self._is_copying() and now < (
             self._serve_until_s if self._ending_since is not None else since + COPY_TIMEOUT_S
@@ -274,10 +284,15 @@ class NodeAgent(ABC):
             f"{type(message).__name__} of process {client.pid} refused: {type(error).__name__}: "
             f"{error}"
         )
+        code = getattr(error, "exit_code", 1)
+        cause = error if isinstance(error, OSError) else error.__cause__
+        # Once the folder has worked, the same errors may come from an outage.
+        if self._folder.is_untried and isinstance(cause, OSError) and cause.errno in _UNUSABLE:
+            code = Refused.exit_code
         return m.Error(
             kind=type(error).__name__,
             text=str(error)[:MAX_TEXT_CHARS],
-            code=getattr(error, "exit_code", 1),
+            code=code,
         )
 
     def _gone(self, client: Client) -> None:
@@ -296,6 +311,7 @@ class NodeAgent(ABC):
             raise UnbrokenError("Hello was said already")
         if message.role == "worker":
             self._make_room(client, message)
+            self._is_awaited = False
         # A process of another container has no pid here.
         if message.role != "observer" and client.pid > 0:
             self._server.watch(client.pid, client)
@@ -370,12 +386,22 @@ class NodeAgent(ABC):
             self._worker_left(client.rank, message.text)
 
     def _dismiss(self, client: Client, message: m.Dismiss) -> None:
+        if message.is_final:
+            self._await_exit(client, message)
+            return
         if message.keeper_pid not in self._server.keepers or self._server.ranks:
             raise Refused("this agent serves another launcher")
         # Its node has no ranks, so no worker will ask for the snapshots.
         if client.role == "launcher":
             self._server.forget_keeper(message.keeper_pid)
         self._retire()
+        client.send(message)
+
+    def _await_exit(self, client: Client, message: m.Dismiss) -> None:
+        self._server.forget_keeper(message.keeper_pid)
+        if self._server.keepers:
+            raise Refused("this agent serves another launcher")
+        self._is_awaited = True
         client.send(message)
 
     def _retrying(self, client: Client, message: m.Retrying) -> None:

@@ -16,7 +16,7 @@ from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import Key, MemoryCut
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import DRAIN_TIMEOUT_S
-from unbroken.core.messages import Bad, Begin, Replan
+from unbroken.core.messages import Bad, Begin, Plan, Replan
 from unbroken.core.vector_clock import why_mixed
 from unbroken.store.copies.fetch import Found, bring_back, mend
 
@@ -186,6 +186,7 @@ class StartHandler:
             return None
 
     def _inherited(self, client: Client, message: Replan, journal: LiveJournal | None) -> None:
+        newest = max((one.step for one in self._registry.table.inventories.snapshots), default=0)
         if journal is not None:
             commits = self._folder.repository.log.state.commits
             committed = (
@@ -194,7 +195,19 @@ class StartHandler:
             self._registry.inherit(
                 journal, after_step=max(committed, default=journal.generation.base_step)
             )
-        client.send(self._folder.replan(self._cuts()))
+        plan = self._folder.replan(self._cuts())
+        client.send(structs.replace(plan, notes=(*plan.notes, *self._why_no_later(plan, newest))))
+
+    def _why_no_later(self, plan: Plan, newest: int) -> list[str]:
+        """Explain the steps that were lost with the coordinator, whose journal cannot say why."""
+        if newest > plan.last_step:
+            return [
+                f"passed over: step {newest} is in memory, but node 0 was lost when its journal in "
+                f"the run folder had only reached step {plan.last_step}"
+            ]
+        inventories = self._registry.table.inventories.by_agent.values()
+        reasons = [one.not_rescued for one in inventories if one.not_rescued]
+        return reasons[:1] if plan.step < plan.last_step else []
 
     def _brought(self, client: Client, message: Begin, found: Found) -> None:
         for note in found.notes:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from functools import lru_cache
 
 from msgspec import UNSET
@@ -119,9 +120,14 @@ class LiveJournal:
                 self._marks = {record: (self._writer.head, self._writer.num_lines)}
             return self._marks[record]
 
+    def kept_open(self, seconds: float) -> AbstractContextManager[None]:
+        """See `JournalWriter.kept_open`."""
+        return self._writer.kept_open(seconds)
+
     def sync(self) -> None:
         """Make all lines durable."""
-        self.check_folder()
+        if not self._writer.is_open:
+            self.check_folder()
         self._writer.sync(is_contested=self.may_have_successor)
 
     def check_folder(self) -> None:

@@ -19,10 +19,11 @@ from unbroken.core.errors import Damaged, NoCheckpoint, Permanent, Refused
 from unbroken.core.limits import MAX_MESSAGE_BYTES, SMALL_PIECE_BYTES
 from unbroken.core.os import boot_id, hostname, is_alive
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import CommitEntry, LogEntry, Manifest, Piece, StoredPiece, Writer
+from unbroken.core.records import CommitEntry, LogEntry, Manifest, Piece, StoredPiece
 from unbroken.store import paths
 from unbroken.store.commits.lineages import OtherLineages, is_begun, require_log
 from unbroken.store.commits.quantise import why_not
+from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import is_exact
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.packs.index import pack_ends
@@ -343,10 +344,10 @@ def _is_being_written(tier: Tier, lineage: str) -> bool:
             raw = TierRegister(tier, paths.writer_register(lineage)).read().value
         else:
             raw = tier.read(paths.writer(lineage), 0, MAX_MESSAGE_BYTES)
-        writer = msgspec.json.decode(raw, type=Writer)
+        writer = msgspec.json.decode(raw, type=LeaseRecord)
     except (FileNotFoundError, Permanent, msgspec.MsgspecError, ValueError, RecursionError):
         return False
-    if writer.host != hostname():
+    if writer.host != hostname() or (writer.boot_id == boot_id() and not writer.has_local_pid):
         return True
     return writer.pid != os.getpid() and writer.boot_id == boot_id() and is_alive(writer.pid)
 

@@ -102,6 +102,8 @@ def _deepspeed_flags(args: Namespace, nodes: Sequence[Sequence[int]]) -> dict[st
             "master_addr": args.master_addr,
             "master_port": args.master_port,
         }
+    elif "PET_NNODES" in os.environ:  # DeepSpeed ignores it
+        values["nnodes"] = 1
     if args.enable_each_rank_log != "None":
         values |= {"log_dir": args.enable_each_rank_log, "redirects": 3}
     switches = {name: f"--{name}" for name in ("module", "no_python") if getattr(args, name)}

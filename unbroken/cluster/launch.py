@@ -11,7 +11,6 @@ import os
 import shutil
 import signal
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -21,9 +20,10 @@ from msgspec import Struct, structs
 from unbroken.cluster.attached.runs import run_is_finished
 from unbroken.cluster.attached.service import SCRATCH_PREFIX, AttachedCommand
 from unbroken.cluster.dashboard import DashboardSupervisor
-from unbroken.cluster.flags.command import Command, parse
+from unbroken.cluster.flags.command import Command, as_node, parse
 from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.launcher import supervise_health
+from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.launcher.attached_tasks import AttachedTasks
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.evidence import NOT_REOPENED
@@ -45,6 +45,7 @@ from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
 from unbroken.cluster.leader.rendezvous import Rendezvous
 from unbroken.cluster.pool.command import CommandPool, Delegated
 from unbroken.cluster.pool.forked import ForkServer
+from unbroken.cluster.pool.given_ranks import CopyPool, RankFound
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.tasks import TaskPool
@@ -59,7 +60,10 @@ from unbroken.core.failures import Failure, describe
 from unbroken.core.floors import warn_of_old_frameworks
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.log import ignore_write_errors
+from unbroken.core.platforms import own_copy
 from unbroken.core.ports import SystemClock, SystemNonces, environment
+from unbroken.core.runtime import scratch_directory
+from unbroken.core.scheduler_job import launch_of_job
 from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
 from unbroken.core.unprotected import Unprotected
@@ -150,7 +154,7 @@ def _unless_skipped(outcome: Outcome, skipped: str) -> Outcome:
 def _launch(
     argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
 ) -> tuple[Outcome, bool]:
-    scratch = tempfile.mkdtemp(prefix=SCRATCH_PREFIX)
+    scratch = scratch_directory(SCRATCH_PREFIX)
     keep, started_s = False, SystemClock().monotonic()
     try:
         command = parse(argv, scratch, is_one_job=is_one_job)
@@ -176,7 +180,8 @@ def _launch(
             ):
                 outcome = _unless_skipped(_run(command, links, say, vote), links.skipped)
         except Delegated as ended:
-            outcome = _unless_skipped(_delegated_outcome(links, ended.code), links.skipped)
+            outcome = _unless_stopped(_delegated_outcome(links, ended.code), links)
+            outcome = _unless_skipped(outcome, links.skipped)
             restarts, failures = (
                 len(ended.failures) + outcome.restarts,
                 ended.failures + outcome.failures,
@@ -278,12 +283,7 @@ def _run(
     around.inbox.install()
     if pool.setup.server is not None:
         pool.setup.server.open()
-    launcher = Launcher(_meeting(command, around, vote), pool, around)
-    health = (
-        supervise_health(command.health, command.config, launcher, links)
-        if command.health
-        else None
-    )
+    launcher, health = _launcher(command, pool, around, vote)
     dashboard = command.dashboard and DashboardSupervisor(command.dashboard, links, command.log_dir)
 
     def close_helpers() -> None:
@@ -297,7 +297,14 @@ def _run(
     job: JobState | None = None
     gave_up: Surrender | None = None
     try:
-        job = launcher.run()
+        try:
+            job = launcher.run()
+        except RankFound as found:
+            if health is not None:
+                health.close()
+            command = as_node(command, found.copy, found.ranked)
+            launcher, health = _launcher(command, pool, around)
+            job = launcher.run()
         # Only the workers may have got it.
         if reports_unfinished(command.config) and not job.exit_code and job.round in links.stops:
             launcher.end_signal = launcher.end_signal or signal.Signals[links.stops[job.round]]
@@ -333,6 +340,7 @@ def _run(
     around.launches.ended(code, end_signal, gave_up)
     if command.requeues and end_signal and environment("SLURM_JOB_ID") and not _is_spare(launcher):
         say(requeue())
+    around.monitor.await_agents(around.inbox, command.grace_s if end_signal else None, say)
     return Outcome(
         exit_code=code,
         reason=reason if committed is None else f"{reason}; committed step {committed}",
@@ -347,6 +355,31 @@ def _run(
         gave_up=gave_up,
         evicted=tuple(str(move.part) for move in launcher.announcer.excluded),
         is_spare=_is_spare(launcher),
+    )
+
+
+def _launcher(
+    command: Command, pool: WorkerPool, around: Surroundings, vote: TaskVote | None = None
+) -> tuple[Launcher, HealthSupervisor | None]:
+    if isinstance(pool, CopyPool) and command.has_rendezvous:
+        pool.join(command.config)
+        around = dataclasses.replace(around, tester=None)  # node tests need ranks of our own
+    launcher = Launcher(_meeting(command, around, vote), pool, around)
+    if command.health is None:
+        return launcher, None
+    return launcher, supervise_health(command.health, command.config, launcher, pool.links)
+
+
+def _unless_stopped(outcome: Outcome, links: WorkerLinks) -> Outcome:
+    """Turn a success into a stop if a signal has ended the command after its training."""
+    name = links.launch.stop_signal
+    if not name or outcome.exit_code or outcome.end_signal:
+        return outcome
+    return structs.replace(
+        outcome,
+        exit_code=128 + signal.Signals[name],
+        end_signal=name,
+        reason=f"{name} has ended the command after its training had finished",
     )
 
 
@@ -445,6 +478,8 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
         if early_option("launch", "launch_record") != "off":
             os.environ.setdefault("PYTHONHASHSEED", "1")
     monitor, attachment = ProgressMonitor(links), attachment_in_force()
+    if attachment is not None:
+        links.launch.id = links.launch.id or launch_of_job()
     attached = "" if attachment is None else next_directory(attachment)
     target = command.health.notify if command.health else None
     return Surroundings(
@@ -486,6 +521,8 @@ def _pool(command: Command, links: WorkerLinks, around: Surroundings) -> WorkerP
         holds_context=command.standby == "context",
     )
     if command.attachment is not None and not command.attachment.is_rank:
+        if (copy := own_copy()) is not None and copy.count > 1:
+            return CopyPool(setup, around.clock, around.say, command.grace_s, copy)
         return CommandPool(setup, around.clock, around.say, command.grace_s)
     step = command.slurm_step
     if (

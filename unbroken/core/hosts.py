@@ -82,6 +82,11 @@ def node_timeout_s() -> float:
         return NODE_TIMEOUT_S
 
 
+def is_first_round() -> bool:
+    """Return False in a process that a job of several nodes has started after a restart."""
+    return not environment(ROUND_VARIABLE).rpartition("/")[2].strip("0")
+
+
 def require_job_size(num_ranks: int, num_nodes: int = 1) -> None:
     """Raise Refused if a job is too large."""
     for what, num, limit in (("ranks", num_ranks, MAX_RANKS), ("nodes", num_nodes, MAX_NODES)):

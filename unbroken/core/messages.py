@@ -483,9 +483,14 @@ class Dismiss(Struct, frozen=True, kw_only=True, tag="dismiss"):
     """The launcher `keeper_pid` has other ranks now, or none.
 
     An idle agent that it keeps alive echoes this and exits; others refuse.
+
+    Attributes:
+        is_final: The launcher waits for that exit, and then exits too. The agent first finishes
+            all its work, including the copy to `copy_to`.
     """
 
     keeper_pid: int
+    is_final: bool = False
 
 
 class Release(Struct, frozen=True, kw_only=True, tag="release"):

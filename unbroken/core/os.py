@@ -67,6 +67,8 @@ _MACHINE_CALLS = {
 
 _UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP)
 
+_HOST_PID_NAMESPACE = 0xEFFFFFFC
+
 PROCESS_POLL_S = 0.02
 
 DUMP_SIGNAL = 42
@@ -104,6 +106,18 @@ def boot_id() -> str:
             return f.read().strip()
     except OSError:
         return "unknown"
+
+
+def process_table() -> str:
+    """Name this process's pid namespace, or return "" in the host's own.
+
+    Containers may share a host name and a boot id, and still have different process ids.
+    """
+    try:
+        number = os.stat("/proc/self/ns/pid").st_ino
+    except OSError:
+        return ""
+    return "" if number == _HOST_PID_NAMESPACE else str(number)
 
 
 def is_alive(pid: int) -> bool:

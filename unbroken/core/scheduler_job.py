@@ -6,8 +6,14 @@ import contextlib
 import threading
 
 from unbroken.core import slurm_stop
+from unbroken.core.codec.digest import text_digest
 from unbroken.core.os import hostname
 from unbroken.core.ports import environment
+
+JOB_VARIABLE = "UNBROKEN_JOB_ID"
+"""Names the job in each of its pods. A Job's name would not do, because a person who submits it
+again keeps that.
+"""
 
 STOP_CAUSE_WAIT_S = 1.0
 """The last commit follows the question, and must not wait for a busy controller."""
@@ -17,6 +23,20 @@ _STOP_CAUSES = {
     "cancelled": "the job was cancelled",
     "requeued": "the job was requeued",
 }
+
+
+def launch_of_job() -> str:
+    """Return the id of the one launch that all pods of this job share, or "" if it has no name.
+
+    A pod that replaces another is thereby a restart, and not a launch by hand.
+    """
+    name = environment(JOB_VARIABLE)
+    return text_digest(ascii(name))[:32] if name else ""
+
+
+def is_batch_job() -> bool:
+    """Return True if a scheduler takes exit code 0 to mean that the work is done."""
+    return any(map(environment, ("SLURM_JOB_ID", "JOB_COMPLETION_INDEX", JOB_VARIABLE)))
 
 
 def job_facts() -> dict[str, str]:

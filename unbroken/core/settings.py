@@ -46,6 +46,7 @@ OTHER_VARIABLES = frozenset(
             "LAUNCHER_PID",
             "PLACEHOLDER",
             "KEEPER_PID",
+            "JOB_ID",
             "LAUNCH_FILE",
             "STOP_SIGNALS",
             "REPLAY",

@@ -74,8 +74,9 @@ def write(base: Path, record: Drain | Launcher) -> None:
     Raises OSError if that fails, or if `base` no longer exists.
     """
     path = (drain_path if isinstance(record, Drain) else launcher_path)(base, record.node)
-    for directory in (path.parent.parent, path.parent):
-        directory.mkdir(exist_ok=True)
+    if not path.parent.is_dir():
+        for directory in (path.parent.parent, path.parent):
+            directory.mkdir(exist_ok=True)
     write_json(path, record)
 
 

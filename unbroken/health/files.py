@@ -9,6 +9,7 @@ import contextlib
 import math
 import os
 import secrets
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TypeVar
 from urllib.parse import quote
@@ -37,10 +38,10 @@ def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None
     `since_s`.
     """
     try:
-        with open(path, "rb", buffering=0) as file:
-            found = os.fstat(file.fileno())
+        with _opened(path, os.O_RDONLY) as fd:
+            found = os.fstat(fd)
             is_valid = 0 < found.st_size <= MAX_FILE_BYTES and found.st_mtime >= since_s
-            return msgspec.json.decode(file.read(found.st_size), type=kind) if is_valid else None
+            return msgspec.json.decode(os.read(fd, found.st_size), type=kind) if is_valid else None
     except (OSError, ValueError, RecursionError):
         return None
 
@@ -61,9 +62,25 @@ def write_json(path: Path, record: object, mode: int = 0o666) -> None:
     """Replace a file atomically. Raises OSError if that fails."""
     partial = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(msgspec.json.encode(record))
+        write_bytes(partial, msgspec.json.encode(record), os.O_EXCL, mode)
         partial.replace(path)
     except OSError:
         partial.unlink(missing_ok=True)
         raise
+
+
+def write_bytes(path: Path, data: bytes, flags: int, mode: int = 0o666) -> None:
+    """Write to a file, which is created if necessary. `flags` are further ones of `os.open`."""
+    with _opened(path, os.O_WRONLY | os.O_CREAT | flags, mode) as fd:
+        while data:
+            data = data[os.write(fd, data) :]
+
+
+@contextlib.contextmanager
+def _opened(path: Path, flags: int, mode: int = 0o666) -> Iterator[int]:
+    """A file object would make up to four more calls on the shared folder."""
+    fd = os.open(path, flags, mode)
+    try:
+        yield fd
+    finally:
+        os.close(fd)

@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import csv
 import io
+import os
 from pathlib import Path
 
 from unbroken.core.log import logger
-from unbroken.health.files import node_directory
+from unbroken.health.files import node_directory, write_bytes
 from unbroken.health.indicators import INDICATORS
 from unbroken.health.records import Sample
 
@@ -61,8 +62,7 @@ class Recorder:
             ):
                 data = f"{','.join(COLUMNS)}\n".encode() + data
                 self._segment = self._rotate(max(len(data), self._max_bytes // NUM_SEGMENTS))
-            with self._segment.open("ab") as file:
-                file.write(data)
+            write_bytes(self._segment, data, os.O_APPEND)
         except OSError as error:
             self._segment = None  # never append after a partial row
             logger.warning("Cannot record telemetry in %s: %s", self._directory, error)

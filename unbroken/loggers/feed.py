@@ -151,7 +151,7 @@ class Feed:
         if self._sink is None:
             self._sink = make(self._target)
             newest = max(self._start.step, self._rows.committed())
-            self._held = self._sink.open(replace(self._start, step=newest))
+            self._held = self._sink.open(replace(self._start, step=newest, has_lease=True))
         self._held = catch_up(self._sink, self._rows, self._held)
 
     def _close(self) -> None:

@@ -23,12 +23,14 @@ class RunInfo:
         step: The newest valid step. Later steps in the sink were lost with a checkpoint and will be
             recomputed.
         lineage: The branch. Trackers show each branch as a separate run, from its branch point on.
+        has_lease: The caller is the job that trains the run, so it has replaced any earlier writer.
     """
 
     run_id: str
     directory: str
     step: int
     lineage: str = MAIN_LINEAGE
+    has_lease: bool = False
 
     @property
     def tracker_id(self) -> str:

@@ -7,15 +7,18 @@ them. A reader that comes while lines are written may find the last one without 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
+import shutil
 import stat
 from collections.abc import Sequence
 from typing import Any
 
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.os import sync_directory, try_lock, unlock
+from unbroken.core.ports import SystemNonces
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 
@@ -42,7 +45,10 @@ class JsonLines:
         if self._path:
             os.makedirs(os.path.dirname(path), exist_ok=True)
         self._fd = _opened(path, follow=bool(self._path))
-        if not try_lock(self._fd, required=False):
+        is_locked = try_lock(self._fd, required=False)
+        if not is_locked and run.has_lease and (not self._path or _is_marked(path, run.tracker_id)):
+            is_locked = self._take_over(os.path.realpath(path))
+        if not is_locked:
             raise Refused(
                 f"{path}: another process writes it: end that one first, or log to another file"
             )
@@ -65,25 +71,36 @@ class JsonLines:
             os.close(self._fd)
             self._fd = -1
 
+    def _take_over(self, path: str) -> bool:
+        """Replace the file with a copy, and lock that.
+
+        A file server keeps a dead host's lock. A writer that was only frozen keeps the old file.
+        """
+        folder, name = os.path.split(path)
+        copy = os.path.join(folder, f".{name}.{SystemNonces().nonce()}")
+        try:
+            shutil.copy(path, copy)
+            os.replace(copy, path)
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(copy)
+        self.close()
+        self._fd = _opened(path, follow=False)
+        return try_lock(self._fd, required=False)
+
     def _claim(self, path: str, owner: str) -> None:
         """Claim an empty file for this run.
 
         Raises Refused if the file has content that is not known to be this run's.
         """
-        mark = f"{path}.run"
-        try:
-            with open(mark, encoding="utf-8", errors="replace") as file:
-                is_ours = file.read(_MAX_OWNER_CHARS) == owner
-        except FileNotFoundError:
-            is_ours = False
-        if is_ours:
+        if _is_marked(path, owner):
             return
         if os.fstat(self._fd).st_size:
             raise Refused(
                 f"{path}: holds lines from another run or branch: log to another file, or move it "
                 "away"
             )
-        with open(mark, "w", encoding="utf-8") as file:
+        with open(f"{path}.run", "w", encoding="utf-8") as file:
             file.write(owner)
             file.flush()
             os.fsync(file.fileno())
@@ -117,6 +134,14 @@ class JsonLines:
                 raise _foreign(path, "a line is longer than a row can be")
             block_end = begin
         return 0
+
+
+def _is_marked(path: str, owner: str) -> bool:
+    try:
+        with open(f"{path}.run", encoding="utf-8", errors="replace") as file:
+            return file.read(_MAX_OWNER_CHARS) == owner
+    except FileNotFoundError:
+        return False
 
 
 def _opened(path: str, *, follow: bool) -> int:

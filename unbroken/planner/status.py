@@ -15,7 +15,7 @@ from unbroken.core.board import Board, Waiting
 from unbroken.core.events import CLOSED, COPIED, GAVE_UP, START, STOPPED, UNPROTECTED
 from unbroken.core.failures import Move
 from unbroken.core.lag import Lag
-from unbroken.core.os import boot_id, hostname, is_alive
+from unbroken.core.os import hostname, is_alive
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, Generation
 from unbroken.core.scheduler_job import stop_in_words
@@ -337,7 +337,7 @@ def _unprotected(attempt: Attempt, progress: _Progress, durable: int | None) -> 
 
 
 def _is_live(lease: LeaseRecord, now_s: float) -> bool:
-    if (lease.host, lease.boot_id) == (hostname(), boot_id()) and not is_alive(lease.pid):
+    if lease.host == hostname() and lease.has_local_pid and not is_alive(lease.pid):
         return False
     return not lease.renewed or now_s - to_unix(lease.renewed) < lease.expiry_s
 

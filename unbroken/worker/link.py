@@ -166,6 +166,15 @@ class Joined(Struct, frozen=True, tag=True):
     placeholder: int = msgspec.field(default_factory=own_placeholder)
 
 
+class Ranked(Struct, frozen=True, tag=True):
+    """A process of an attached command is about to meet other ranks at this address."""
+
+    rank: int
+    world_size: int
+    host: str
+    port: int
+
+
 class Trained(Struct, frozen=True, tag=True):
     """An attached command has finished the training with this number."""
 
@@ -227,6 +236,7 @@ Request = (
     | Parked
     | Report
     | Joined
+    | Ranked
     | Trained
     | Launching
     | OpenedInside
@@ -254,6 +264,8 @@ class Launch(Struct, kw_only=True):
             their step.
         restart: Why it signals its workers in order to restart them, or "".
         is_undecided: It is not known yet whether this Slurm task is a job of its own.
+        is_forming: It is meeting the supervisors of the other copies of its command.
+        variables: Those of the round, if the platform has given the command its ranks.
         refused: A run that another Slurm task has asked for first.
         has_spares: A slow part could be replaced.
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
@@ -278,6 +290,8 @@ class Launch(Struct, kw_only=True):
     is_supervised: bool = False
     restart: str = ""
     is_undecided: bool = False
+    is_forming: bool = False
+    variables: dict[str, str] = {}
     refused: bytes = b""
     num_trained: int = 0
     faults: dict[str, Finding] = {}

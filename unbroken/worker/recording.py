@@ -19,6 +19,7 @@ from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.platforms import own_copy
 from unbroken.core.ports import environment
 from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
@@ -135,6 +136,12 @@ def promote() -> None:
         logger.warning(NOT_USED.format(path=path))
 
 
+def join_job(launch: Launch, rank: int) -> None:
+    """Call when the supervisors of the ranks that a platform has started have met."""
+    if (record := launch_record()) is not None:
+        record.call(record.joined, launch.id, launch.round, rank)
+
+
 def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process:
     attachment = attachment_in_force()
     arguments = [word for word in argv[1:] if not _RANK_ARGUMENT.fullmatch(word)]
@@ -170,6 +177,7 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         round=launch.round,
         rank=_rank(),
         seed=seed,
+        copy=None if has_launcher_rank else _copy(),
         directory=directory if exists else awaited,
         must_find=bool(awaited),
         is_attached=attachment is not None,
@@ -205,6 +213,11 @@ def _rank() -> int:
     """`os.environb` is not observed, so this does not tie a hot standby to its rank."""
     text = os.environb.get(b"RANK") or os.environb.get(b"LOCAL_RANK") or b"0"
     return int(text) if text.isdigit() else 0
+
+
+def _copy() -> int | None:
+    copy = own_copy({os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.items()})
+    return None if copy is None else copy.index
 
 
 def recorded_command(argv: list[str]) -> list[str]:

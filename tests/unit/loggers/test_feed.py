@@ -84,7 +84,7 @@ def test_I8_a_sink_gets_what_is_committed_and_nothing_else(
     feed.wake()
     wait_until(lambda: sink.steps == [1, 2, 3, 4, 5], "the next ones", 20)
     assert end(feed) == ""
-    assert (sink.opened, sink.num_closed) == ([RunInfo("run", str(tmp_path), 3)], 1)
+    assert (sink.opened, sink.num_closed) == ([RunInfo("run", str(tmp_path), 3, has_lease=True)], 1)
 
 
 def test_an_end_without_a_wake_completes_what_an_earlier_process_left_open(

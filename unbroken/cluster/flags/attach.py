@@ -16,6 +16,7 @@ from msgspec import structs
 
 from unbroken.cluster.slurm import Step, current_step, is_placed, undecided_step
 from unbroken.core.attachment import Attachment
+from unbroken.core.platforms import own_copy
 from unbroken.core.ports import whole_environment
 from unbroken.store.tiers.choose import absolute
 
@@ -38,7 +39,11 @@ _MAX_FIRST_LINE = 4096
 
 
 def attach(
-    made: ArgumentParser, args: Namespace, given: Collection[str], argv: Sequence[str]
+    made: ArgumentParser,
+    args: Namespace,
+    given: Collection[str],
+    typed: Collection[str],
+    argv: Sequence[str],
 ) -> Attachment:
     """Return the attachment, and rewrite `args` to start either the script's ranks or the command
     as one process.
@@ -46,7 +51,9 @@ def attach(
     Args:
         made: The parser of `args`.
         args: The parsed flags.
-        given: The names of those that the user gave.
+        given: The names of those that the command line or a PET_* variable sets.
+        typed: Those of the command line. Only they override a launcher inside the command, which
+            reads the variables itself.
         argv: The command line that they were parsed from.
 
     Raises:
@@ -60,11 +67,16 @@ def attach(
         loops_in=tuple(args.loops_in or ()),
         arguments=shlex.join(argv),
     )
+    program, copy = args.training_script, own_copy()
     _drop_interpreter(args)
+    # An operator sets the variables for both `python train.py` and `torchrun train.py`. A script
+    # without its interpreter stands for the second.
+    if copy is not None and copy.is_rank and args.training_script != program:
+        given = typed
     is_script = args.no_python or args.module or args.training_script.endswith(".py")
     if is_script and _wants_ranks(given) and not _is_launcher(args):
         return structs.replace(attachment, is_rank=True)
-    flags = flags_of(made, args, [name for name in given if name not in _NOT_PASSED_ON])
+    flags = flags_of(made, args, [name for name in typed if name not in _NOT_PASSED_ON])
     if not is_script:
         _find_program(args)
     vars(args).update(

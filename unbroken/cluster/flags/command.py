@@ -7,11 +7,13 @@ import shutil
 import uuid
 from argparse import ArgumentParser, Namespace
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NoReturn
 
 import torch
 from msgspec import Struct, structs
 from torch.distributed.elastic.events.handlers import get_logging_handler
+from torch.distributed.elastic.rendezvous.utils import _parse_rendezvous_config
 from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import (
     config_from_args,
@@ -26,18 +28,20 @@ from unbroken.cluster.flags.settings import LAUNCH, modules
 from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.launcher.signals import named
 from unbroken.cluster.leader.endpoint import Endpoint, endpoint_of, leaves_on_signal, own_endpoint
-from unbroken.cluster.slurm import Step, fill_flags
+from unbroken.cluster.slurm import PORTS, Step, fill_flags
 from unbroken.compat.pytorch import current_accelerator, device_count
 from unbroken.compat.torchrun import newer_option
 from unbroken.core.attachment import Attachment
 from unbroken.core.devices import VARIABLES, Devices, visible
 from unbroken.core.errors import Refused
 from unbroken.core.hosts import Timeouts
+from unbroken.core.platforms import Copy
 from unbroken.core.policy_options import COMPENSATIONS, POLICIES, PolicyOptions, policy_options
 from unbroken.core.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.core.ports import whole_environment
 from unbroken.core.restart_policy import Options
 from unbroken.core.settings import Found, find_file, gather, read_file
+from unbroken.worker.link import Ranked
 
 _LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "shadows", "dashboard")
 
@@ -49,6 +53,7 @@ class Command(Struct, frozen=True, kw_only=True):
         has_rendezvous: Without it, this launcher is its own leader.
         attached_step: The Slurm step, if its tasks are one job provided that they attach the same
             folder.
+        rdzv_conf: As it was given. The `config` of an attached command lacks it.
     """
 
     config: LaunchConfig
@@ -75,6 +80,7 @@ class Command(Struct, frozen=True, kw_only=True):
     wants_json: bool
     log_dir: str | None
     attachment: Attachment | None
+    rdzv_conf: str
 
 
 class UsageError(ValueError):
@@ -224,14 +230,16 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     """
     made = parser()
     args = made.parse_args(list(argv))
-    given, log_dir = _given_flags(made, argv), args.log_dir
+    typed = _typed_flags(made, argv)
+    given = typed | {name for name in vars(args) if f"PET_{name.upper()}" in os.environ}
+    log_dir, rdzv_conf = args.log_dir, args.rdzv_conf
     try:
         if args.loops and args.attach is None:
             raise ValueError("--loops needs a run folder: add --attach DIR")
         if args.loops_in and not args.loops:
             raise ValueError("--loops-in has no effect alone: add --loops")
         attached_step = tasks_to_compare(args, given)
-        attachment = None if args.attach is None else attach(made, args, given, argv)
+        attachment = None if args.attach is None else attach(made, args, given, typed, argv)
         is_command = attachment is not None and not attachment.is_rank
         # Each task would start all of its node's ranks.
         if is_command and attached_step is not None and max(attached_step.tasks) > 1:
@@ -290,6 +298,45 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         wants_json=args.json,
         log_dir=log_dir,
         attachment=attachment,
+        rdzv_conf=rdzv_conf,
+    )
+
+
+def as_node(command: Command, copy: Copy, ranked: Ranked) -> Command:
+    """Make an attached command one node of the job that its copies form.
+
+    The ranks keep their own port, and the launchers meet at one that follows from it.
+    """
+    host = f"[{ranked.host}]" if ":" in ranked.host else ranked.host
+    port = PORTS[(ranked.port + len(PORTS) // 2) % len(PORTS)]
+    conf = command.config.rdzv_configs | _parse_rendezvous_config(command.rdzv_conf)
+    config = replace(
+        command.config,
+        min_nodes=copy.count,
+        max_nodes=copy.count,
+        nproc_per_node=ranked.world_size // copy.count,
+        run_id="none",
+        rdzv_backend="static",
+        rdzv_endpoint=f"{host}:{port}",
+        # The arguments may include the rank.
+        rdzv_configs=conf | {"rank": copy.index, "check_args": False},
+    )
+    endpoint = endpoint_of(
+        config,
+        list(command.program),
+        command.endpoint.rules.timeouts,
+        has_spares=False,
+        name=command.endpoint.given_name,
+        outage_s=command.options.outage_s,
+    )
+    assert endpoint is not None, "the static backend has one"
+    node = structs.replace(endpoint.node, has_fixed_ranks=True)
+    return structs.replace(
+        command,
+        config=config,
+        endpoint=replace(endpoint, node=node),
+        has_rendezvous=True,
+        leaves_on_signal=endpoint.leaves_on_signal,
     )
 
 
@@ -426,16 +473,10 @@ def _survivors(
     )
 
 
-def _given_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:
-    """Return the names of the flags that the command line or a PET_* variable sets, even to their
-    default.
-    """
+def _typed_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:
+    """Return the names of the flags that the command line sets, even to their default."""
     args = made.parse_args(list(argv), Namespace(**{action.dest: None for action in made._actions}))
-    return {
-        name
-        for name, value in vars(args).items()
-        if value is not None or f"PET_{name.upper()}" in os.environ
-    }
+    return {name for name, value in vars(args).items() if value is not None}
 
 
 def _split_range(workers: str) -> tuple[str | None, str]:

@@ -39,6 +39,9 @@ POLLS_PER_S = 1000
 A preemption notice is still read every `POLL_S`.
 """
 
+GLANCES = 4
+"""How often in each `health_interval_s` a launcher looks for a new request."""
+
 FAILING_PREPARE_S = 10
 """A failing node may die at any moment, so its drain waits no longer than this for the spare."""
 
@@ -77,6 +80,9 @@ class Drainer:
         self._published = self._standing(None, "healthy")
         self._entry: tuple[Path, Launcher] | None = None
         self._renewed_s = self._polled_s = -math.inf
+        self._glanced_s = -math.inf
+        self._quiet: tuple[Placement, Path, object] | None = None
+        """The placement, the shared directory and the requests of a tick that left nothing open."""
         self._warned: set[str] = set()
 
     def run(
@@ -87,11 +93,29 @@ class Drainer:
         while not closing.wait(delay_s):
             delay_s = min(POLL_S, self._options.interval_s)
             try:
-                if (found := placement()) is not None:
+                if (found := placement()) is not None and self._is_due(found):
                     self.tick(found)
             except Exception as error:  # noqa: BLE001 - the next round may succeed
                 self._warn_once("Drain requests cannot be handled", error)
         self._withdraw()
+
+    def _is_due(self, placement: Placement) -> bool:
+        """While nothing changes, read only the requests, and everything once per interval."""
+        if self._quiet is None or self._quiet[0] != placement:
+            return True
+        _, base, requests = self._quiet
+        now_s, interval_s = self._clock.monotonic(), min(self._options.interval_s, drains.RENEW_S)
+        if now_s - self._polled_s >= interval_s:
+            return True
+        known = self._notice
+        self._read_notice()
+        if self._notice != known:
+            self._polled_s = -math.inf
+            return True
+        if now_s - self._glanced_s < max(interval_s / GLANCES, placement.num_nodes / POLLS_PER_S):
+            return False
+        self._glanced_s = now_s
+        return _requests(base, placement) != requests
 
     def tick(self, placement: Placement) -> None:
         """Act on the requests. Raises OSError if the shared directory cannot be written."""
@@ -104,7 +128,8 @@ class Drainer:
             and self._clock.monotonic() - self._polled_s < gap_s
         ):
             return
-        self._polled_s = self._clock.monotonic()
+        self._polled_s = self._glanced_s = self._clock.monotonic()
+        self._quiet = None
         base = placement.shared_directory(self._options)
         node = placement.node
         now_s = unix_time(self._clock)
@@ -141,8 +166,13 @@ class Drainer:
                 ),
                 now_s,
             )
-            if placement.index == 0:  # first, because this node may be the one that leaves
-                self._journal(base, placement, now_s)
+            if placement.index != 0:
+                self._quiet = placement, base, drain
+                return
+            # First, because this node may be the one that leaves.
+            requests = drains.read_drains(base)
+            if self._journal(base, placement, now_s, requests):
+                self._quiet = placement, base, requests
         finally:  # a full disk must not keep the job on a node that is about to be preempted
             if (current := self._standing(drain, state)) != self._published:
                 self._publish(current)
@@ -182,8 +212,10 @@ class Drainer:
             with contextlib.suppress(OSError):
                 drains.launcher_path(self._entry[0], self._entry[1].node).unlink()
 
-    def _journal(self, base: Path, placement: Placement, now_s: float) -> None:
-        requests = drains.read_drains(base)
+    def _journal(
+        self, base: Path, placement: Placement, now_s: float, requests: dict[str, Drain]
+    ) -> bool:
+        """Returns False while a drain is under way."""
         done = read_json(base / JOURNALLED_FILE, dict[str, str]) or {}
         for node in sorted(requests.keys() | done.keys()):
             entry = read_json(drains.launcher_path(base, node), Launcher)
@@ -219,7 +251,7 @@ class Drainer:
                 placement.folder
                 and ask_agent(placement.run, [Note(name=HEALTH.name, at={}, facts=facts)]) is None
             ):
-                return  # the workers are starting
+                return False  # the workers are starting
             done = {
                 name: last for name, last in (done | {node: action}).items() if last != "undrain"
             }
@@ -230,11 +262,19 @@ class Drainer:
                     self._options.notify,
                     facts | {"time": self._clock.utc(), "run": placement.folder or None},
                 )
+        return "drain" not in done.values()
 
     def _warn_once(self, what: str, error: Exception) -> None:
         if what not in self._warned:
             self._warned.add(what)
             logger.warning("%s, which does not affect the job: %s", what, describe(error))
+
+
+def _requests(base: Path, placement: Placement) -> object:
+    """Return the requests that concern this node. Node 0 journals all of them."""
+    if placement.index == 0:
+        return drains.read_drains(base)
+    return read_new_json(drains.drain_path(base, placement.node), Drain)
 
 
 def _announcement(

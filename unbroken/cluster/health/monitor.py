@@ -104,16 +104,6 @@ class NodeMonitor:
 
         Raises OSError if a result cannot be stored.
         """
-        if (
-            placement.folder
-            and not is_object(placement.folder)
-            and not Path(placement.folder, "run.json").exists()
-        ):
-            # Not yet created, refused or deleted.
-            placement = replace(placement, folder="", run=None)
-        if placement != self._placement:
-            self.close()
-            self._join(placement)
         known = self._faults
         if (launch := tell(Ask(), placement.link)) is not None:
             self._faults = list(launch.faults.values())
@@ -122,6 +112,12 @@ class NodeMonitor:
             or known != self._faults
             or self._clock.monotonic() - self._sampled_s >= self._options.interval_s
         )
+        if (is_due or placement != self._placement) and _lacks_run(placement):
+            placement = replace(placement, folder="", run=None)
+        if placement != self._placement:
+            self.close()
+            self._join(placement)
+            is_due = True
         try:
             if is_due:
                 self._sample()
@@ -232,7 +228,7 @@ class NodeMonitor:
             )
 
     def _publish(self) -> None:
-        self._nodes.mkdir(parents=True, exist_ok=True)
+        self._create(self._nodes)
         if self._placement.is_spare:
             update_verdict(
                 self._nodes,
@@ -248,7 +244,7 @@ class NodeMonitor:
                 self._nodes, report.node, unix_time(self._clock), report.findings, report.model_risk
             )
             self._report = replace(report, first_verdict=verdict)
-        self._directory.mkdir(parents=True, exist_ok=True)
+        self._create(self._directory)
         self._fresh_since_s = write_report(self._directory, self._report) - 3 * max(
             self._options.interval_s, SOURCE_TIMEOUT_S
         )
@@ -260,6 +256,10 @@ class NodeMonitor:
         if problems != self._announced:
             self._gatherer.announce()
             self._announced = problems
+
+    def _create(self, directory: Path) -> None:
+        if not directory.is_dir() and not _lacks_run(self._placement):
+            directory.mkdir(parents=True, exist_ok=True)
 
     def _record_failure(self, failure: Failure) -> None:
         """Keep the telemetry of the node that caused a failure.
@@ -321,6 +321,12 @@ class NodeMonitor:
 
 def _link_faults(links: list[Link]) -> set[tuple[str, str, str]]:
     return {(link.interface, link.address, link.state) for link in links if link.is_degraded}
+
+
+def _lacks_run(placement: Placement) -> bool:
+    """Return True if the run folder is not yet created, refused or deleted."""
+    folder = placement.folder
+    return bool(folder) and not is_object(folder) and not Path(folder, "run.json").exists()
 
 
 def _run_in_folder(placement: Placement) -> tuple[str, str, int] | None:

@@ -18,6 +18,12 @@ from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.placement import excluded_nodes
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.errors import GaveUp
+from unbroken.core.hosts import is_loopback
+
+LOOPBACK_ONLY = (
+    ". Only this host can reach that address. For nodes on other hosts, give node 0 the address "
+    "that they use"
+)
 
 
 class Idle:
@@ -92,7 +98,8 @@ class Idle:
             job.index_of(node.id) is None and meeting.endpoint.rules.has_spares and not node.signal
         )
         if job.absent:
-            self._say_once(f"waiting for other nodes at {meeting.endpoint}: {job.absent}")
+            advice = LOOPBACK_ONLY if job.round < 0 and is_loopback(meeting.endpoint.host) else ""
+            self._say_once(f"waiting for other nodes at {meeting.endpoint}: {job.absent}{advice}")
         elif (
             job.phase == "stopping"
             and job.waiting is not None

@@ -6,17 +6,20 @@ rules that need its progress do not apply.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 from msgspec import Struct
 
 from unbroken.agent.client import AGENT_ERRORS, AgentClient
+from unbroken.cluster.launcher.signals import SignalInbox
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core import unprotected
 from unbroken.core.events import EventType, Open
-from unbroken.core.limits import REPLY_TIMEOUT_S, RESCUE_S
+from unbroken.core.limits import COPY_TIMEOUT_S, DRAIN_TIMEOUT_S, REPLY_TIMEOUT_S, RESCUE_S
 from unbroken.core.messages import Dismiss, Hello, Note, Posted, Retrying, Status, StatusReply
 from unbroken.core.os import pidfd, wait_any
 from unbroken.core.ports import SystemClock
@@ -29,6 +32,9 @@ from unbroken.store.tiers.choose import tier_at
 
 ANSWER_TIMEOUT_S = 1.0
 """Short, because waiting delays a restart. Without a reply, only the restart budget applies."""
+
+QUIET_EXIT_S = 5.0
+"""The user is told of an agent that takes longer than this to exit."""
 
 MAX_NOTES = 8
 
@@ -171,6 +177,30 @@ class ProgressMonitor:
 
         self._with_agent(dismiss)
 
+    def await_agents(
+        self, inbox: SignalInbox, timeout_s: float | None, say: Callable[[str], None]
+    ) -> None:
+        """Wait until the agents have written what they hold and freed their runs, or for Ctrl-C.
+
+        Call before the launcher exits, because a container or a Slurm step ends with it.
+        """
+        runs = {(run.directory, run.lineage, run.first_rank) for run in self._links.launch.runs}
+        with contextlib.ExitStack() as stack:
+            running = set()
+            for run in runs:
+                with contextlib.suppress(*AGENT_ERRORS), contextlib.closing(_open(run)) as agent:
+                    agent.ask(Dismiss(keeper_pid=os.getpid(), is_final=True), Dismiss, QUIET_EXIT_S)
+                    running.add(fd := pidfd(agent.agent_pid))
+                    stack.callback(os.close, fd)
+            now = SystemClock().monotonic
+            tell_at_s = now() + QUIET_EXIT_S
+            end_s = now() + (DRAIN_TIMEOUT_S + COPY_TIMEOUT_S if timeout_s is None else timeout_s)
+            while running and now() < end_s and signal.SIGINT not in inbox.take():
+                if now() >= tell_at_s:
+                    say("waiting until the last checkpoint is written (Ctrl-C: in the background)")
+                    tell_at_s = end_s
+                running -= set(wait_any([*running, inbox.fd], min(tell_at_s, end_s) - now()))
+
     def close(self) -> None:
         """Disconnect. A later call reconnects."""
         client = self._client
@@ -191,20 +221,24 @@ class ProgressMonitor:
             return None
         try:
             if self._client is None:
-                hello = Hello(role="launcher", pid=os.getpid())
-                self._client = AgentClient.open(
-                    run[0],
-                    hello,
-                    SystemClock(),
-                    start=False,
-                    lineage=run[1],
-                    first_rank=run[2],
-                    timeout_s=ANSWER_TIMEOUT_S,
-                )
+                self._client = _open(run)
             return act(self._client)
         except AGENT_ERRORS:
             self.close()
             return None
+
+
+def _open(run: tuple[str, str, int]) -> AgentClient:
+    directory, lineage, first_rank = run
+    return AgentClient.open(
+        directory,
+        Hello(role="launcher", pid=os.getpid()),
+        SystemClock(),
+        start=False,
+        lineage=lineage,
+        first_rank=first_rank,
+        timeout_s=ANSWER_TIMEOUT_S,
+    )
 
 
 def _progress(run: str, facts: dict[str, Any]) -> Progress:

@@ -25,6 +25,9 @@ from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.forkserver.imports import Import
 
 INTERVAL_S = 5.0
+MAX_INTERVAL_S = 30.0
+"""A spare looks less and less often, because the list stops growing soon after the job's start."""
+
 STORAGE_TIMEOUT_S = 10.0
 MAX_BYTES = 64 << 20
 
@@ -40,6 +43,7 @@ class SharedImports:
         self._now = clock.monotonic
         self._thread: threading.Thread | None = None
         self._due_s = -math.inf
+        self._pause_s = INTERVAL_S
         self._num_offered = 0
         self._read_path = ""
         self._received: list[list[Import]] = []
@@ -58,6 +62,8 @@ class SharedImports:
             self._server.adopt(self._received.pop(0))
         if self._is_due(job):
             self._in_background(job, lambda tier: self._read(tier, _name(node, job)))
+            self._due_s = self._now() + self._pause_s
+            self._pause_s = min(MAX_INTERVAL_S, self._pause_s + INTERVAL_S)
         return bool(self._read_path)
 
     def _is_due(self, job: JobState) -> bool:

@@ -1,7 +1,9 @@
 """Choose the launcher that leads a job, with a lease in a compare-and-swap register.
 
 The leader renews the lease. Another launcher takes it when the leader's connection closes, or when
-the leader is silent and the renewals have stopped. Each launcher measures that on its own clock.
+the renewals have stopped and the leader is silent or resigns. Each launcher measures that on its
+own clock.
+
 The lease only provides liveness: if two launchers lead for a moment, the commit log still accepts
 only one history (I16).
 """
@@ -16,7 +18,7 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import Leader
 from unbroken.core.hosts import Timeouts
-from unbroken.store.logs.register import Register
+from unbroken.store.logs.register import Register, TierRegister
 
 
 class Election:
@@ -37,6 +39,7 @@ class Election:
         self._candidate = candidate
         self._timeouts = timeouts
         self._version = -1
+        self._written: int | None = None
         self._changed_s = self._confirmed_s = -math.inf
 
     @property
@@ -59,15 +62,23 @@ class Election:
         """
         if now_s - self._confirmed_s < self._timeouts.renew_s:
             return
+        written = self._written
+        self._written = None
+        if has_nodes and written and isinstance(register, TierRegister) and register.renew(written):
+            self._written = written + 1
+            self._confirmed_s = now_s
+            return
         version, holder = _read(register)
         if holder is not None and holder.id != self._own_id:
             self.leader = holder
             return
         # Even if the write fails: a full disk must not prevent a restart from memory.
         self._confirmed_s = now_s
-        if (has_nodes or holder is None) and not register.swap(
-            version, msgspec.json.encode(self.leader)
-        ):
+        if not has_nodes and holder is not None:
+            return
+        if register.swap(version, msgspec.json.encode(self.leader)):
+            self._written = version + 1
+        else:
             self._confirmed_s = -math.inf
 
     def watch(
@@ -78,6 +89,7 @@ class Election:
         silent_s: float,
         is_closed: bool,
         may_lead: bool = True,
+        has_resigned: bool = False,
     ) -> None:
         """Follow a new leader, or take over from a lost one. Call on the other launchers.
 
@@ -87,21 +99,21 @@ class Election:
             silent_s: Time since the leader last answered.
             is_closed: The leader's host refuses connections, so the leader has exited.
             may_lead: This launcher knows enough of the job to take it over.
+            has_resigned: The leader answers, but has lost its access to the lease.
         """
-        if not is_closed and silent_s < self._timeouts.suspect_s:
+        if not (is_closed or has_resigned) and silent_s < self._timeouts.suspect_s:
             return
         version, holder = (0, None) if register is None else _read(register)
         if version != self._version:
             self._version = version
             self._changed_s = now_s
         is_lost = silent_s > self._timeouts.node_s
+        has_expired = now_s - self._changed_s > self._timeouts.lease_s
         if register is None or holder is None:
             self.leader = self._entry if is_closed or is_lost else self.leader
         elif holder != self.leader:
             self.leader = holder
-        elif may_lead and (
-            is_closed or (is_lost and now_s - self._changed_s > self._timeouts.lease_s)
-        ):
+        elif may_lead and (is_closed or (has_expired and (is_lost or has_resigned))):
             own = replace(self._candidate(), job=holder.job, term=holder.term + 1)
             if register.swap(version, msgspec.json.encode(own)):
                 self.leader = own

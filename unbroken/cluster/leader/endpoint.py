@@ -19,12 +19,15 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import (
     TLS_VARIABLE,
     Timeouts,
+    is_loopback,
     node_name,
+    own_addresses,
     require_job_size,
     require_open_files,
 )
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces, environment
+from unbroken.core.scheduler_job import is_batch_job
 from unbroken.store.logs import etcd
 from unbroken.store.logs.register import Register, TierRegister
 from unbroken.store.tiers.choose import tier_at
@@ -120,6 +123,9 @@ def endpoint_of(
         index = None
     # One that exits with 0 counts as completed, and is not replaced.
     is_pod = bool(environment("KUBERNETES_SERVICE_HOST"))
+    # Older PyTorchJob operators give the master this name, and the other pods its address.
+    if is_pod and index == 0 and host == "localhost":
+        host = next((one for one in own_addresses(hostname()) if not is_loopback(one)), host)
     same = {
         "unbroken version": unbroken.__version__,
         "unbroken build": build_id(),
@@ -208,11 +214,11 @@ def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:
 
 
 def reports_unfinished(config: LaunchConfig) -> bool:
-    """Return True if a stopped job must not exit with 0, which Slurm would record as COMPLETED.
+    """Return True if a stopped job must not exit with 0, which its scheduler takes for complete.
 
     A given `on_signal=stop` still does.
     """
-    return bool(environment("SLURM_JOB_ID")) and config.rdzv_configs.get("on_signal") != "stop"
+    return is_batch_job() and config.rdzv_configs.get("on_signal") != "stop"
 
 
 def lease_at(location: str, job: str, timeouts: Timeouts) -> Register:

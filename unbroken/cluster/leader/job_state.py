@@ -138,6 +138,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         workers, min_workers: The most and the fewest workers that it may have.
         devices: All of its devices, before any of the job's `moves`.
         has_fixed_order: See `Devices.has_fixed_order`.
+        has_fixed_ranks: The platform has given it its ranks, so it cannot exchange them.
         index: The node index that it has or asks for; None accepts any.
         config: Settings that must be equal on all nodes, by the name that an error gives them.
         address: Where other nodes reach it.
@@ -179,6 +180,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     min_workers: int = 1
     devices: tuple[str, ...] = ()
     has_fixed_order: bool = False
+    has_fixed_ranks: bool = False
     index: int | None = None
     config: dict[str, str] = field(default_factory=dict)
     address: str = ""
@@ -326,6 +328,8 @@ class JobState(Struct, frozen=True, kw_only=True):
         idle_start_s: The longest that all ranks were idle on their way to the training loop. None
             until they have reached it once.
         absent: The nodes that the next round waits for.
+        lacks_lease: The next round waits because the leader cannot read its lease. A launcher that
+            can read it should take over.
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
         fits: The world sizes that keep the global batch.
@@ -357,6 +361,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     standstill: Standstill | None = None
     idle_start_s: float | None = None
     absent: str = ""
+    lacks_lease: bool = False
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""
     fits: Fits = Fits()

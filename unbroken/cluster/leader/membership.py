@@ -112,6 +112,9 @@ class Membership:
         if roster.job.phase == "gathering":
             assign(roster, waiting)
             self._gather(waiting, may_start=may_start and not roster.own.state.is_leaving)
+        lacks_lease = not may_start and roster.job.phase in ("gathering", "replacing")
+        if lacks_lease != roster.job.lacks_lease:
+            roster.job = replace(roster.job, lacks_lease=lacks_lease)
         return roster.job
 
     def _take_over(self, previous: JobState) -> None:

@@ -83,7 +83,7 @@ def room_for(
         spare_devices=tuple(idle_devices),
         other_devices=tuple(place_of(state, name) for name in exchangeable),
         spare_nodes=tuple(idle_nodes[:MAX_CHOICES]),
-        other_nodes=tuple(map(place_of, alike)),
+        other_nodes=() if state.has_fixed_ranks else tuple(map(place_of, alike)),
         may_lose_device=bool(devices) and state.workers > state.min_workers,
         may_lose_node=len(members) > min_nodes,
     )

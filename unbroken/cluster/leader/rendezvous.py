@@ -135,7 +135,10 @@ class Rendezvous(Meeting):
             membership = Membership(
                 self.node, self.endpoint.rules, self._options, self.clock.monotonic(), self._last
             )
-            role: Role = LeaderRole(self, leader, self._store, membership, self._may_start)
+            resigned = self._last.leader if self._last and self._last.lacks_lease else None
+            role: Role = LeaderRole(
+                self, leader, self._store, membership, self._may_start, resigned=resigned
+            )
         else:
             role = FollowerRole(self, leader)
             if leader == old.leader and isinstance(old, FollowerRole) and old.thread.is_alive():
@@ -194,11 +197,12 @@ class Rendezvous(Meeting):
                     silent_s=now_s - role.heard_s,
                     is_closed=role.is_closed,
                     may_lead=may_lead,
+                    has_resigned=role.job is not None and role.job.lacks_lease,
                 )
         except (UnbrokenError, ImportError, *ERRORS) as error:
             if not self._has_warned:
                 logger.warning(
-                    "the leader's lease is unavailable, so no launcher can take over until it is "
+                    "the leader's lease is unavailable, so this launcher cannot lead until it is "
                     f"back: {describe(error)}"
                 )
             self._has_warned = True

@@ -112,7 +112,11 @@ class Role(ABC):
 
 
 class LeaderRole(Role):
-    """Runs `Membership` on the states in its own store."""
+    """Runs `Membership` on the states in its own store.
+
+    Args:
+        resigned: The previous leader, if it cannot learn of this one from the lease.
+    """
 
     def __init__(
         self,
@@ -121,17 +125,21 @@ class LeaderRole(Role):
         store: Any,
         membership: Membership,
         may_start: Callable[[], bool],
+        *,
+        resigned: Leader | None = None,
     ) -> None:
         super().__init__(launcher, leader)
         self._store = store
         self._membership = membership
         self._may_start = may_start
+        self._resigned = resigned
         self._mailbox = LeaderMailbox(store)
 
     def _run(self) -> None:
         launcher, membership = self._launcher, self._membership
-        if (self.leader.host, self.leader.port) != (launcher.endpoint.host, launcher.endpoint.port):
-            StoreThread(self._claim_endpoint, name="rendezvous").start()
+        rivals = {(one.host, one.port) for one in (launcher.endpoint, self._resigned) if one}
+        for host, port in rivals - {(self.leader.host, self.leader.port)}:
+            StoreThread(self._claim, host, port, name="rendezvous").start()
         try:
             with contextlib.closing(_ExitWatch()) as exits:
                 while self._is_needed() and not self._is_superseded():
@@ -177,24 +185,25 @@ class LeaderRole(Role):
     def _claim_key(self) -> str:
         return f"{_CLAIM}/{self._launcher.node.config['--rdzv-id']}"
 
-    def _claim_endpoint(self) -> None:
-        """Tell a launcher that comes back at the endpoint that the job has a leader."""
+    def _claim(self, host: str, port: int) -> None:
+        """Tell a launcher that has resigned, or that comes back at the endpoint, who leads."""
         endpoint = self._launcher.endpoint
         while not self._is_stopped:
             with contextlib.suppress(*ERRORS):
-                _connect(endpoint.host, endpoint.port, endpoint.rules.timeouts)[0].set(
+                _connect(host, port, endpoint.rules.timeouts)[0].set(
                     self._claim_key(), msgspec.json.encode(self.leader)
                 )
             self._launcher.clock.sleep(2 * BEAT_S)
 
     def _is_superseded(self) -> bool:
-        if (
-            self.leader.term
-            or self._membership.job.round >= 0
-            or not self._store.check([self._claim_key()])
-        ):
+        job = self._membership.job
+        is_new = not self.leader.term and job.round < 0
+        if not (is_new or job.lacks_lease) or not self._store.check([self._claim_key()]):
             return False
-        self.leader = msgspec.json.decode(self._store.get(self._claim_key()), type=Leader)
+        claimant = msgspec.json.decode(self._store.get(self._claim_key()), type=Leader)
+        if not is_new and (claimant.job != self.leader.job or claimant.term <= self.leader.term):
+            return False
+        self.leader = claimant
         self._launcher.notify()
         return True
 

@@ -13,6 +13,7 @@ import msgspec
 
 from unbroken.core.os import peer_credentials, short_socket_path
 from unbroken.core.pace import Pace
+from unbroken.core.platforms import Copy
 from unbroken.core.ports import environment
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.worker import attached_link, link
@@ -54,6 +55,8 @@ class WorkerLinks:
         stages, samples: The newest of each process, by pid.
         has_looped: A worker has entered its training loop since all were started.
         parked: The hot standbys that have begun to wait, by pid.
+        copy: The attached command's position, if a platform has started several copies.
+        ranked: The first of its processes that has a rank among those copies.
         wanted: The runs that workers have asked for while the launch was undecided.
         members: The pids and roles of an attached command's launchers and trainers.
         outcomes: How those launchers have ended.
@@ -78,6 +81,8 @@ class WorkerLinks:
         self.detects_hangs = environment("UNBROKEN_HANG_TIMEOUT") != "off"
         self.hang_timeout_s = 0.0
         self.parked: dict[int, link.Parked] = {}
+        self.copy: Copy | None = None
+        self.ranked: link.Ranked | None = None
         self.wanted: list[bytes] = []
         self.members: list[tuple[int, str]] = []
         self.outcomes: list[str] = []
@@ -151,6 +156,10 @@ class WorkerLinks:
                 self.wake()
             case link.Opening(run) if self.launch.is_undecided and run not in self.wanted:
                 self.wanted.append(run)
+            case link.Ranked(rank, world_size, host) if self.copy and self.ranked is None:
+                if self.copy.has_rank(rank, world_size, host):
+                    self.launch.is_forming = True
+                    self.ranked = request
             case link.Opened():
                 # A spare knows only of the job's first run, which may be finished.
                 if not self.launch.runs:

@@ -5,6 +5,7 @@ As in the agent, a node is identified by its lowest rank.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -12,7 +13,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.messages import SnapshotPart
+from unbroken.core.ports import Clock
 from unbroken.health.files import job_directory, read_json
+
+REREAD_S = 20.0
 
 
 class Routes(Struct, frozen=True):
@@ -49,6 +53,22 @@ class Routes(Struct, frozen=True):
         job has named.
         """
         return replace(part, faster_host=part.faster_host or self.address(peer, ""))
+
+
+class RecentRoutes:
+    """A node's routes for each peer copy, without a read from the shared folder at each step."""
+
+    def __init__(self, run: str, lineage: str, first_rank: int, clock: Clock) -> None:
+        self._node = run, lineage, first_rank
+        self._clock = clock
+        self._routes = Routes()
+        self._read_s = -math.inf
+
+    def __call__(self) -> Routes:
+        if self._clock.monotonic() - self._read_s >= REREAD_S:
+            self._routes = Routes.load(*self._node)
+            self._read_s = self._clock.monotonic()
+        return self._routes
 
 
 def routes_path(directory: Path, first_rank: int) -> Path:

@@ -11,10 +11,11 @@ is damage. Reading uses bounded memory and about 5 us per line.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 import msgspec
@@ -24,10 +25,11 @@ from msgspec import Raw, Struct
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Permanent, StoreError
 from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
-from unbroken.core.ports import Tier, failpoint
+from unbroken.core.ports import Buffer, SystemClock, Tier, failpoint
 from unbroken.core.records import Digest, JournalLine, Record
 from unbroken.store import paths
 from unbroken.store.sealed import BROKEN_INPUT, PLAIN_FORMAT, check_format
+from unbroken.store.tiers.disk import DiskTier
 
 _MAGIC = "unbroken/journal"
 _BLOCK_BYTES = 1 << 20
@@ -80,6 +82,8 @@ class JournalWriter:
         self._syncing = threading.Lock()
         self._durable_bytes = 0
         self._is_sure = False
+        self._append_to_open: Callable[[Buffer], None] | None = None
+        self._open_until_s = 0.0
 
     def add(self, record: Record) -> None:
         """Append one record.
@@ -111,6 +115,30 @@ class JournalWriter:
         self._waiting = bytearray()
         self._compare_size()
 
+    @property
+    def is_open(self) -> bool:
+        """True while `kept_open` is in effect."""
+        return self._append_to_open is not None and SystemClock().monotonic() < self._open_until_s
+
+    @contextlib.contextmanager
+    def kept_open(self, seconds: float) -> Iterator[None]:
+        """Check a file once, and let the syncs of the next `seconds` only write and flush it.
+
+        Has no effect in a bucket or if that check fails. `sync` then reports what is wrong.
+        """
+        with contextlib.ExitStack() as stack:
+            with self._syncing, contextlib.suppress(StoreError):
+                if isinstance(self._tier, DiskTier) and self._is_sure:
+                    self._open_until_s = SystemClock().monotonic() + seconds
+                    self._append_to_open = stack.enter_context(
+                        self._tier.appending(self._path, self._durable_bytes)
+                    )
+            try:
+                yield
+            finally:
+                with self._syncing:
+                    self._append_to_open = None
+
     def sync(self, *, is_contested: bool = False) -> None:
         """Everything added before is durable on return; one fsync, none when nothing waits.
 
@@ -125,12 +153,17 @@ class JournalWriter:
             if not lines:
                 return
             try:
-                if is_contested or not self._is_sure:
+                append = self._append_to_open if self.is_open else None
+                if append is None and (is_contested or not self._is_sure):
                     self._compare_size()
                 self._is_sure = False
                 failpoint("store.journal.before_append")
-                self._tier.append(self._path, lines)
+                if append is None:
+                    self._tier.append(self._path, lines)
+                else:
+                    append(lines)
             except BaseException:  # raised again below; whatever it was, the lines must not be lost
+                self._append_to_open = None
                 with self._adding:
                     self._waiting = lines + self._waiting
                 raise

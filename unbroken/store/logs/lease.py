@@ -26,7 +26,15 @@ from unbroken.core.errors import Fenced, Refused, StoreError
 from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, ROUND_VARIABLE, Timeouts, node_timeout_s
 from unbroken.core.log import logger
 from unbroken.core.mounts import mounts
-from unbroken.core.os import boot_id, hostname, is_alive, process_facts, try_lock, unlock
+from unbroken.core.os import (
+    boot_id,
+    hostname,
+    is_alive,
+    process_facts,
+    process_table,
+    try_lock,
+    unlock,
+)
 from unbroken.core.ports import Clock, SystemClock, Tier, environment
 from unbroken.core.records import Writer
 from unbroken.store import paths
@@ -55,6 +63,8 @@ class LeaseRecord(Writer, frozen=True, kw_only=True):
         round: The start of a multi-node job in which the holder began; see `ROUND_VARIABLE`.
         node_timeout_s: The holder's setting. None for a writer of a version that always used the
             default.
+        process_table: The holder's pid namespace. None for a writer of a version that did not
+            record it.
     """
 
     renewals: int | None = None
@@ -62,6 +72,12 @@ class LeaseRecord(Writer, frozen=True, kw_only=True):
     status: dict[str, Any] = msgspec.field(default_factory=dict)
     round: str = ""
     node_timeout_s: float | None = None
+    process_table: str | None = None
+
+    @property
+    def has_local_pid(self) -> bool:
+        """False if the holder is on another machine or in another container."""
+        return self.boot_id == boot_id() and self.process_table in (None, process_table())
 
     @property
     def expiry_s(self) -> float:
@@ -320,8 +336,8 @@ def _path(root: str, lineage: str) -> str:
     return os.path.join(os.path.realpath(root), *paths.writer(lineage).split("/"))
 
 
-def _lives_here(record: Writer | None) -> bool:
-    return record is not None and record.boot_id == boot_id() and is_alive(record.pid)
+def _lives_here(record: LeaseRecord | None) -> bool:
+    return record is not None and record.has_local_pid and is_alive(record.pid)
 
 
 def _lock(path: str, fd: int) -> bool:
@@ -330,7 +346,9 @@ def _lock(path: str, fd: int) -> bool:
     try:
         return try_lock(fd)
     except OSError:  # the file system has no locks, as Lustre without its flock option
-        return not _lives_here(_read(fd))
+        left = _read(fd)
+        is_in_container = left is not None and left.boot_id == boot_id() and not left.has_local_pid
+        return not (is_in_container or _lives_here(left))
 
 
 def _is_superseded(left: LeaseRecord) -> bool:
@@ -352,11 +370,12 @@ def _can_expire(left: LeaseRecord, writer: Writer) -> bool:
     return not _is_same_machine(left, writer) or process_facts(left.pid).state == "T"
 
 
-def _is_same_machine(one: Writer, other: Writer) -> bool:
+def _is_same_machine(left: LeaseRecord, own: Writer) -> bool:
     """The host name alone does not tell, because a pod that is replaced on another machine keeps
-    its name.
+    its name. Another container counts as another machine.
     """
-    return (one.host, one.boot_id) == (other.host, other.boot_id)
+    has_same_pids = left.process_table in (None, process_table())
+    return has_same_pids and (left.host, left.boot_id) == (own.host, own.boot_id)
 
 
 def _has_expired(
@@ -418,7 +437,10 @@ def _read(fd: int) -> LeaseRecord | None:
 
 
 def _encode(writer: Writer, renewals: int, status: dict[str, Any], job_round: str) -> bytes:
-    fields = msgspec.structs.asdict(writer) | {"node_timeout_s": node_timeout_s()}
+    fields = msgspec.structs.asdict(writer) | {
+        "node_timeout_s": node_timeout_s(),
+        "process_table": process_table(),
+    }
     return msgspec.json.encode(
         LeaseRecord(
             **fields, renewals=renewals, renewed=SystemClock().utc(), status=status, round=job_round
@@ -456,7 +478,7 @@ def _taken_over(path: str, now: Writer | None) -> Fenced:
     )
 
 
-def _refusal(path: str, holder: Writer | None, writer: Writer) -> str:
+def _refusal(path: str, holder: LeaseRecord | None, writer: Writer) -> str:
     if holder is None:
         return f"{path}: another process is opening this run: stop it, or choose another folder"
     if _is_same_machine(holder, writer) and not is_alive(holder.pid):

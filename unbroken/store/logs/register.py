@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 
 from unbroken.core.errors import Transient
 from unbroken.core.ports import Tier
+from unbroken.store.tiers.disk import DiskTier
 
 MAX_VALUE_BYTES = 64 << 10
 _KEPT = 4
@@ -70,6 +71,16 @@ class TierRegister:
             self._tier.delete(self._path(old))
         # A caller that was frozen can create a version that was deleted long ago.
         return max(versions, default=0) <= version + 1
+
+    def renew(self, version: int) -> bool:
+        """Like a `swap` that keeps the value, but much cheaper in a folder.
+
+        After False, use `read` and `swap`. Versions are deleted oldest first, so a caller that was
+        frozen finds its own gone or the next one taken.
+        """
+        return isinstance(self._tier, DiskTier) and self._tier.relink(
+            self._path(version), self._path(version + 1), self._path(max(0, version + 1 - _KEPT))
+        )
 
     def clear(self) -> None:
         for version in self._versions():

@@ -26,8 +26,16 @@ from typing import TypeVar
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import ForeignFolder, Permanent, StoreError, Transient
 from unbroken.core.mounts import mounts
-from unbroken.core.os import boot_id, forget_pages, hostname, is_alive, publish, sync_directory
-from unbroken.core.ports import Buffer, Nonces, SystemNonces, failpoint
+from unbroken.core.os import (
+    boot_id,
+    forget_pages,
+    hostname,
+    is_alive,
+    process_table,
+    publish,
+    sync_directory,
+)
+from unbroken.core.ports import Buffer, Nonces, SystemClock, SystemNonces, failpoint, unix_time
 from unbroken.store.paths import is_inside
 from unbroken.store.tiers.direct import BlockWriter, past_cache
 from unbroken.store.tiers.into import ReadInto
@@ -46,6 +54,9 @@ _PASSING = frozenset(
 )
 _TEMPORARY = re.compile(r"\..*\.(\d{1,10})-([0-9a-f]{8})-([0-9a-f]{8})\.tmp-[0-9a-f]+")
 T = TypeVar("T")
+
+ABANDONED_S = 86400.0
+"""Another host's temporary file that has not grown for this long has lost its writer."""
 
 _READ_BYTES = 1 << 30
 _KEEP_CACHED_BYTES = 1 << 20
@@ -91,7 +102,7 @@ class DiskTier:
         self._nonces = nonces or SystemNonces()
         self._made: set[str] = set()
         self._durable: set[str] = set()
-        self._host = text_digest(hostname())[:8]
+        self._host = text_digest(hostname() + process_table())[:8]
         self._boot = text_digest(boot_id())[:8]
 
     @cached_property
@@ -125,11 +136,49 @@ class DiskTier:
             fd = os.open(final, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
             try:
                 # New, or left by an append that failed: its name may not be durable yet.
-                if os.fstat(fd).st_size == 0:
+                if (size := os.fstat(fd).st_size) == 0:
                     sync_directory(folder)
-                _append_whole(fd, data)
+                _append_whole(fd, data, size)
             finally:
                 os.close(fd)
+
+    @contextmanager
+    def appending(self, path: str, size: int) -> Iterator[Callable[[Buffer], None]]:
+        """Yield a function that works like `append` with two system calls.
+
+        Raises StoreError unless the object exists and has `size` bytes.
+        """
+
+        def append(data: Buffer) -> None:
+            nonlocal size
+            with _explained(path):
+                _append_whole(fd, data, size)
+            size += len(data)
+
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
+        with _explained(path, missing_is_passing=True):
+            fd = os.open(os.path.join(self.root, path), flags)
+            try:
+                if _regular_size(fd, path) != size:
+                    raise Permanent(f"{path}: it does not end where this writer has left it")
+                yield append
+            finally:
+                os.close(fd)
+
+    def relink(self, path: str, new: str, obsolete: str) -> bool:
+        """Give an object that this tier has written a further name, and delete `obsolete`.
+
+        This takes two system calls, and is not durable. Returns False if the name is taken, the
+        object is gone or the file system cannot do it.
+        """
+        source, target = os.path.join(self.root, path), os.path.join(self.root, new)
+        try:
+            os.link(source, target, follow_symlinks=False)
+        except OSError:
+            return False
+        with suppress(OSError):
+            os.unlink(os.path.join(self.root, obsolete))
+        return True
 
     def read(self, path: str, offset: int = 0, length: int | None = None) -> bytes:
         with _explained(path), self._opened(path) as fd:
@@ -160,7 +209,7 @@ class DiskTier:
     def sweep(self) -> list[str]:
         """Remove the temporary files of this host's exited processes.
 
-        Those of other hosts may still be in use, and stay.
+        Those of other hosts and containers may still be in use, and stay for `ABANDONED_S`.
         """
         removed = []
         for path in self.temporaries():
@@ -175,16 +224,16 @@ class DiskTier:
         found = {}
         for path in _files(self.root):
             match = _TEMPORARY.fullmatch(os.path.basename(path))
-            if (
-                match is None
-                or match[2] != self._host
-                or (match[3] == self._boot and is_alive(int(match[1])))
-            ):
+            if match is None:
                 continue
             with suppress(OSError):  # its own sweep has just removed it
-                found[os.path.relpath(path, self.root).replace(os.sep, "/")] = os.lstat(
-                    path
-                ).st_size
+                status = os.lstat(path)
+                if match[2] == self._host:
+                    is_abandoned = match[3] != self._boot or not is_alive(int(match[1]))
+                else:
+                    is_abandoned = unix_time(SystemClock()) - status.st_mtime > ABANDONED_S
+                if is_abandoned:
+                    found[os.path.relpath(path, self.root).replace(os.sep, "/")] = status.st_size
         return found
 
     def list(self, prefix: str) -> list[str]:
@@ -366,9 +415,8 @@ def _link(temporary: str, final: str) -> None:
             raise
 
 
-def _append_whole(fd: int, data: Buffer) -> None:
+def _append_whole(fd: int, data: Buffer, before: int) -> None:
     """Append all of `data` or nothing. A partial line would merge with the next one."""
-    before = os.fstat(fd).st_size
     try:
         _write_all(fd, data)
         failpoint("store.append.before_fsync")

@@ -50,7 +50,9 @@ def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int =
     """Record an opened run, so that the launcher keeps its agent alive and later attempts expect to
     find it.
     """
-    if environment("LOCAL_RANK", "0") == "0":
+    # Under mpirun, each of a host's ranks has a launcher of its own.
+    is_only_rank = environment("GROUP_WORLD_SIZE", "0") == environment("WORLD_SIZE")
+    if is_only_rank or environment("LOCAL_RANK", "0") == "0":
         link.tell(link.Opened(directory, lineage, first_rank, attempt()))
 
 

@@ -52,6 +52,12 @@ from unbroken.training.step.exchange import Exchange
 T = TypeVar("T")
 Echoed = TypeVar("Echoed", Join, FindSlots, Resumed)
 
+NOT_ONE_JOB = (
+    "WARNING: the launchers of these ranks could not form one job, so a failure may leave ranks "
+    "waiting for each other. Run `unbroken run` once for each rank with RANK and WORLD_SIZE "
+    "exported before it, or start the ranks with torchrun"
+)
+
 SAME_FOLDER = (
     "The run folder must be the same at each start and on all ranks, and so must the working "
     "directory if its path is relative"
@@ -71,6 +77,7 @@ class RankInfo(Struct, frozen=True):
     is_held_by_task: bool = False
     node_name: str = ""
     build: str = ""
+    supervisor: str = ""
 
 
 def _build_to_compare() -> str:
@@ -131,11 +138,15 @@ class Nodes:
             is_held,
             own_node_name(),
         )
-        own = replace(own, build=_build_to_compare())
+        supervisor = "" if launcher else environment("UNBROKEN_KEEPER_PID")
+        own = replace(own, build=_build_to_compare(), supervisor=supervisor)
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
         # All ranks raise, so that they take the next folder together.
         if any(info.is_held_by_task for info in infos):
             raise HeldByTask(f"{self._directory} is in use by another task of this Slurm step")
+        supervisors = {(info.boot_id, info.host, info.supervisor) for info in infos}
+        if supervisor and len(supervisors) > 1 and self._exchange.rank == 0:
+            logger.warning(NOT_ONE_JOB)
         groups: dict[object, list[int]] = {}
         for rank, info in enumerate(infos):
             groups.setdefault((info.boot_id, info.host, info.launcher), []).append(rank)

@@ -21,6 +21,9 @@ _CURRENT = "unbroken/round"
 
 def launch_round(store: Any = None) -> str:
     """Return the name. Call on all ranks. `store` defaults to that of the default process group."""
+    # Rank 0 hosts a new store, and the ranks may have supervisors that count separately.
+    if not environment("TORCHELASTIC_RUN_ID") and environment("UNBROKEN_KEEPER_PID"):
+        return "0"
     if int(environment("GROUP_WORLD_SIZE", "1")) == 1 or (
         store is None and not dist.is_initialized()
     ):

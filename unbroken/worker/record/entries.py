@@ -47,6 +47,20 @@ class Opened(_Entry, frozen=True):
     packages: list[str] = []
 
 
+class Placed(_Entry, frozen=True):
+    """A process has begun before its job had formed, and so with a seed of its own.
+
+    Attributes:
+        copy: The index of its command among the copies that a platform has started.
+        first_rank, rank: The rank that its environment suggested, and the one that it then took.
+    """
+
+    copy: int
+    first_rank: int
+    rank: int
+    seed: str
+
+
 class Input(_Entry, frozen=True):
     """A file that the job has read.
 
@@ -131,7 +145,17 @@ class Timestamp(_Entry, frozen=True):
 
 
 Entry = (
-    Started | Opened | Input | Polled | Output | Appended | Rewritten | Timestamp | Removed | Closed
+    Started
+    | Placed
+    | Opened
+    | Input
+    | Polled
+    | Output
+    | Appended
+    | Rewritten
+    | Timestamp
+    | Removed
+    | Closed
 )
 
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
 from xxhash import xxh32_hexdigest
 
 from unbroken.core.errors import Refused, UnbrokenError
@@ -21,7 +22,7 @@ from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.attached_link import Answer, Repeating, Request
-from unbroken.worker.record.entries import Closed, Line, Opened, Started, is_training
+from unbroken.worker.record.entries import Closed, Line, Opened, Placed, Started, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
 from unbroken.worker.record.logs import Length, Logs
@@ -44,6 +45,7 @@ class Process:
         private: This command's folder inside the launcher's private one.
         program: Names the script or module. A shell script may run several.
         seed: For the unseeded generators, unless the run has one already.
+        copy: The index of its command among the copies that a platform has started.
         directory: The folder of an existing run that the process is expected to open, or "".
         must_find: An earlier attempt has opened that run, so its record must be readable.
         is_attached: The program knows nothing of restarts, so its outputs are recorded too.
@@ -65,6 +67,7 @@ class Process:
     round: str
     rank: int
     seed: str
+    copy: int | None = None
     directory: str = ""
     must_find: bool = False
     is_attached: bool = False
@@ -125,6 +128,7 @@ class LaunchRecord:
         self.storage.is_paused = process.is_standby or process.is_helper
         self._load()
         self.seed = [process.seed, *(opened.seed for opened in self.history.entries(Opened))][-1]
+        self._take_earlier_place()
         self.inputs = Inputs(
             self.storage,
             self.history,
@@ -189,6 +193,16 @@ class LaunchRecord:
         self.logs = Logs(self.storage, history)
         if self.has_outputs:
             self.outputs.hide(self.phase)
+
+    def _take_earlier_place(self) -> None:
+        places = {(one.copy, one.first_rank): one for one in self.history.entries(Placed)}
+        if self.process.copy is None or not self.history.last_launch:
+            return
+        if (place := places.get((self.process.copy, self.process.rank))) is not None:
+            self.seed = place.seed
+            if place.rank != self.storage.rank:
+                self.storage.rank = place.rank
+                self._load()
 
     def _read_history(self, directory: str, private: list[Line]) -> None:
         shared = []
@@ -259,6 +273,23 @@ class LaunchRecord:
         self._load()
         self.outputs.hidden -= shown
         self.on_phase()
+
+    def joined(self, launch: str, round_: str, rank: int) -> None:
+        """File this start under the job that the copies of its command have formed."""
+        storage, copy = self.storage, self.process.copy
+        before = storage.round, storage.rank
+        if self._opened or copy is None:
+            return
+        if before != (round_, rank):
+            own = [
+                line.entry for line in storage.read_private() if (line.round, line.rank) == before
+            ]
+            storage.round = round_
+            storage.rank = rank
+            storage.add(
+                *(replace(one, launch=launch) if isinstance(one, Started) else one for one in own)
+            )
+        storage.add(Placed(copy, self.process.rank, rank, self.seed))
 
     def before_collective(self) -> list[str]:
         """Call in the set-up of a present or former standby.

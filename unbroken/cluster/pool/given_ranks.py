@@ -1,0 +1,111 @@
+"""Supervise one of several copies of a command, whose processes may get their ranks from the
+platform.
+
+The command starts alone and with its own environment, because it may yet start a launcher. If one
+of its processes begins to meet the other copies' ranks instead, it waits there. The supervisors
+then form one job, which adopts the running commands as its workers. No code runs twice for that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import replace
+
+from msgspec import structs
+from torch.distributed.launcher.api import LaunchConfig
+
+from unbroken.cluster.pool.command import CommandPool, Delegated
+from unbroken.cluster.pool.torchrun import Assignment
+from unbroken.cluster.pool.workers import Setup
+from unbroken.core.devices import Devices
+from unbroken.core.hosts import NODE_NAME_VARIABLE
+from unbroken.core.platforms import Copy
+from unbroken.core.ports import Clock, environment
+from unbroken.core.scheduler_job import launch_of_job
+from unbroken.worker.given_rank import export_hook
+from unbroken.worker.link import ATTEMPT_VARIABLE, Ranked
+
+
+class RankFound(BaseException):
+    """A process of the command waits for the supervisors to form a job."""
+
+    def __init__(self, copy: Copy, ranked: Ranked) -> None:
+        super().__init__(copy, ranked)
+        self.copy = copy
+        self.ranked = ranked
+
+
+class CopyPool(CommandPool):
+    """`poll` raises RankFound at most once. The command keeps running until the next `start`."""
+
+    def __init__(
+        self, setup: Setup, clock: Clock, say: Callable[[str], None], grace_s: float, copy: Copy
+    ) -> None:
+        super().__init__(setup, clock, say, grace_s)
+        self._copy = self.links.copy = copy
+        self._is_in_job = False
+        self._awaits_round = False
+        export_hook()
+
+    @property
+    def can_stand_by(self) -> bool:
+        """A standby would meet the other ranks at the port of the running ones."""
+        return super().can_stand_by and not self._is_in_job
+
+    def poll(self) -> None:
+        super().poll()
+        ranked = self.links.ranked
+        if ranked is not None and not (self._is_in_job or self.links.launch.is_stopping):
+            self._is_in_job = self._awaits_round = True
+            self.is_started = False
+            raise RankFound(self._copy, ranked)
+
+    def join(self, config: LaunchConfig) -> None:
+        """Become a node of a job. The script chooses its devices, so none can be exchanged."""
+        self.setup = replace(self.setup, config=config)
+        self.devices = Devices()
+        self.links.launch.id = launch_of_job()  # or else the leader names it
+
+    def start(self, assignment: Assignment) -> None:
+        # The command is one worker, however many ranks it starts.
+        assignment = structs.replace(assignment, ranks=assignment.ranks[:1])
+        if self._is_in_job:
+            self.links.launch.variables = _job_variables(assignment)
+        if not self._awaits_round:
+            super().start(assignment)
+            return
+        self.assignment = assignment
+        self.is_started = True
+        self._awaits_round = self.links.launch.is_forming = False
+
+    def stop(self) -> None:
+        try:
+            super().stop()
+        except Delegated as ended:
+            # Leaving the job would end the commands that are still running on other nodes.
+            if ended.code or not self._is_in_job:
+                raise
+
+    def close(self) -> None:
+        """Also end a command whose job has not formed."""
+        if self._awaits_round:
+            self.kill()
+            with contextlib.suppress(Delegated):
+                self.stop()
+            self.end_strays()
+        super().close()
+
+    def _variables(self, assignment: Assignment, local: int) -> dict[str, str]:
+        return super()._variables(assignment, local) | self.links.launch.variables
+
+
+def _job_variables(assignment: Assignment) -> dict[str, str]:
+    """Return what our own code needs to know of a round. The ranks and their port stay as given."""
+    return assignment.env | {
+        ATTEMPT_VARIABLE: str(assignment.round),
+        NODE_NAME_VARIABLE: environment(NODE_NAME_VARIABLE),
+        "GROUP_RANK": str(assignment.index),
+        "GROUP_WORLD_SIZE": str(assignment.num_nodes),
+        "MASTER_ADDR": assignment.store[0],
+    }
