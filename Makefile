@@ -18,6 +18,7 @@ NVRX := $(VENV)/nvrx
 SERVERS := $(VENV)/servers
 KUBERNETES := $(VENV)/kubernetes
 SLURM := slurmctld slurmd slurm-client munge iproute2 openssl procps
+HOSTS := moosefs-master moosefs-chunkserver moosefs-client fuse3 iproute2 nftables openmpi-bin strace
 MONITORING := chromium chromium-driver prometheus
 WORKERS ?= 2
 AREA ?= $(shell $(BIN)/python -m tests.tiers)
@@ -42,7 +43,7 @@ BENCH := $(BIN)/python -W ignore -m bench
 record = $3 $(BENCH).record $1 $2
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-programs campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-real-restart bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
+.PHONY: setup servers hosts schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-programs campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-real-restart bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -78,6 +79,11 @@ else
 	micromamba create --quiet --yes --prefix $(abspath $(SERVERS)) --override-channels --channel conda-forge seaweedfs=4.18 etcd=3.4.16
 endif
 
+hosts: ## Install the file server and the tools for the long tests of several nodes (needs root and apt). Each test starts its own server.
+	@if dpkg -s $(HOSTS) >/dev/null 2>&1; then :; \
+	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then apt-get update -qq && apt-get install -y -qq --no-install-recommends $(HOSTS); \
+	else echo "The tests of several nodes need root and these packages: $(HOSTS)"; fi
+
 schedulers: $(KUBERNETES)/bin/kube-apiserver ## Install Kubernetes (needs micromamba) and Slurm (needs root and apt) for the long tests.
 	@if command -v slurmctld >/dev/null; then :; \
 	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then apt-get update -qq && apt-get install -y -qq --no-install-recommends $(SLURM); \
@@ -106,7 +112,7 @@ test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. 
 	$(PYTEST) $(BY_FILE) --tier real --junit-xml build/tests/real.xml
 	$(REPORT)
 
-test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(PLUGINS) $(RAY) servers schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
+test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(PLUGINS) $(RAY) servers hosts schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
 	@failed=; for area in $(AREA); do \
 		echo "Area $$area"; $(PYTEST) $(BY_FILE) --tier long --area $$area --junit-xml build/tests/$$area.xml || failed="$$failed $$area"; \
 	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }
@@ -144,7 +150,7 @@ docs: $(STAMP) ## Build the manual into build/docs. A broken link fails the buil
 campaign-exact: $(STAMP) ## The long form of the exactness tests.
 	UNBROKEN_CAMPAIGN=1 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 600 tests/e2e/run/test_exact.py
 
-campaigns: campaign-exact $(ENGINES) servers schedulers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
+campaigns: campaign-exact $(ENGINES) servers hosts schedulers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
 	$(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 -m slow
 
 SEEDS ?= 1000:1300

@@ -128,7 +128,9 @@ def campaign(folder: Path, kills: int, seed: int) -> dict[str, Any]:
     killed, plain = folder / "killed", folder / "plain"
     killed.mkdir()
     plain.mkdir()
-    with Cluster(killed, [SCRIPT, killed], backend="static", workers=1, env=ENVIRONMENT) as cluster:
+    with Cluster(
+        killed, [SCRIPT, killed], backend="static", workers=1, env=ENVIRONMENT, loopback=True
+    ) as cluster:
         job = Campaign(killed, cluster, seed)
         hits = [job.strike() for _ in range(kills)]
         last = job.shown("training", 0).step + 5

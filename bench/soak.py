@@ -165,7 +165,7 @@ def soak(folder: Path, count: int, seed: int, limit_s: float) -> dict[str, objec
         list(WEIGHTS), list(WEIGHTS.values()), k=count - len(LAST_FAULTS)
     )
     env = {"TORTURE_SLEEP": "0.05", "TORTURE_INTERVAL": "2 steps"}
-    with Cluster(folder, [ROOT / SCRIPT, run, 10**6], workers=1, env=env) as cluster:
+    with Cluster(folder, [ROOT / SCRIPT, run, 10**6], workers=1, env=env, loopback=True) as cluster:
         job = Soak(cluster, run, seed)
         first, early = job.nodes[0], {}
         for number, kind in enumerate(kinds):

@@ -1,20 +1,12 @@
-# Build in the repository's root:
+# Adds unbroken to the image that your job already uses. Build in the repository's root:
 #
-#     docker build -f examples/kubernetes/Dockerfile -t unbroken-train:v1 .
-#
-# PyPI's torch for Linux includes the CUDA libraries. The node provides the driver.
-FROM python:3.11-slim-bookworm
+#     docker build -f examples/kubernetes/Dockerfile --build-arg IMAGE=my-training:v1 -t my-training:v1-unbroken .
+ARG IMAGE
+FROM ${IMAGE}
 
-COPY pyproject.toml constraints.txt README.md LICENSE /src/
-COPY unbroken /src/unbroken
-RUN pip install --no-cache-dir -c /src/constraints.txt "/src[torch,object]" && useradd --uid 1000 --create-home trainer
-
-ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia/lib64
+USER root
+COPY pyproject.toml README.md LICENSE /opt/unbroken/
+COPY unbroken /opt/unbroken/unbroken
+# `python` must be the job's own. Its torch and its trainer stay as they are.
+RUN python -m pip install --no-cache-dir /opt/unbroken
 USER 1000
-WORKDIR /home/trainer
-
-# Replace this with your own script.
-COPY examples/train_minimal.py train.py
-
-# No shell in between: the launcher must receive SIGTERM.
-ENTRYPOINT ["unbroken", "run"]

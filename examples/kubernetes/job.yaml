@@ -8,9 +8,9 @@ spec:
   completions: 3
   parallelism: 3
   backoffLimit: 100
-  # A launcher exits with 0 only when training is complete, so do not wait for pods that are still pending.
+  # Wait for the whole command on the pods that the job has without unbroken. The spare may still be pending.
   successPolicy:
-    rules: [{succeededCount: 1}]
+    rules: [{succeededIndexes: "0-1"}]
   podFailurePolicy:
     rules:
       - action: Ignore  # replace an evicted or deleted pod without counting it
@@ -24,7 +24,7 @@ spec:
       subdomain: train
       restartPolicy: Never
       terminationGracePeriodSeconds: 120  # above UNBROKEN_GRACE_S
-      securityContext: {runAsUser: 1000, runAsNonRoot: true}
+      securityContext: {runAsUser: 1000, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       affinity:  # one pod per machine, because verdicts and drains name the machine
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -32,9 +32,10 @@ spec:
               labelSelector: {matchLabels: {batch.kubernetes.io/job-name: train}}
       containers:
         - name: train
-          image: unbroken-train:v1
-          command: [unbroken, run]
-          args: [train.py, /runs/train]
+          image: my-training:v1-unbroken  # see the Dockerfile
+          command: [unbroken, run, --attach, /runs/train, --]
+          args: [torchrun, train.py, --output_dir, /runs/output]  # your command, unchanged
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           env:
             - {name: PET_NNODES, value: "2:2"}  # further pods are spares
             - {name: PET_NPROC_PER_NODE, value: "2"}
@@ -44,6 +45,11 @@ spec:
                 fieldRef:
                   fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
             - {name: PET_RDZV_CONF, value: "on_signal=leave,join_timeout=1800"}
+            - name: UNBROKEN_JOB_ID  # makes a replaced pod a restart
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+            - {name: HOME, value: /tmp}  # unless the image has a home for user 1000
             - {name: UNBROKEN_GRACE_S, value: "90"}
             - {name: UNBROKEN_FAILURE_DOMAIN, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: UNBROKEN_HEALTH_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
@@ -51,7 +57,7 @@ spec:
             - secretRef: {name: train, optional: true}  # credentials for buckets and trackers
           resources:
             requests: {cpu: "8"}
-            limits: {memory: 64Gi, nvidia.com/gpu: 2}  # the memory includes two snapshots and a peer's copies
+            limits: {memory: 64Gi, nvidia.com/gpu: 2}  # the memory includes three snapshots and a peer's copies
           volumeMounts:
             - {name: runs, mountPath: /runs}
             - {name: shm, mountPath: /dev/shm}

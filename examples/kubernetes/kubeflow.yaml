@@ -4,6 +4,7 @@ apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:
   name: unbroken
+  labels: {trainer.kubeflow.org/framework: torch}
 spec:
   mlPolicy: {numNodes: 2, torch: {}}
   template:
@@ -31,7 +32,7 @@ spec:
                 spec:
                   restartPolicy: Never
                   terminationGracePeriodSeconds: 120  # above UNBROKEN_GRACE_S
-                  securityContext: {runAsUser: 1000, runAsNonRoot: true}
+                  securityContext: {runAsUser: 1000, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
                   affinity:  # one pod per machine, because verdicts and drains name the machine
                     podAntiAffinity:
                       requiredDuringSchedulingIgnoredDuringExecution:
@@ -40,13 +41,20 @@ spec:
                           matchLabelKeys: [jobset.sigs.k8s.io/jobset-name]
                   containers:
                     - name: node
-                      image: unbroken-train:v1
-                      command: [unbroken, run]
+                      image: my-training:v1-unbroken  # see the Dockerfile
+                      securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
                       env:
                         - {name: PET_RDZV_CONF, value: "on_signal=leave,join_timeout=1800"}
+                        - name: UNBROKEN_JOB_ID  # makes a replaced pod a restart
+                          valueFrom:
+                            fieldRef:
+                              fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+                        - {name: HOME, value: /tmp}  # unless the image has a home for user 1000
                         - {name: UNBROKEN_GRACE_S, value: "90"}
                         - {name: UNBROKEN_FAILURE_DOMAIN, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
                         - {name: UNBROKEN_HEALTH_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+                      envFrom:
+                        - secretRef: {name: train, optional: true}  # credentials for buckets and trackers
                       volumeMounts:
                         - {name: runs, mountPath: /runs}
                         - {name: shm, mountPath: /dev/shm}
@@ -66,9 +74,24 @@ metadata:
 spec:
   runtimeRef: {name: unbroken, kind: TrainingRuntime}
   trainer:
-    args: [train.py, /runs/train]
+    # A TrainJob's command replaces the runtime's, so each job names unbroken itself.
+    command: [unbroken, run, --attach, /runs/train, --]
+    args: [torchrun, train.py, --output_dir, /runs/output]  # your command, unchanged
     numNodes: 2
     numProcPerNode: 2
     resourcesPerNode:
       requests: {cpu: "8"}
-      limits: {memory: 64Gi, nvidia.com/gpu: 2}  # the memory includes two snapshots and a peer's copies
+      limits: {memory: 64Gi, nvidia.com/gpu: 2}  # the memory includes three snapshots and a peer's copies
+---
+# torch's ports are not authenticated, so admit only this job's pods.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: train
+spec:
+  podSelector:
+    matchLabels: {jobset.sigs.k8s.io/jobset-name: train}
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {jobset.sigs.k8s.io/jobset-name: train}

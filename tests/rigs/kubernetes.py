@@ -1,8 +1,8 @@
 """A real Kubernetes API server and Job controller on a private network, and a stand-in for the
 kubelet.
 
-The stand-in runs a pod's command and environment as process 1 of a new host. It pulls no image and
-enforces no limit, user or policy.
+The stand-in runs a pod's command and environment as process 1 of a user's host. It pulls no image
+and enforces no limit or policy. The API server enforces the `restricted` Pod Security level.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from pathlib import Path
 
 import psutil
 
+from tests.rigs.file_server import FileServer
 from tests.rigs.hosts import TIMEOUT_S, Host, Network, require
 from tests.rigs.waiting import wait_until
 
@@ -76,6 +77,12 @@ class Kubernetes:
             "--leader-elect=false",
             "--secure-port=0",
         )
+        levels = [f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn")]
+        wait_until(
+            lambda: self.kubectl("label", "namespace", "default", *levels, check=False),
+            "the namespace",
+            every_s=1,
+        )
 
     def kubectl(self, *args: str | Path, body: object = None, check: bool = True) -> str:
         """Run kubectl, with `body` as JSON on its standard input."""
@@ -107,20 +114,18 @@ class Kubelet:
 
     Args:
         cluster: The API server.
-        volumes: A folder for each mount path.
-        workdir: Stands for the image's working directory.
+        server: Its folder stands for the volume at /runs, and for the image's working directory.
         env: Overrides the containers' variables.
     """
 
     def __init__(
         self,
         cluster: Kubernetes,
-        volumes: Mapping[str, Path],
-        workdir: Path,
+        server: FileServer,
         env: Mapping[str, str],
     ) -> None:
         self.pods: dict[str, Host] = {}
-        self._cluster, self._volumes, self._workdir, self._env = cluster, volumes, workdir, env
+        self._cluster, self._server, self._env = cluster, server, env
         self._kill_at_s: dict[str, float] = {}
 
     def until(self, condition: Callable[[], object], what: str) -> None:
@@ -156,13 +161,13 @@ class Kubelet:
             re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], word)
             for word in container["command"] + container.get("args", [])
         ]
-        for path in {
-            mount["mountPath"] for mount in container["volumeMounts"]
-        } & self._volumes.keys():
-            command = [re.sub(f"^{path}(?=/)", str(self._volumes[path]), word) for word in command]
+        command = [re.sub("^/runs(?=/)", str(self._server.folder), word) for word in command]
         self._cluster.post(name, "Binding", target={"name": fields["spec.nodeName"]})
-        self.pods[name] = self._cluster.network.add(
-            pod["spec"]["hostname"], command, {**env, **self._env}, self._workdir
+        self.pods[name] = self._server.add_host(
+            pod["spec"]["hostname"],
+            command=command,
+            env={**env, **self._env},
+            cwd=self._server.folder,
         )
         self._report(pod, "Running", {"running": {}})
 
@@ -199,6 +204,6 @@ class Kubelet:
 @contextlib.contextmanager
 def kubernetes_cluster(folder: Path) -> Iterator[Kubernetes]:
     """Start the servers in an empty folder, and print their logs and the pods' output on exit."""
-    require("kube-apiserver", "kube-controller-manager", "kubectl", "etcd", "openssl")
+    require("kube-apiserver", "kube-controller-manager", "kubectl", "etcd", "openssl", "mfsmaster")
     with Network(folder, {"KUBECONFIG": f"{folder}/config"}) as network:
         yield Kubernetes(folder, network)

@@ -122,7 +122,9 @@ def spared_job(folder: Path, *flags: str, env: dict[str, str]) -> Iterator[Spare
     run = folder / "run"
     with (
         HTTPServer(("127.0.0.1", 0), Exporter) as exporter,
-        Cluster(folder, [SCRIPT, run], backend="static", workers=1, env=env) as cluster,
+        Cluster(
+            folder, [SCRIPT, run], backend="static", workers=1, env=env, loopback=True
+        ) as cluster,
     ):
         exporter.errors, exporter.degrading = itertools.count(0, 400), None
         threading.Thread(target=exporter.serve_forever, args=(0.05,), daemon=True).start()

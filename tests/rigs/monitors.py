@@ -1,14 +1,14 @@
-"""Health monitors without a job, and an isolated network of namespaces whose links can
+"""Health monitors without a job, and an isolated network of hosts whose links can
 be degraded.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -17,6 +17,7 @@ import msgspec
 import psutil
 
 from tests.rigs.hardware import write_node
+from tests.rigs.hosts import PATH, Network
 from tests.rigs.nodes import Cluster
 from tests.rigs.paths import SCRIPTS
 from unbroken.cluster.health.monitor import NodeMonitor
@@ -115,52 +116,45 @@ def _is_agent(pid: int) -> bool:
 class Fabric(contextlib.ExitStack):
     """Three nodes on two switches.
 
-    Node N has the address 10.78.R.(N + 1) on `railR`. Needs root, iproute2 and nftables.
+    Node N has the address 10.78.R.(N + 2) on `ethR`. Needs root, iproute2 and nftables.
     """
 
-    MASTER = "10.78.0.1"
+    MASTER = "10.78.0.2"
 
     def __enter__(self) -> Fabric:
         with contextlib.ExitStack() as undo:
-            for node in ("switch", 0, 1, 2):
-                subprocess.run(["ip", "netns", "add", self._space(node)], check=True)
-                undo.callback(
-                    subprocess.run, ["ip", "netns", "del", self._space(node)], check=False
+            logs = Path(undo.enter_context(tempfile.TemporaryDirectory()))
+            network = undo.enter_context(Network(logs, {}))
+            self._switch = network.head
+            self.hosts = [network.add(f"host{node}") for node in range(3)]
+            self._ports = [(network.port_of(host), f"to-{host.name}") for host in self.hosts]
+            self._run("switch", "ip link add name eth1 up type bridge")
+            for node, host in enumerate(self.hosts):
+                port = self._ports[node][1]
+                wire = (
+                    f"ip link add {port} netns {self._switch.init.pid} type veth peer name eth1 "
+                    f"netns {host.init.pid}"
                 )
-                self._run(node, "ip link set lo up")
-            for rail in range(2):
-                self._run("switch", f"ip link add name switch{rail} up type bridge")
-                for node in range(3):
-                    peer = f"peer name rail{rail} netns {self._space(node)}"
-                    self._run(
-                        "switch",
-                        f"ip link add name port{rail}{node} up master switch{rail} type veth "
-                        f"{peer}",
-                    )
-                    self._run(node, f"ip addr add {self.address(node, rail)}/24 dev rail{rail}")
-                    self._run(node, f"ip link set rail{rail} up")
+                subprocess.run(wire.split(), env={"PATH": PATH}, check=True)
+                self._run("switch", f"ip link set {port} master eth1 up")
+                self._run(node, f"ip addr add {self.address(node, 1)}/24 dev eth1")
+                self._run(node, "ip link set eth1 up")
+                for rail in range(2):
                     self._limit(node, rail, RATE_MBIT)
             self.push(undo.pop_all())
         return self
 
     @staticmethod
     def address(node: int, rail: int) -> str:
-        return f"10.78.{rail}.{node + 1}"
-
-    def prefix(self, node: int | str) -> list[str]:
-        return ["ip", "netns", "exec", self._space(node)]
+        return f"10.78.{rail}.{node + 2}"
 
     def count_transfers(self, source: int, target: int) -> None:
         """Count the bytes that the agent on `source` sends to `target`, on each rail.
 
         Its listening ports identify them.
         """
-        pid = next(
-            pid
-            for pid in self._output(source, f"ip netns pids {self._space(source)}").split()
-            if _is_agent(int(pid))
-        )
-        ports = re.findall(rf":(\d+) .*pid={pid},", self._output(source, "ss -Hltnp"))
+        pid = next(pid for pid, one in self.hosts[source].processes().items() if _is_agent(one.pid))
+        ports = re.findall(rf":(\d+) .*pid={pid},", self._run(source, "ss -Hltnp"))
         self._run(source, "nft add table ip sent")
         self._run(source, "nft add chain ip sent out { type filter hook output priority 0 ; }")
         for rail in range(2):
@@ -174,7 +168,7 @@ class Fabric(contextlib.ExitStack):
         """Return the counts of `count_transfers`, by rail."""
         return [
             int(count)
-            for count in re.findall(r"bytes (\d+)", self._output(source, "nft list table ip sent"))
+            for count in re.findall(r"bytes (\d+)", self._run(source, "nft list table ip sent"))
         ]
 
     def start_job(self, folder: Path, env: dict[str, str]) -> Cluster:
@@ -183,15 +177,12 @@ class Fabric(contextlib.ExitStack):
         Node N copies those of node N + 1.
         """
         env = env | {"MONITORED_INTERVAL": "2 steps", "MONITORED_UNIT_S": "0.1"}
-        script, spaces = (
-            [SCRIPTS / "monitored_run.py", folder / "run"],
-            [self._space(node) for node in range(3)],
-        )
+        script = [SCRIPTS / "monitored_run.py", folder / "run"]
         cluster = self.enter_context(
-            Cluster(folder, script, backend="static", workers=1, spaces=spaces, env=env)
+            Cluster(folder, script, backend="static", workers=1, hosts=self.hosts, env=env)
         )
         for node in range(3):
-            cluster.start(node, f"--master-addr={self.MASTER}", nodes=3)
+            cluster.start(node, nodes=3)
         return cluster
 
     def degrade(self, node: int, rail: int, fault: str) -> None:
@@ -205,20 +196,14 @@ class Fabric(contextlib.ExitStack):
         self._run(
             "switch",
             "nft add chain netdev faults loss { type filter hook ingress device "
-            f"port{rail}{node} priority 0 ; }}",
+            f"{self._ports[node][rail]} priority 0 ; }}",
         )
         self._run("switch", "nft add rule netdev faults loss numgen random mod 100 < 5 drop")
 
     def _limit(self, node: int, rail: int, mbit: int) -> None:
         self._run(
-            node, f"tc qdisc replace dev rail{rail} root tbf rate {mbit}mbit burst 128k limit 4m"
+            node, f"tc qdisc replace dev eth{rail} root tbf rate {mbit}mbit burst 128k limit 4m"
         )
 
-    def _space(self, node: int | str) -> str:
-        return f"unbroken-fabric-{os.getpid()}-{node}"
-
-    def _output(self, node: int, command: str) -> str:
-        return subprocess.check_output([*self.prefix(node), *command.split()], text=True)
-
-    def _run(self, node: int | str, command: str) -> None:
-        subprocess.run([*self.prefix(node), *command.split()], check=True)
+    def _run(self, node: int | str, command: str) -> str:
+        return (self._switch if node == "switch" else self.hosts[node]).run(*command.split())

@@ -1,6 +1,4 @@
-"""Jobs of several nodes on one machine: launchers on loopback, or in network namespaces with host
-names of their own.
-"""
+"""Jobs of several nodes, on separate hosts that share only a file server."""
 
 from __future__ import annotations
 
@@ -12,43 +10,39 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from operator import itemgetter
 from pathlib import Path
 
 import psutil
 
+from tests.rigs.file_server import shared_folder
+from tests.rigs.hosts import Host
 from tests.rigs.launch import fault_environment, start_job
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_for_exit, wait_until
-from tests.rigs.warm import CHECKOUT, search_path
+from tests.rigs.warm import CHECKOUT, WarmProcess, search_path
 
 TIMEOUT_S = 240
-FIRST_ADDRESS = "10.77.0.1"
 
 
-@contextlib.contextmanager
-def namespaces(count: int = 2) -> Iterator[list[str]]:
-    """Network namespaces on a bridge in one more namespace, with no route anywhere else."""
-    switch, *names = [f"unbroken-{os.getpid()}-{index}" for index in range(count + 1)]
-    commands = [f"netns add {switch}", f"-n {switch} link add name hub up type bridge"]
-    for index, name in enumerate(names, 1):
-        commands += [
-            f"netns add {name}",
-            f"-n {switch} link add port{index} type veth peer name wire netns {name}",
-        ]
-        commands += [f"-n {switch} link set port{index} master hub up"]
-        commands += [
-            f"-n {name} addr add 10.77.0.{index}/24 dev wire",
-            f"-n {name} link set wire up",
-            f"-n {name} link set lo up",
-        ]
-    try:
-        for command in commands:
-            subprocess.run(["ip", *command.split()], check=True)
-        yield names
-    finally:
-        for name in (*names, switch):
-            subprocess.run(["ip", "netns", "del", name], check=False)
+class HostProcess:
+    """What tests ask of a `Popen(["python", *command])`, for a warm process on a host."""
+
+    def __init__(self, host: Host, command: list[str], env: dict[str, str], folder: Path) -> None:
+        (pid_file := folder / "pid").touch()
+        env = (
+            os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": search_path(), "HOME": "/run"} | env
+        )
+        enter = ["-m", "tests.rigs.enter_host", host.init.pid, host.user, pid_file]
+        outer = WarmProcess([*map(str, enter + command)], env, folder)
+        self.poll, self.wait = outer.poll, outer.wait
+        wait_until(lambda: pid_file.read_text() or self.poll() is not None, "the start", TIMEOUT_S)
+        assert pid_file.read_text(), outer.communicate()[1]
+        self.pid = int(pid_file.read_text())
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
 
 
 def signal_all(processes, number: int) -> None:
@@ -60,17 +54,31 @@ def signal_all(processes, number: int) -> None:
 class Node:
     """One launcher.
 
-    It has a runtime directory of its own, by which its detached agent is found too.
+    It has a runtime directory of its own, by which its detached agent is found too. `command`
+    replaces `unbroken run`. On a `host`, it must begin with this interpreter.
     """
 
     def __init__(
-        self, folder: Path, args: list[str], env: dict[str, str], command: list[str] | None = None
+        self,
+        folder: Path,
+        args: list[str],
+        env: dict[str, str],
+        command: list[str] | None = None,
+        host: Host | None = None,
     ) -> None:
         folder.mkdir()
-        self.index = 0
+        self.index, self.host, self.folder = 0, host, folder
         self._err = folder / "err"
-        self._runtime = tempfile.mkdtemp(prefix="ub", dir="/tmp")
+        root = "" if host is None else f"/proc/{host.init.pid}/root"
+        self._runtime_here = tempfile.mkdtemp(prefix="ub", dir=f"{root}/tmp")
+        self._runtime = self._runtime_here.removeprefix(root)
         env = env | {"XDG_RUNTIME_DIR": self._runtime}
+        if host is not None:
+            for path in (folder, self._runtime_here):
+                os.chown(path, host.user, host.user)
+            program = command[1:] if command else ["-m", "unbroken", "run"]
+            self.process = HostProcess(host, [*program, *args], env, folder)
+            return
         if command is None:
             self.process = start_job(*args, env=env, folder=folder)
             return
@@ -129,16 +137,23 @@ class Node:
         self.kill()
         print(
             f"--- {self._err}\n{self.stderr}",
-            *(log.read_text() for log in Path(self._runtime).glob("*/*.log")),
+            *(log.read_text() for log in Path(self._runtime_here).glob("*/*.log")),
             sep="\n",
         )
-        shutil.rmtree(self._runtime)
+        shutil.rmtree(self._runtime_here, ignore_errors=True)
 
 
 class Cluster(contextlib.ExitStack):
     """Starts nodes, and ends them on exit.
 
-    `backend` is "c10d" or "static"; `spaces` are the names of `namespaces()`.
+    Node N runs without privileges on the host `hostN`. Until the exit, `folder` is on their file
+    server, and the nodes see no other file of the test.
+
+    Args:
+        backend: "c10d" or "static".
+        hosts: Use these, and no file server.
+        loopback: Run all launchers on this host, which needs no root. That is for `make test`, for
+            benchmarks, and for tests with a server of their own.
     """
 
     def __init__(
@@ -149,24 +164,29 @@ class Cluster(contextlib.ExitStack):
         backend="c10d",
         workers=2,
         faults=(),
-        spaces=None,
+        hosts=(),
+        loopback=False,
         torchrun=False,
         env=None,
     ) -> None:
         super().__init__()
         self.script, self.port = [str(word) for word in script], reserve_port()
-        self._folder, self._backend, self._workers, self._spaces, self._torchrun = (
-            folder,
-            backend,
-            workers,
-            spaces,
-            torchrun,
-        )
-        self._fault_log = folder / "faults"
-        self._env = fault_environment(faults, self._fault_log) | (env or {})
+        self._folder, self._backend, self._workers = folder, backend, workers
+        self._torchrun, self._is_loopback = torchrun, loopback
+        self._hosts = dict(enumerate(hosts))
+        self._faults, self._env = faults, env or {}
+        self._struck: dict[str, Node] = {}
         self._started: list[Node] = []
-        # By node index: a command that runs the launcher inside its namespace.
-        self.wrappers: dict[int, list[str]] = {}
+        if not (loopback or hosts):
+            self.server = self.enter_context(shared_folder(folder))
+            self._folder = self.server.network.folder
+
+    def host(self, index: int) -> Host:
+        """Return a node's host. It is booted if it is not running."""
+        old = self._hosts.get(index)
+        if old is None or old.process.poll() is not None:
+            self._hosts[index] = self.server.add_host(f"host{index}", address=old and old.address)
+        return self._hosts[index]
 
     def start(
         self,
@@ -177,7 +197,7 @@ class Cluster(contextlib.ExitStack):
         env: dict | None = None,
     ) -> Node:
         """Start a node. With c10d the first one becomes node 0, so it is waited for."""
-        host = FIRST_ADDRESS if self._spaces else "127.0.0.1"
+        host = "127.0.0.1" if self._is_loopback else self.host(0).address
         meeting = {
             "c10d": f"--rdzv-backend c10d --rdzv-endpoint {host}:{self.port}",
             "static": f"--node-rank {index} --master-addr {host} --master-port {self.port}",
@@ -188,33 +208,7 @@ class Cluster(contextlib.ExitStack):
             *map(str, script or self.script),
         ]
         command = [sys.executable, "-m", "torch.distributed.run"] if self._torchrun else None
-        if self._spaces:
-            enter = [
-                "ip",
-                "netns",
-                "exec",
-                self._spaces[index],
-                "unshare",
-                "--uts",
-                "sh",
-                "-c",
-                f'hostname host{index}; exec "$@"',
-                "sh",
-            ]
-            command = [
-                *enter,
-                *self.wrappers.get(index, ()),
-                sys.executable,
-                "-m",
-                "unbroken",
-                "run",
-            ]
-        node = Node(
-            self._folder / f"launch-{len(self._started)}", args, self._env | (env or {}), command
-        )
-        node.index = index
-        self._started.append(node)
-        self.callback(node.close)
+        node = self.launch(index, args, env, command)
         if index == 0 and nodes != 1 and self._backend == "c10d" and not self._torchrun:
             self.until(
                 lambda: any(
@@ -225,19 +219,47 @@ class Cluster(contextlib.ExitStack):
             )
         return node
 
+    def launch(
+        self, index: int, args: list, env: dict | None = None, command: list[str] | None = None
+    ) -> Node:
+        """Start a node with exactly these arguments."""
+        folder = self._folder / f"launch-{len(self._started)}"
+        env = fault_environment(self._faults, folder / "faults") | self._env | (env or {})
+        host = None if self._is_loopback else self.host(index)
+        node = Node(folder, [*map(str, args)], env, command, host)
+        node.index = index
+        self._started.append(node)
+        self.callback(node.close)
+        return node
+
     def until(self, condition, what: str) -> None:
         """Wait for a condition, but not after all launchers have exited."""
         wait_until(
             lambda: condition() or all(node.process.poll() is not None for node in self._started),
             what,
             TIMEOUT_S,
+            every_s=0.005 if self._is_loopback else 0.1,
         )
         assert condition(), what
 
     def wait_for_faults(self, count: int) -> dict:
-        """Wait until this many faults were injected, and return the last."""
-        self.until(
-            lambda: self._fault_log.exists() and self._fault_log.read_text().count("\n") >= count,
-            f"fault {count}",
+        """Wait until this many faults were injected, and return the last.
+
+        Its `pid` is the one that this process sees, or None if that process has left its host.
+        """
+        self.until(lambda: len(self._fault_lines()) >= count, f"fault {count}")
+        line = self._fault_lines()[count - 1]
+        fault, host = json.loads(line), self._struck[line].host
+        if host is not None:
+            fault["pid"] = getattr(host.processes().get(fault["pid"]), "pid", None)
+        return fault
+
+    def _fault_lines(self) -> list[str]:
+        """The hosts' monotonic clocks differ, so the steps give the order."""
+        for node in self._started:
+            with contextlib.suppress(FileNotFoundError):
+                lines = (node.folder / "faults").read_text().split("\n")[:-1]
+                self._struck |= dict.fromkeys(lines, node)
+        return sorted(
+            self._struck, key=lambda line: itemgetter("generation", "step")(json.loads(line))
         )
-        return json.loads(self._fault_log.read_text().splitlines()[count - 1])

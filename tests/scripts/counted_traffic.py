@@ -19,7 +19,7 @@ def sent_bytes():
     if not dist.is_initialized():
         return 0
     dist.barrier()
-    return int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text())
+    return int(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text())
 
 
 def per_step(counts):

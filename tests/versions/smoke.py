@@ -71,7 +71,10 @@ def test_a_run_resumes_with_tf32_and_is_exported(directory: Path, tmp_path: Path
 def test_follow_on_two_nodes_equals_plain_ddp(tmp_path: Path) -> None:
     kill = {"at": "step.forward", "step": 6, "rank": 3, "generation": 0}
     with Cluster(
-        tmp_path, ["-m", "tests.scripts.plain_loops", "ddp", tmp_path / "run"], faults=[kill]
+        tmp_path,
+        ["-m", "tests.scripts.plain_loops", "ddp", tmp_path / "run"],
+        faults=[kill],
+        loopback=True,
     ) as cluster:
         assert [node.wait() for node in [cluster.start(0), cluster.start(1)]] == [0, 0]
     assert (tmp_path / "launch-0" / "out").read_text().splitlines()[-1] == "same bits"

@@ -12,15 +12,19 @@ from tests.rigs.nodes import signal_all
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
-def start_in_order(cluster, count, size, *flags):
+def start_in_order(cluster, count, size, *flags, envs=None):
     """Start launchers so that the first ones get the ranks.
 
     Returns the members by index, then the spares.
     """
     members = int(size.split(":")[1])
-    nodes = [cluster.start(index, *flags, nodes=size) for index in range(members)]
+
+    def start(index):
+        return cluster.start(index, *flags, nodes=size, env=envs and envs[index])
+
+    nodes = [start(index) for index in range(members)]
     cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
-    spares = [cluster.start(index, *flags, nodes=size) for index in range(members, count)]
+    spares = [start(index) for index in range(members, count)]
     cluster.until(lambda: all("waits as a spare" in node.stderr for node in spares), "spares")
     return sorted(nodes, key=lambda node: node.stderr.partition(": ranks ")[2][0]) + spares
 
@@ -41,7 +45,7 @@ def test_I13_a_spare_replaces_the_leader_and_the_job_shrinks_and_grows(tmp_path,
         assert "node 0 of 3" in nodes[3].stderr
         nodes[3].kill()
         worker = halted(cluster, tmp_path, 3)
-        back = cluster.start(4, nodes="2:3")  # binds the endpoint, and must find the present leader
+        back = cluster.start(0, nodes="2:3")  # binds the endpoint, and must find the present leader
         cluster.until(
             lambda: all("the job grows from 2 to 3" in node.stderr for node in nodes[1:3]),
             "a planned stop",
@@ -56,25 +60,22 @@ def test_I13_a_spare_replaces_the_leader_and_the_job_shrinks_and_grows(tmp_path,
 
 
 @contextlib.contextmanager
-def frozen(node):
-    processes = node.freeze()
+def frozen(nodes):
+    processes = nodes[0].freeze()
     yield
     signal_all(processes, signal.SIGCONT)
 
 
-def cut_off_the_leader(tmp_path, whole, outage, wrappers=(), **options):  # noqa: F811
-    """A spare must replace the leader during `outage(leader)`.
+def cut_off_the_leader(tmp_path, whole, outage, envs=None):  # noqa: F811
+    """A spare must replace the leader during `outage(nodes)`.
 
     The old leader then becomes a spare, and the run ends exactly.
     """
     faults = fault("stop", 1, 5, 0), fault("stop", 0, 12, 1)
-    with job(
-        tmp_path, *faults, workers=1, env={"UNBROKEN_NODE_TIMEOUT_S": "18"}, **options
-    ) as cluster:
-        cluster.wrappers.update(enumerate(wrappers))
-        nodes = start_in_order(cluster, 3, "2:2")
+    with job(tmp_path, *faults, workers=1, env={"UNBROKEN_NODE_TIMEOUT_S": "18"}) as cluster:
+        nodes = start_in_order(cluster, 3, "2:2", envs=envs)
         worker = leased(cluster, tmp_path, 1)
-        with outage(nodes[0]):
+        with outage(nodes):
             worker.resume()
             worker = halted(cluster, tmp_path, 2)
         cluster.until(lambda: "waits as a spare" in nodes[0].stderr, "the old leader follows")

@@ -5,8 +5,6 @@ Each run must end in the bits of one uninterrupted process.
 
 from __future__ import annotations
 
-import os
-import shutil
 import signal
 
 import psutil
@@ -14,7 +12,7 @@ import pytest
 
 import unbroken
 from tests.rigs.journals import journal
-from tests.rigs.nodes import Cluster, namespaces, signal_all
+from tests.rigs.nodes import Cluster, signal_all
 from tests.rigs.paths import ROOT
 from tests.rigs.torture_runs import SCRIPT, reference
 from unbroken.planner.ledger import read_ledger
@@ -108,17 +106,12 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
 
 
 def test_I13_two_launchers_survive_a_worker_each_node_and_a_move_to_one_node(tmp_path, whole):
-    lose_worker_then_each_node_then_all(tmp_path, whole)
+    lose_worker_then_each_node_then_all(tmp_path, whole, loopback=True)
 
 
-@pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("ip"), reason="network namespaces need root and iproute2"
-)
-def test_I13_the_same_in_network_namespaces_where_the_lease_must_expire(tmp_path, whole):
-    with namespaces() as spaces:
-        assert "whose lease expired" in lose_worker_then_each_node_then_all(
-            tmp_path, whole, spaces=spaces, backend="static"
-        )
+def test_I13_the_same_on_separate_hosts_where_the_lease_must_expire(tmp_path, whole):
+    said = lose_worker_then_each_node_then_all(tmp_path, whole, backend="static")
+    assert "whose lease expired" in said
 
 
 def test_a_failed_collective_a_hang_and_dead_agents_on_either_node(tmp_path, whole):
@@ -151,7 +144,12 @@ def test_plain_torchrun_restarts_from_memory_and_takes_a_new_node(tmp_path, whol
     # Without it, torchrun itself cannot admit a new node.
     env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     with job(
-        tmp_path, fault("kill", 3, 8, 0), fault("stop", 2, 17, 1), torchrun=True, env=env
+        tmp_path,
+        fault("kill", 3, 8, 0),
+        fault("stop", 2, 17, 1),
+        torchrun=True,
+        env=env,
+        loopback=True,
     ) as cluster:
         nodes = [
             cluster.start(
@@ -186,7 +184,7 @@ def test_I16_a_frozen_job_that_wakes_after_a_takeover_commits_nothing(tmp_path, 
         old = cluster.start(0, nodes=1)
         halted(cluster, tmp_path, 1)
         frozen = old.freeze()
-        assert cluster.start(0, nodes=1).wait() == 0
+        assert cluster.start(1, nodes=1).wait() == 0
         log = sorted((tmp_path / "run/runs/main/log").glob("*.json"))
         signal_all(frozen, signal.SIGCONT)
         assert old.wait() == 4
@@ -218,7 +216,7 @@ def test_nodes_with_different_run_folders_get_one_error_that_names_the_node(tmp_
 
 @pytest.mark.parametrize(
     ("index", "words"),
-    [(0, "node 1 of 2 did not join"), (1, "could not reach node 0 at 127.0.0.1")],
+    [(0, "node 1 of 2 did not join"), (1, "could not reach node 0 at 10.78.0.2")],
 )
 def test_I11_a_node_that_stays_alone_says_what_it_waited_for(tmp_path, index, words):
     with job(tmp_path, backend="static") as cluster:

@@ -202,7 +202,9 @@ def test_I13_standbys_of_a_sharded_model_load_no_whole_tensors(tmp_path):
 
 @pytest.mark.real
 def test_I13_the_standby_and_the_agent_of_a_spare_replace_a_node(tmp_path, whole):  # noqa: F811
-    with job(tmp_path, fault("stop", 1, 7, 0), fault("stop", 0, 12, 1), workers=1) as cluster:
+    with job(
+        tmp_path, fault("stop", 1, 7, 0), fault("stop", 0, 12, 1), workers=1, loopback=True
+    ) as cluster:
         nodes = start_in_order(cluster, 3, "2:2", "--standby", "1")
         halted(cluster, tmp_path, 1)
         cluster.until(lambda: "a hot standby for" in nodes[2].stderr, "the spare's standby")

@@ -13,6 +13,7 @@ import pytest
 from tests.e2e.cluster.test_elastic import start_in_order
 from tests.rigs.attached import Job
 from tests.rigs.host_limits import MemoryGroup
+from tests.rigs.hosts import inner_pid
 from tests.rigs.launched import WARM
 from tests.rigs.nodes import Cluster
 
@@ -93,7 +94,7 @@ def assert_finished_by(standbys, folder):
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
     with cluster_in(
-        folder := tmp_path_factory.mktemp("plain"), workers=3, torchrun=True
+        folder := tmp_path_factory.mktemp("plain"), workers=3, torchrun=True, loopback=True
     ) as cluster:
         assert cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", nodes=1).wait() == 0
     return logs(folder)
@@ -110,7 +111,7 @@ def test_I19_standbys_on_three_nodes_follow_a_kill_and_with_the_spare_the_loss_o
         os.kill(*titled(nodes, "(rank 1)"), signal.SIGKILL)
         cluster.until(lambda: len(titled(nodes, "(rank ") & first) == 3, "the promotion")
         (tmp_path / "hold-4").unlink()
-        second = waiting(cluster, nodes, 12)
+        second = set(map(inner_pid, waiting(cluster, nodes, 12)))
         nodes[0].kill()
         (tmp_path / "hold-8").unlink()
         assert [node.wait() for node in nodes[1:]] == [0, 0, 0]
@@ -122,7 +123,7 @@ def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_i
     tmp_path, plain
 ):
     (tmp_path / "hold-4").touch()
-    with cluster_in(tmp_path, "tracker", workers=3) as cluster:
+    with cluster_in(tmp_path, "tracker", workers=3, loopback=True) as cluster:
         node = cluster.start(0, *flags(tmp_path), nodes=1)
         # By then the barrier would have timed out.
         standbys = waiting(cluster, [node], 2, "for the other standbys")

@@ -19,7 +19,9 @@ def restarts(node):
 
 @pytest.mark.real
 def test_I13_survivors_stay_when_a_worker_dies_and_then_the_node_of_rank_0(tmp_path, whole):  # noqa: F811
-    with job(tmp_path, fault("kill", 2, 5, 0), fault("stop", 0, 12, 1), workers=2) as cluster:
+    with job(
+        tmp_path, fault("kill", 2, 5, 0), fault("stop", 0, 12, 1), workers=2, loopback=True
+    ) as cluster:
         nodes = start_in_order(cluster, 3, "2:2", "--survivors", "stay")
         leased(cluster, tmp_path, 2)
         nodes[0].kill()

@@ -1,4 +1,4 @@
-"""Health monitoring of real launches, and of degraded links between network namespaces."""
+"""Health monitoring of real launches, and of degraded links between hosts."""
 
 import json
 import os
@@ -68,9 +68,9 @@ def test_a_straggler_is_named_and_causes_one_snapshot_and_a_crash_keeps_its_tele
         )
         (slow,) = blamed(run, "straggler")
         times = health(run).rank_times
-        assert slow.endswith("-1") and times[0].collective_s > times[3].collective_s
+        assert slow == "host1" and times[0].collective_s > times[3].collective_s
         assert "rank 3" in status(run) and f"without {slow}: too few nodes" in status(run)
-        os.kill(int((tmp_path / "rank3.pid").read_text()), signal.SIGKILL)
+        nodes[1].host.processes()[int((tmp_path / "rank3.pid").read_text())].kill()
         cluster.until(lambda: list(run.glob("health/nodes/*/failure-*.csv")), "preserved telemetry")
         cluster.until(lambda: "running: generation 1" in status(run), "the restart")
         nodes[0].process.send_signal(signal.SIGTERM)
@@ -163,7 +163,7 @@ def test_preflight_names_the_node_with_a_slow_link():
         ]
         commands = [
             [
-                *fabric.prefix(n),
+                *fabric.hosts[n].enter,
                 "env",
                 f"UNBROKEN_HEALTH_NODE=host{n}",
                 *command,

@@ -1,6 +1,6 @@
 """The example manifests on a real API server and Job controller.
 
-Their pods run as local processes, with one worker each.
+Their pods run on separate hosts, with one worker each.
 """
 
 import json
@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from tests.e2e.cluster.test_nodes import STEPS, assert_exact, fault, whole  # noqa: F401
+from tests.rigs.file_server import FileServer
 from tests.rigs.journals import journal
 from tests.rigs.kubernetes import Kubelet, kubernetes_cluster
 from tests.rigs.paths import ROOT
@@ -21,6 +22,15 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 def cluster(tmp_path_factory):
     with kubernetes_cluster(tmp_path_factory.mktemp("kubernetes")) as started:
         yield started
+
+
+@pytest.fixture
+def server(cluster, tmp_path, tmp_path_factory):
+    started = FileServer(cluster.network, tmp_path, tmp_path_factory.mktemp("server"))
+    with started.mounted_here():
+        yield started
+        cluster.network.kill_hosts()
+    started.stop()
 
 
 def manifest(name):
@@ -43,17 +53,25 @@ def job_of(jobset):
 
 
 def test_the_job_of_the_kubeflow_runtime_is_valid(cluster):
-    runtime, _ = manifest("kubeflow.yaml")
+    runtime, _, policy = manifest("kubeflow.yaml")
     (group,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
     spec = group["template"]["spec"] | {"completions": 2, "suspend": True}
     cluster.create(
-        {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "kubeflow"}, "spec": spec}
+        {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "kubeflow"}, "spec": spec},
+        policy,
     )
     assert len(cluster.get("job", "kubeflow")["spec"]["podFailurePolicy"]["rules"]) == 3
 
 
 @pytest.mark.parametrize(("name", "index"), [("job.yaml", 0), ("jobset.yaml", 1)])
-def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(cluster, tmp_path, whole, name, index):  # noqa: F811
+def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(
+    cluster,
+    server,
+    tmp_path,
+    whole,  # noqa: F811
+    name,
+    index,
+):
     job, *others = manifest(name)
     job = job_of(job) if job["kind"] == "JobSet" else job
     cluster.kubectl("delete", "networkpolicies", "--all")
@@ -61,8 +79,8 @@ def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(cluster, tmp_path, w
     size, log = job["spec"]["completions"], tmp_path / "faults"
     (tmp_path / "run").symlink_to("train")
     (tmp_path / "train.py").write_text(
-        f"import runpy, sys\nsys.argv += ['{STEPS}']\nrunpy.run_path('{ROOT / SCRIPT}', None, "
-        "'__main__')"
+        f"import runpy, sys\nsys.argv[1:] = ['train', '{STEPS}']\n"
+        f"runpy.run_path('{ROOT / SCRIPT}', None, '__main__')"
     )
     faults = json.dumps([fault("stop", 0, 5, 0), fault("stop", 0, 12, 1)])
     env = {
@@ -71,7 +89,7 @@ def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(cluster, tmp_path, w
         "UNBROKEN_FAULT_LOG": str(log),
         "UNBROKEN_HANG_TIMEOUT": "1h",
     }
-    kubelet = Kubelet(cluster, {"/runs": tmp_path}, tmp_path, env)
+    kubelet = Kubelet(cluster, server, env)
 
     def halt(count, pods):
         kubelet.until(
@@ -106,6 +124,7 @@ def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(cluster, tmp_path, w
     assert not status().keys() & {"succeeded", "failed"}
     resume()
     kubelet.until(lambda: "completionTime" in status(), "the Job is complete")
+    assert status()["completedIndexes"] in ("0,1", "0-2"), "it has waited for both commands"
     assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(
         range(1, STEPS + 1)
     )

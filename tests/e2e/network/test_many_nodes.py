@@ -1,18 +1,16 @@
-"""Sixteen real launchers, each in a network namespace."""
+"""Sixteen real launchers, each on a host of its own."""
 
 import pytest
 
 from tests.e2e.cluster.test_elastic import leased
 from tests.e2e.cluster.test_nodes import assert_exact, fault, job, starts, whole  # noqa: F401
-from tests.rigs.hosts import require
-from tests.rigs.nodes import namespaces
 from tests.rigs.warm import search_path
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 AS_IN_A_LARGE_JOB = """
 import sys
-if sys.orig_argv[1:4] == ["-m", "unbroken", "run"]:
+if "unbroken.cluster.launch" in sys.orig_argv:  # the process that the launchers are forked from
     from unbroken.cluster.leader import mailbox
     mailbox.MAX_LISTED_NODES, mailbox.NUM_DEPUTIES = 4, 4
 """
@@ -20,7 +18,6 @@ if sys.orig_argv[1:4] == ["-m", "unbroken", "run"]:
 
 
 def test_I13_four_nodes_are_lost_at_once_with_the_leader_and_a_deputy(tmp_path, whole, monkeypatch):  # noqa: F811
-    require()
     # All nodes import torch on the same few cores.
     monkeypatch.setattr("tests.rigs.nodes.TIMEOUT_S", 900)
     (tmp_path / "site").mkdir()
@@ -32,10 +29,7 @@ def test_I13_four_nodes_are_lost_at_once_with_the_leader_and_a_deputy(tmp_path, 
     }
     flags = ["--rdzv-conf=last_call_timeout=400,join_timeout=900"]
     options = {"backend": "static", "workers": 1, "env": env | {"UNBROKEN_HEALTH": "false"}}
-    with (
-        namespaces(16) as spaces,
-        job(tmp_path, fault("stop", 0, 5, 0), spaces=spaces, **options) as cluster,
-    ):
+    with job(tmp_path, fault("stop", 0, 5, 0), **options) as cluster:
         nodes = [cluster.start(index, *flags, nodes="12:16") for index in range(16)]
         leased(cluster, tmp_path, 1)
         lost = [nodes.pop(index) for index in (10, 7, 1, 0)]

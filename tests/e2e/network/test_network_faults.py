@@ -8,7 +8,6 @@ import os
 import random
 import signal
 import socket
-import subprocess
 import time
 
 import psutil
@@ -19,8 +18,7 @@ from tests.contract.test_register import etcd  # noqa: F401
 from tests.e2e.cluster.test_elastic import cut_off_the_leader, frozen, start_in_order
 from tests.e2e.cluster.test_nodes import assert_exact, events, fault, halted, job, starts, whole  # noqa: F401
 from tests.rigs.certificates import tls_folder
-from tests.rigs.hosts import require
-from tests.rigs.nodes import Cluster, namespaces
+from tests.rigs.nodes import Cluster
 from tests.rigs.paths import ROOT
 from tests.rigs.torture_runs import SCRIPT, reference
 from tests.rigs.warm import search_path
@@ -31,27 +29,15 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 @contextlib.contextmanager
-def lost_packets(spaces, pairs):
+def lost_packets(nodes, pairs):
     """Silently drop what node `source` sends to node `target`, for each pair, by addressing it to a
     network card that does not exist.
     """
 
     def neighbours(action, *more):
         for source, target in pairs:
-            subprocess.run(
-                [
-                    "ip",
-                    "-n",
-                    spaces[source],
-                    "neigh",
-                    action,
-                    f"10.77.0.{target + 1}",
-                    "dev",
-                    "wire",
-                    *more,
-                ],
-                check=True,
-            )
+            address = nodes[target].host.address
+            nodes[source].host.run("ip", "neigh", action, address, "dev", "eth0", *more)
 
     neighbours("replace", "lladdr", "02:00:00:00:00:ff")
     yield
@@ -59,37 +45,26 @@ def lost_packets(spaces, pairs):
 
 
 @contextlib.contextmanager
-def unplugged(space):
+def unplugged(network, node):
     """Take a node's link down at the switch."""
-    switch, _, number = space.rpartition("-")
-    subprocess.run(["ip", "-n", f"{switch}-0", "link", "set", f"port{number}", "down"], check=True)
+    network.head.run("ip", "link", "set", network.port_of(node.host), "down")
     yield
-    subprocess.run(["ip", "-n", f"{switch}-0", "link", "set", f"port{number}", "up"], check=True)
+    network.head.run("ip", "link", "set", network.port_of(node.host), "up")
 
 
-def skewed(folder, days, monotonic_s):
-    """Return a command prefix that shifts the package's wall clock, and the kernel's monotonic
-    clock.
-    """
+def skewed(folder, days):
+    """Return the variables that shift the package's wall clock."""
     folder.mkdir()
     now = f"lambda zone: datetime.now(zone) + timedelta({days})"
     imports = "from datetime import datetime, timedelta\nfrom unbroken.core import ports"
     (folder / "sitecustomize.py").write_text(
         f"{imports}\nports.datetime = type('Skewed', (datetime,), {{'now': {now}}})\n"
     )
-    return [
-        "unshare",
-        "--fork",
-        "--time",
-        f"--monotonic={monotonic_s}",
-        "env",
-        f"PYTHONPATH={folder}:{search_path()}",
-    ]
+    return {"PYTHONPATH": f"{folder}:{search_path()}"}
 
 
 @pytest.mark.slow
 def test_twenty_short_outages_restart_nothing(tmp_path):
-    require()
     run, dice = tmp_path / "run", random.Random(0)
 
     def committed():
@@ -100,24 +75,17 @@ def test_twenty_short_outages_restart_nothing(tmp_path):
             else 0
         )
 
-    with (
-        namespaces() as spaces,
-        Cluster(
-            tmp_path,
-            [ROOT / SCRIPT, run, 10**6],
-            workers=1,
-            spaces=spaces,
-            env={"TORTURE_SLEEP": "0.1"},
-        ) as job,
-    ):
+    with Cluster(
+        tmp_path, [ROOT / SCRIPT, run, 10**6], workers=1, env={"TORTURE_SLEEP": "0.1"}
+    ) as job:
         nodes = [job.start(0), job.start(1)]
         job.until(committed, "a checkpoint")
         for number in range(20):
             node = dice.randrange(2)
             outages = [
-                unplugged(spaces[node]),
-                lost_packets(spaces, [(0, 1), (1, 0)]),
-                lost_packets(spaces, [(node, 1 - node)]),
+                unplugged(job.server.network, nodes[node]),
+                lost_packets(nodes, [(0, 1), (1, 0)]),
+                lost_packets(nodes, [(node, 1 - node)]),
             ]
             with outages[number % 3]:
                 time.sleep(0.5 + 4.5 * number / 19)
@@ -145,22 +113,17 @@ def test_I16_a_leader_that_is_cut_off_is_replaced_although_the_clocks_disagree(
 
     The wall clocks are days apart, and the monotonic clocks hours.
     """
-    require()
-    clocks = [
-        skewed(tmp_path / f"clock{index}", days, monotonic_s=9000 * index)
-        for index, days in enumerate((3, -3, 0))
-    ]
+    clocks = [skewed(tmp_path / f"clock{index}", days) for index, days in enumerate((3, -3, 0))]
     outgoing, incoming = [(0, 1), (0, 2)], [(1, 0), (2, 0)]
     pairs = {"partition": outgoing + incoming, "leader unheard": outgoing, "leader deaf": incoming}
-    with namespaces(3) as spaces:
-        outage = frozen if kind == "frozen" else lambda _: lost_packets(spaces, pairs[kind])
-        cut_off_the_leader(tmp_path, whole, outage, clocks, spaces=spaces)
+    outage = frozen if kind == "frozen" else lambda nodes: lost_packets(nodes, pairs[kind])
+    cut_off_the_leader(tmp_path, whole, outage, clocks)
 
 
 def test_I16_with_the_lease_in_etcd_and_tls_a_spare_replaces_the_leader(tmp_path, whole, etcd):  # noqa: F811
     location = f"etcd://{etcd}/jobs"
     env = {"UNBROKEN_PEER_TLS": os.path.relpath(tls_folder(tmp_path / "tls"), ROOT)}
-    with job(tmp_path, fault("stop", 1, 5, 0), workers=1, env=env) as cluster:
+    with job(tmp_path, fault("stop", 1, 5, 0), workers=1, env=env, loopback=True) as cluster:
         nodes = start_in_order(cluster, 3, "2:2", f"--rdzv-conf=lease={location}")
         halted(cluster, tmp_path, 1)
         lease = lease_at(location, f"none@127.0.0.1:{cluster.port}", Timeouts(300))
@@ -203,6 +166,7 @@ def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_t
         fault("stop", 0, 5, 0),
         workers=1,
         env={"UNBROKEN_HANG_TIMEOUT": "1h", "UNBROKEN_HEALTH": "true"},
+        loopback=True,
     ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         worker = halted(cluster, tmp_path, 1)

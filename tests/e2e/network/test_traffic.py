@@ -5,8 +5,7 @@ import json
 import pytest
 
 import unbroken
-from tests.rigs.hosts import require
-from tests.rigs.nodes import Cluster, namespaces
+from tests.rigs.nodes import Cluster
 from tests.rigs.ranks import run_ranks
 from tests.rigs.warm import CHECKOUT
 
@@ -16,11 +15,7 @@ SCRIPT = f"{CHECKOUT}/tests/scripts/counted_traffic.py"
 
 
 def test_I14_run_sends_no_more_than_ddp_and_ends_in_the_bits_of_one_process(tmp_path):
-    require()
-    with (
-        namespaces() as spaces,
-        Cluster(tmp_path, [SCRIPT, tmp_path / "run"], workers=4, spaces=spaces) as job,
-    ):
+    with Cluster(tmp_path, [SCRIPT, tmp_path / "run"], workers=4) as job:
         nodes = [job.start(0), job.start(1)]
         assert [node.wait() for node in nodes] == [0, 0]
     sent = json.loads((tmp_path / "run.json").read_text())

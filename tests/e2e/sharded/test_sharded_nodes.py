@@ -4,8 +4,6 @@ Each run must end in the bits of one unsharded process.
 """
 
 import json
-import os
-import shutil
 
 import psutil
 import pytest
@@ -14,7 +12,7 @@ from typer.testing import CliRunner
 import unbroken
 from tests.e2e.cluster.test_elastic import start_in_order
 from tests.rigs.journals import journal
-from tests.rigs.nodes import Cluster, Node, namespaces
+from tests.rigs.nodes import Cluster, Node
 from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 from unbroken.cli.app import app
@@ -92,22 +90,13 @@ def test_I13_two_nodes_of_two_ranks_are_killed_and_resume_on_three_ranks_and_on_
                 0, "--nproc-per-node", str(ranks), nodes=1, script=[RIG, folder, steps, kind]
             )
             assert alone.wait() == 0
-            alone.kill()  # its agent would keep the lease for a moment
     assert_exact(folder, whole, [("fresh", 0, 4), ("memory", 3, 4), ("disk", 6, 3), ("disk", 9, 1)])
 
 
-@pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("ip"), reason="network namespaces need root and iproute2"
-)
 def test_I15_a_spare_replaces_each_node_from_its_peer_and_a_lost_pair_from_storage(tmp_path, whole):
     folder, losses = tmp_path / "run", [(1,), (2,), (0,), (1, 2)]
     faults = [fault("stop", lost[0], 3 * number + 5, number) for number, lost in enumerate(losses)]
-    with (
-        namespaces(4) as spaces,
-        Cluster(
-            tmp_path, [RIG, folder, STEPS, "fsdp"], faults=faults, workers=1, spaces=spaces
-        ) as cluster,
-    ):
+    with Cluster(tmp_path, [RIG, folder, STEPS, "fsdp"], faults=faults, workers=1) as cluster:
         *nodes, spare = start_in_order(cluster, 4, "3:3")
         for count, lost in enumerate(losses, 1):
             cluster.wait_for_faults(count)
@@ -152,7 +141,7 @@ def test_a_job_shrinks_and_grows_without_reading_storage(tmp_path, whole):
             node.kill()
         worker = psutil.Process(cluster.wait_for_faults(3)["pid"])
         cluster.until(lambda: len(last.agents()) == 1, "the retired agents have exited")
-        new = [cluster.start(index, nodes="1:3") for index in (3, 4)]
+        new = [cluster.start(index, nodes="1:3") for index in (0, 3)]
         cluster.until(lambda: "the job grows from 1 to 3" in last.stderr, "a planned stop")
         worker.resume()
         assert [node.wait() for node in (last, *new)] == [0, 0, 0]

@@ -95,7 +95,9 @@ def test_one_node_resumes_from_the_bucket(url, directory, tmp_path, loop):
 
 def test_I13_two_nodes_survive_a_worker_and_each_node(url, env, tmp_path, whole):  # noqa: F811
     faults = [fault("kill", 3, 5, 0), fault("stop", 2, 11, 1), fault("stop", 0, 17, 2)]
-    with Cluster(tmp_path, [ROOT / SCRIPT, url, STEPS], faults=faults, env=env) as cluster:
+    with Cluster(
+        tmp_path, [ROOT / SCRIPT, url, STEPS], faults=faults, env=env, loopback=True
+    ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         for count, index in ((2, 1), (3, 0)):
             worker = psutil.Process(cluster.wait_for_faults(count)["pid"])
