@@ -108,6 +108,12 @@ class Continuing(_Request, frozen=True):
     path: str
 
 
+class Clearing(_Request, frozen=True):
+    """Repeated code means to remove a folder, which stays because it holds results."""
+
+    path: str
+
+
 class Overwriting(_Request, frozen=True):
     """Python is about to replace a file.
 
@@ -124,7 +130,9 @@ class Overwriting(_Request, frozen=True):
 
 
 AboutTraining = Starting | Training | TrainingEnded
-AboutFiles = Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Overwriting
+AboutFiles = (
+    Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Clearing | Overwriting
+)
 Request = Exited | AboutTraining | AboutFiles
 
 

@@ -12,11 +12,11 @@ import os
 import shutil
 import stat
 from collections.abc import Iterable
+from typing import Any
 
 from msgspec import Struct
 
 from unbroken.cluster.attached.job_files import status_of
-from unbroken.worker.record.inputs import sampled_digest
 from unbroken.worker.record.launch_record import short_digest
 from unbroken.worker.record.outputs import parents
 from unbroken.worker.record.storage import decoded, encoded
@@ -48,10 +48,11 @@ class Kept(Struct, frozen=True, omit_defaults=True):
     copy: str
     size: int
     mtime_ns: int
-    sample: str = ""
+    inode: int
     is_own: bool = False
     is_result: bool = False
     is_stream: bool = False
+    sample: str = ""
 
     def is_at(self, path: str) -> bool:
         """Return True if the file there is this version."""
@@ -64,10 +65,10 @@ class Kept(Struct, frozen=True, omit_defaults=True):
     @property
     def is_whole(self) -> bool:
         """False if the copy is missing or partial, or is a link to a file that has changed."""
-        if self.is_linked:
-            return self.is_at(self.copy)
         status = status_of(self.copy)
-        return status is not None and status.st_size >= self.size
+        if status is None or status.st_ino == self.inode or self.is_linked:
+            return self.is_at(self.copy)
+        return status.st_size >= self.size
 
     @property
     def is_linked(self) -> bool:
@@ -91,11 +92,10 @@ class Backup:
         with contextlib.suppress(OSError), open(os.path.join(folder, INDEX), "rb") as index:
             self.files = {kept.path: kept for kept in decoded(index.read(), Kept)}
 
-    def describe(self, path: str, status: os.stat_result, **facts: bool) -> Kept:
+    def describe(self, path: str, status: os.stat_result, **facts: Any) -> Kept:
         name = f"{short_digest(path)}{short_digest(path[::-1])}"
         copy = os.path.join(self._place_for(path, status), name)
-        sample = sampled_digest(path) if status.st_size > SMALL_BYTES else ""
-        return Kept(path, copy, status.st_size, status.st_mtime_ns, sample, **facts)
+        return Kept(path, copy, status.st_size, status.st_mtime_ns, status.st_ino, **facts)
 
     def add(self, files: Iterable[Kept], only_linked: Iterable[str] = ()) -> list[Kept]:
         """Keep these files, and return those that could not be kept.

@@ -39,6 +39,7 @@ from unbroken.cluster.attached.putting_back import (
 )
 from unbroken.core.errors import Refused
 from unbroken.core.os import try_lock
+from unbroken.worker.record.inputs import sampled_digest
 from unbroken.worker.record.outputs import parents
 
 MAX_NAMED = 20
@@ -75,6 +76,7 @@ class FileKeeper:
         self._lock = contextlib.ExitStack()
         self._is_repeat = False
         """Whether the backup has all files. Otherwise it has those that `_shown` displaces."""
+        self._in_use: Collection[str] = ()
         self._shown: dict[str, Kept] = {}
         self._to_join: dict[str, str] = {}
         self._restored: set[str] = set()
@@ -98,12 +100,13 @@ class FileKeeper:
             found.pop(path, None)
         backup = self._backup = Backup(self._new_folder())
         self._is_repeat = True
+        self._in_use = in_use
         only_linked = [
             path
             for path in found
             if path not in files.logs and any(map(files.is_from_steps, (path, *parents(path))))
         ]
-        failed = backup.add(_described(backup, found, files), only_linked)
+        failed = backup.add(map(_sampled, _described(backup, found, files)), only_linked)
         self._hold(backup)
         if results := [kept.path for kept in failed if kept.is_result]:
             self._say(NOT_KEPT.format(files=_some(results)))
@@ -125,6 +128,18 @@ class FileKeeper:
             comparison.settle(kept)
             self._restored.update(comparison.put_back)
             self._name(comparison.set_aside)
+
+    def remove_new(self, folder: str) -> None:
+        """Remove the files that repeated code itself has put into a folder, such as a shell's."""
+        backup = self._backup
+        index = backup and status_of(os.path.join(backup.folder, INDEX))
+        if backup is None or not index or not self._is_repeat:
+            return
+        for path in glob.glob(os.path.join(glob.escape(folder), "*")):
+            status = status_of(path)
+            is_new = status is not None and status.st_mtime_ns >= index.st_mtime_ns
+            if is_new and path not in backup.files and path not in self._in_use:
+                remove(path)
 
     def settle(self, comparison: Comparison) -> None:
         """Compare, put back and drop the backup. Raises Refused if a result is lost."""
@@ -322,6 +337,12 @@ def _described(backup: Backup, found: dict[str, os.stat_result], files: JobFiles
         )
         for path, status in found.items()
     ]
+
+
+def _sampled(kept: Kept) -> Kept:
+    """A hard link cannot show whether native code has written the same bytes again."""
+    is_needed = kept.is_result and kept.size > SMALL_BYTES
+    return replace(kept, sample=sampled_digest(kept.path)) if is_needed else kept
 
 
 def _changed(backup: Backup) -> list[Kept]:

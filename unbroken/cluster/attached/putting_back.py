@@ -146,7 +146,7 @@ def put_back(kept: Kept) -> None:
     os.makedirs(folder, exist_ok=True)
     partial = os.path.join(folder, f".{name[:200]}.unbroken-kept-partial")
     remove(partial)
-    ways = (copy, link) if kept.size <= SMALL_BYTES else (link, copy)
+    ways = (copy, link) if kept.size <= SMALL_BYTES or kept.is_stream else (link, copy)
     is_made = any(way(kept.copy, partial) for way in ways)
     os.replace(partial if is_made else kept.copy, kept.path)
 

@@ -175,6 +175,8 @@ class AttachedCommand:
                 self._keeper.settle(Comparison(is_same_code=False, open_files=self._open_files()))
             case messages.Continuing() if self._runs.notes():
                 self._keeper.put_back_log(request.path)
+            case messages.Clearing() if self._runs.notes():
+                self._keeper.remove_new(request.path)
             case messages.Overwriting():
                 self._overwriting(request)
         return None

@@ -316,7 +316,8 @@ def sampled_digest(path: str, size: int = 0) -> str:
     with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
         size = size or os.fstat(file.fileno()).st_size
         offsets = (0, max(0, size - SAMPLE_BYTES) // 2, max(0, size - SAMPLE_BYTES))
-        samples = b"".join(os.pread(file.fileno(), SAMPLE_BYTES, offset) for offset in offsets)
+        length = min(size, SAMPLE_BYTES)
+        samples = b"".join(os.pread(file.fileno(), length, offset) for offset in offsets)
         return f"{size} {_digest(samples)}"
     return ""
 

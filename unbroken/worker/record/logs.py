@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Iterable
@@ -54,7 +55,7 @@ class _Log:
 
     def add(self, file: IO[Any]) -> None:
         # Another thread's `flush` may be reading the old set.
-        self.files = weakref.WeakSet([*self.files, file])
+        self.files = weakref.WeakSet([*(one for one in self.files if not one.closed), file])
 
     def flush(self) -> list[int]:
         """Write what is buffered, which a kill would lose.
@@ -104,6 +105,8 @@ class Logs:
         self.tallies = Tallies(storage)
         self._before_set_up: dict[str, tuple[int, int]] = {}
         """The size and the tally of each log when repeated code opened it."""
+        self.unfollowed = _Log()
+        """The job's binary files. They are never cut, but a kill must not lose their buffers."""
         self._to_write_anew: dict[str, IO[Any]] = {}
         self._is_read: set[str] = set()
         self.cut: dict[str, str] = {}
@@ -204,6 +207,9 @@ class Logs:
 
     def lengths(self, phase: int, step: int) -> list[Length]:
         """Measure the logs at a boundary."""
+        self.unfollowed.flush()
+        with contextlib.suppress(Exception):  # a shell may have sent it to a file
+            sys.stdout.flush()
         lengths = []
         for path, log in list(self._logs.items()):
             positions = log.flush()

@@ -15,7 +15,7 @@ from typing import Any
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
-from unbroken.worker.attached_link import Continuing
+from unbroken.worker.attached_link import Clearing, Continuing
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Output
 from unbroken.worker.record.hook import Hook
@@ -204,6 +204,8 @@ class View(ExitStack):
         if path in self.replaced:  # such as a temporary name that training has used too
             return False
         outputs.hide_tree(path)
+        if os.path.isdir(path) and not self._record.process.is_standby:
+            self._record.process.ask(Clearing(os.path.realpath(path)))
         return True
 
     def _stat(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:

@@ -96,7 +96,9 @@ class Writes:
         record = self._record
         if target.continues:
             opened.seek(0, os.SEEK_END)
-        if target.may_be_log:
+        if not target.may_be_log:
+            record.logs.unfollowed.add(opened)
+        else:
             appends = target.continues or "a" in mode
             step = record.completed()
             record.call(
@@ -295,7 +297,8 @@ class Writes:
             and record.outputs.earlier[path].phase == record.phase
         )
         is_left_over = (is_repeated and bool(os.listdir(path))) or bool(
-            record.phase and record.repeats.was_created(path, record.moment)
+            (record.phase or record.is_replaying)
+            and record.repeats.was_created(path, record.moment)
         )
         if not (record.outputs.is_hidden(path, record.phase) or is_left_over):
             return False

@@ -1,0 +1,65 @@
+"""A program restarts while its shell waits, and the shell sees what it would see without us."""
+
+import os
+import signal
+
+import pytest
+
+from tests.rigs.attached import UNMODIFIED, Job
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("runtime")]
+
+TRAIN = f"python {UNMODIFIED}/seeded_loop.py"
+
+
+def shell(folder, *lines, attach=("--loops",)):
+    command = ["bash", "-c", "\n".join(lines)]
+    return Job(folder, command, attach=attach, env={"UNBROKEN_HANG_TIMEOUT": "off"})
+
+
+def weights(job):
+    return {path.name: path.read_text() for path in job.folder.glob("weights-*")}
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    return weights(shell(folder, f"{TRAIN} 1; {TRAIN} 2", attach=None).finish())
+
+
+def test_of_two_trainings_side_by_side_only_the_killed_one_restarts(tmp_path, plain):
+    both = f"for seed in 1 2; do {TRAIN} $seed wait > $seed.log & done"
+    job = shell(tmp_path, "echo once >> starts", both, "wait")
+    job.wait_for(lambda: len(list(tmp_path.glob("waits-*"))) == 2, "both train")
+    os.kill(int(next(tmp_path.glob("waits-1-*")).name.split("-")[2]), signal.SIGKILL)
+    job.wait_for(lambda: len(list(tmp_path.glob("waits-1-*"))) == 2, "it has restarted")
+    (tmp_path / "go").touch()
+    assert weights(job.finish()) == plain and job.outcome["restarts"] == 1
+    assert (tmp_path / "starts").read_text() == "once\n"
+    assert (tmp_path / "2.log").read_text().split()[1::2] == list("01234567")
+    assert (tmp_path / "1.log").read_text().count("step 0") == 1
+
+
+@pytest.mark.parametrize(("joint", "code"), [("||", 0), ("&&", 5)])
+def test_the_shell_gets_the_exit_code_of_a_program_that_is_given_up(tmp_path, plain, joint, code):
+    line = f"{TRAIN} 1 error 2> 1.log {joint} {TRAIN} 2"
+    job = shell(tmp_path, "echo once >> starts", line, attach=["--loops", "--max-restarts=1"])
+    assert weights(job.finish(code)) == ({} if code else {"weights-2": plain["weights-2"]})
+    assert (tmp_path / "starts").read_text() == "once\n"
+    assert "this setting does not work" in job.errors
+
+
+def test_I28_tools_keep_their_streams_signals_and_exit_codes(tmp_path):
+    (tmp_path / "tool.py").write_text("import os, signal, sys; exec(sys.argv[1])")
+    server = "python tool.py 'os.mkdir(\"up\"); signal.pause()' &"
+    ready = "until rmdir up 2> /dev/null; do sleep 0.05; done"
+    lines = [
+        "echo text | python tool.py 'print(input().upper()); sys.exit(3)'; echo $?",
+        "python tool.py 'os.abort()'; echo $?",
+        "python tool.py '1 / 0'; echo $?",
+        *(f"{server} {ready}; kill -{name} $!; wait $!; echo $?" for name in ("TERM", "KILL")),
+    ]
+    expected = shell(tmp_path, *lines, attach=None).finish().output.split()
+    job = shell(tmp_path, *lines).finish()
+    assert job.output.splitlines()[:-1] == expected == ["TEXT", "3", "134", "1", "143", "137"]
+    assert job.outcome["restarts"] == 0

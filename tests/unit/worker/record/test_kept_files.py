@@ -1,0 +1,344 @@
+"""A repeat destroys nothing (I27), and the keeping does no harm.
+
+`natively` stands for native code or a child process, which no hook sees.
+"""
+
+import errno
+import gzip
+import os
+import shutil
+import tempfile
+import uuid
+from pathlib import Path
+
+import pytest
+
+from unbroken.cluster.attached import backup, keeper, putting_back
+from unbroken.core.errors import Refused
+
+
+def files(folder="."):
+    return {str(path): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def natively(job, action, *args):
+    return job.record.call(action, *args)
+
+
+def append(path, text):
+    with open(path, "a") as file:
+        print(text, file=file)
+
+
+def named(job):
+    """Return the contents of the kept files whose path a message gives."""
+    said = "\n".join(job.said)
+    return {data for path, data in files(job.run).items() if path in said}
+
+
+@pytest.fixture
+def large(monkeypatch):
+    """All files count as checkpoints that are too large to copy."""
+    for module in (backup, keeper, putting_back):
+        monkeypatch.setattr(module, "SMALL_BYTES", 0)
+    monkeypatch.setattr(backup, "_reflink", lambda *_: False)
+
+
+@pytest.fixture(params=["small", "large"])
+def any_size(request):
+    if request.param == "large":
+        request.getfixturevalue("large")
+
+
+def clears_and_trains(job, first, last, out="out", **how):
+    with job.start(**how):
+        natively(job, shutil.rmtree, out, True)
+        os.makedirs(out)
+        append(f"{out}/rows", "header")
+        job.train(first)
+        for step in job.steps(last):
+            append(f"{out}/rows", step)
+            Path(out, f"model-{step}").write_text(f"weights {step}")
+            natively(job, Path(out, f"native-{step}").write_text, f"plot {step}")
+
+
+def after_steps(last, out="out"):
+    steps = range(1, last + 1)
+    return (
+        {f"{out}/rows": "".join(f"{row}\n" for row in ("header", *steps)).encode()}
+        | {f"{out}/model-{step}": b"weights %d" % step for step in steps}
+        | {f"{out}/native-{step}": b"plot %d" % step for step in steps}
+    )
+
+
+@pytest.mark.parametrize("how", [{}, {"node": "spare"}, {"launch": "second"}], ids=str)
+def test_I27_what_a_child_removes_is_put_back_and_no_link_remains(job, any_size, how):
+    clears_and_trains(job, 0, 3)
+    clears_and_trains(job, 2, 4, **how)
+    assert files() == after_steps(4)
+    assert {os.stat(path).st_nlink for path in files()} == {1}
+    assert not files(job.run / ".launch/kept")
+
+
+def test_outputs_on_another_file_system_are_linked_there(job, large, monkeypatch):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        monkeypatch.chdir(folder)
+        clears_and_trains(job, 0, 3)
+        inode = os.stat("out/model-1").st_ino
+        clears_and_trains(job, 2, 4)
+        assert (files(), os.listdir()) == (after_steps(4), ["out"])
+        assert os.stat("out/model-1").st_ino == inode
+
+
+def test_what_a_person_has_deleted_stays_deleted(job, any_size):
+    clears_and_trains(job, 0, 3)
+    os.remove("out/model-1")
+    clears_and_trains(job, 3, 4)
+    assert after_steps(4).keys() - files().keys() == {"out/model-1"}
+
+
+def test_another_jobs_files_stay_as_that_job_leaves_them(job, any_size):
+    clears_and_trains(job, 0, 2)
+    os.mkdir("other")
+    for name in ("step-1.pt", "last.pt", "log"):
+        Path("other", name).write_text("old")
+    with job.start():
+        natively(job, os.rename, "other/step-1.pt", "other/step-2.pt")
+        natively(job, Path("other/last.pt").write_text, "new")
+        natively(job, Path("other/log").write_text, "")
+        job.train(2)
+    assert files("other") == {"other/step-2.pt": b"old", "other/last.pt": b"new", "other/log": b""}
+    assert "step-1" not in "".join(job.said)
+
+
+def test_putting_back_keeps_the_newer_bytes_where_only_the_owner_can_read_them(job):
+    for first, text in ((0, "initial"), (1, "newer")):
+        with job.start():
+            natively(job, Path("best").write_text, text)
+            job.train(first)
+            for _ in job.steps(1):
+                Path("best").write_text("trained")
+    assert files() == {"best": b"trained"} and named(job) == {b"newer"}
+    (folder,) = (job.run / ".launch/kept").iterdir()
+    assert folder.stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("opener", [open, gzip.open])
+def test_a_binary_stream_goes_on_after_its_old_bytes(job, opener):
+    for first, last in ((0, 2), (2, 4)):
+        with job.start(), opener("stream", "wb") as file:
+            job.train(first)
+            for step in job.steps(last):
+                file.write(b"%d\n" % step)
+    with opener("stream", "rb") as file:
+        assert file.read().split() == [b"1", b"2", b"3", b"4"]
+
+
+def fail_with(number):
+    def fail(*_, **__):
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+def test_a_full_disk_does_not_prevent_the_restart(job, monkeypatch):
+    clears_and_trains(job, 0, 3)
+    monkeypatch.setattr(shutil, "copyfile", fail_with(errno.ENOSPC))
+    monkeypatch.setattr(backup, "encoded", fail_with(errno.ENOSPC))
+    clears_and_trains(job, 2, 4)
+    assert files() == after_steps(4)
+
+
+def test_without_hard_links_small_files_are_copied(job, monkeypatch):
+    monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
+    clears_and_trains(job, 0, 3)
+    clears_and_trains(job, 2, 4)
+    assert files() == after_steps(4)
+
+
+def test_without_hard_links_the_loss_of_a_large_file_is_no_success(job, large, monkeypatch):
+    monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
+    clears_and_trains(job, 0, 3)
+    with pytest.raises(Refused, match="out/model-1 and 2 more"):
+        clears_and_trains(job, 2, 4)
+
+
+def folds(job, firsts, last, *, use, write=Path.write_text, **how):
+    """Each fold saves under one name, and then uses that file."""
+    with job.start(**how):
+        for fold, first in enumerate(firsts):
+            job.train(first)
+            for step in job.steps(last if fold == len(firsts) - 1 else 2):
+                write(Path("best"), f"fold {fold} step {step}")
+            if job.step == 2:
+                job.finish()
+                use(job, f"model-{fold}")
+
+
+def copy_and_remove(job, name):
+    Path(name).write_text(Path("best").read_text())
+    os.remove("best")
+
+
+USES = {
+    "copy": lambda job, name: shutil.copy("best", name),
+    "rename": lambda job, name: os.rename("best", name),
+    "mv": lambda job, name: natively(job, os.rename, "best", name),
+    "remove": copy_and_remove,
+}
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("how", [{}, {"launch": "second"}], ids=str)
+def test_the_code_after_a_finished_training_sees_that_trainings_files(job, any_size, use, how):
+    folds(job, (0, 0, 0), 1, use=USES[use])
+    folds(job, (2, 2, 1), 1, use=USES[use], **how)
+    assert files()["best"] == b"fold 2 step 1"
+    folds(job, (2, 2, 1), 2, use=USES[use], **how)
+    assert [files()[f"model-{n}"] for n in range(3)] == [b"fold %d step 2" % n for n in range(3)]
+    assert not named(job)
+
+
+def test_a_version_that_could_not_be_kept_stops_the_job_before_it_is_used(job, large, monkeypatch):
+    monkeypatch.setattr(keeper, "spare_bytes", lambda _: 0)
+    folds(job, (0, 0), 1, use=USES["copy"])
+    before = files()
+    with pytest.raises(Refused, match=r"overwritten .*best"):
+        folds(job, (2, 1), 2, use=USES["copy"])
+    assert files() == before
+
+
+def test_a_finished_trainings_checkpoints_hold_no_space_once_they_are_deleted(job, large):
+    with job.start():
+        job.train()
+        Path("rotated").write_text("weights")
+        Path("left").write_text("weights")
+        job.finish()
+        os.remove("rotated")
+        job.train()
+        assert b"weights" not in natively(job, files, job.run).values()
+
+
+def test_a_set_up_reads_the_first_version_of_a_file_that_the_job_has_rewritten(job):
+    Path("teacher.pt").write_text("first")
+    for first in (0, 1):
+        with job.start():
+            assert Path("teacher.pt").read_text() == "first"
+            job.train(first)
+            for step in job.steps(first + 1):
+                Path("teacher.pt").write_text(str(step))
+    assert files() == {"teacher.pt": b"2"}
+
+
+def test_a_hidden_file_is_kept_when_training_replaces_it(job):
+    for first in (0, 1):
+        with job.start():
+            assert not os.path.exists("labels.json")
+            job.train(first)
+            for step in job.steps(first + 1):
+                Path("labels.json").write_text(f"label {step}")
+    assert named(job) == {b"label 1"}
+
+
+def rotates(step):
+    Path(f"{step}.pt").write_text("weights")
+    if step > 1:
+        os.remove(f"{step - 1}.pt")
+
+
+def rotates_folders(step):
+    os.makedirs("partial/inner")
+    Path("partial/inner/weights").write_text("weights")
+    os.rename("partial", f"step-{step}")
+    if step > 2:
+        shutil.rmtree(f"step-{step - 2}")
+
+
+def creates_exclusively(step):
+    os.mkdir(f"empty-{step}")
+    with open(f"{step}.pt", "x") as file:
+        file.write("weights")
+    os.link(f"{step}.pt", f"hard-{step}")
+    os.symlink(f"{step}.pt", f"soft-{step}")
+
+
+def consumes_input(step):
+    os.rename(f"input-{step}", f"used-{step}")
+
+
+@pytest.mark.parametrize("act", [rotates, rotates_folders, creates_exclusively, consumes_input])
+def test_a_repeated_step_succeeds_at_what_its_first_attempt_did(job, act, monkeypatch):
+    for folder in ("plain", "../attached"):
+        os.mkdir(folder)
+        monkeypatch.chdir(folder)
+        for step in range(1, 6):
+            Path(f"input-{step}").touch()
+            if folder == "plain":
+                act(step)
+        if folder == "plain":
+            expected = files()
+    for first, last in ((0, 4), (2, 5)):
+        with job.start():
+            job.train(first)
+            for step in job.steps(last):
+                act(step)
+                with pytest.raises(FileNotFoundError):
+                    os.remove("STOP")
+    assert files() == expected
+
+
+def test_only_a_uuid_that_names_an_output_is_drawn_again(job):
+    draws = []
+    for _ in range(2):
+        with job.start():
+            draws.append((uuid.uuid4().hex[:8], uuid.uuid4()))
+            job.train()
+            Path(f"{draws[-1][0]}.pt").touch()
+    assert len(files()) == 1 and draws[0][1] != draws[1][1]
+
+
+@pytest.mark.parametrize("when", [2, 3])
+@pytest.mark.parametrize("node", ["a", "spare"])
+def test_a_log_with_another_jobs_row_after_the_snapshot_is_not_cut(job, when, node):
+    with job.start():
+        job.train()
+        for step in job.steps(3):
+            append("table", step)
+            if step == when:
+                natively(job, append, "table", "theirs")
+    before = files()
+    with job.start(node=node):
+        job.train(1)
+    assert files() == before
+
+
+def test_rows_from_after_the_training_are_not_cut(job):
+    for first in (0, 1):
+        with job.start():
+            job.train(first)
+            list(job.steps(1))
+            job.finish()
+            append("answers", first)
+    assert files() == {"answers": b"0\n1\n"}
+
+
+def test_every_cut_row_is_kept_for_its_owner_alone(job):
+    row = "token: 0123456789ABCDEF0123456789ABCDEF"
+    for last in (1, 0):
+        with job.start():
+            job.train()
+            for _ in job.steps(last):
+                append("rows", row)
+    kept = job.run / ".launch/cut-0.log"
+    assert not files() and row in kept.read_text() and kept.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_log_that_can_only_be_written_from_its_start_has_each_step_once(job, monkeypatch):
+    monkeypatch.setattr("unbroken.worker.record.writes._can_write_in_place", lambda _: False)
+    for first, last in ((0, 3), (2, 5), (4, 6)):
+        with job.start(), open("rows", "w") as file:
+            print("header", file=file)
+            job.train(first)
+            for step in job.steps(last):
+                print(step, file=file)
+    assert files()["rows"].decode().split() == ["header", *"123456"]
