@@ -152,7 +152,7 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
     # All ranks need one seed without talking to each other. A command that a shell script repeats
     # needs a new one each time.
     has_launcher_rank = attachment is None or attachment.is_rank
-    seed = f"{launch.round}{directory}" if has_launcher_rank else os.urandom(8).hex()
+    seed = launch.round + os.path.basename(directory) if has_launcher_rank else os.urandom(8).hex()
     is_child = is_child or (not has_launcher_rank and bool(environment("LOCAL_RANK")))
 
     # The supervisor's folder outlives a launcher inside the command.

@@ -90,7 +90,17 @@ class Backup:
         self.files: dict[str, Kept] = {}
         self._places: dict[int, str] = {}
         with contextlib.suppress(OSError), open(os.path.join(folder, INDEX), "rb") as index:
-            self.files = {kept.path: kept for kept in decoded(index.read(), Kept)}
+            # In a copy of a run folder, the index describes the files of the original job.
+            files = decoded(index.read(), Kept)
+            places = (folder, self._side_name)
+            self.files = {
+                one.path: one for one in files if os.path.dirname(one.copy).endswith(places)
+            }
+
+    @property
+    def _side_name(self) -> str:
+        store, name = os.path.split(self.folder)
+        return os.path.join(SIDE_PREFIX + short_digest(store), name)
 
     def describe(self, path: str, status: os.stat_result, **facts: Any) -> Kept:
         name = f"{short_digest(path)}{short_digest(path[::-1])}"
@@ -129,9 +139,8 @@ class Backup:
     def remove(self) -> None:
         """Delete the backup. The index goes last, because it names the other folders."""
         for place in {os.path.dirname(kept.copy) for kept in self.files.values()} - {self.folder}:
-            if os.path.basename(os.path.dirname(place)).startswith(SIDE_PREFIX):
-                shutil.rmtree(place, ignore_errors=True)
-                remove_if_empty(os.path.dirname(place))
+            shutil.rmtree(place, ignore_errors=True)
+            remove_if_empty(os.path.dirname(place))
         shutil.rmtree(self.folder, ignore_errors=True)
         remove_if_empty(os.path.dirname(self.folder))
 
@@ -150,10 +159,9 @@ class Backup:
         above = list(parents(path))
         if os.getcwd() in above:
             del above[above.index(os.getcwd()) + 1 :]
-        store, name = os.path.split(self.folder)
         for folder in reversed(above):
             status = status_of(folder)
-            place = os.path.join(folder, SIDE_PREFIX + short_digest(store), name)
+            place = os.path.join(folder, self._side_name)
             if status is not None and status.st_dev == device and make_private(place):
                 return place
         return ""

@@ -132,11 +132,12 @@ class JobFiles:
                     num_others += 1
                 if (status := status_of(entry.path)) is None:
                     continue
-                is_new = status.st_mtime >= self._since_s - CLOCK_SKEW_S
+                is_new = status.st_ctime >= self._since_s - CLOCK_SKEW_S
+                is_renamed = is_new and status.st_mtime < self._since_s - CLOCK_SKEW_S
                 if not stat.S_ISDIR(status.st_mode):
                     if is_new or queue is own:
                         yield entry.path, status
-                elif queue is own:
+                elif queue is own or is_renamed:  # as by `mv out out.old`
                     own.append(entry.path)
                 elif not entry.name.startswith(".") and entry.name not in _NOT_OUTPUTS:
                     (changed if is_new else unchanged).append(entry.path)

@@ -227,8 +227,8 @@ class FileKeeper:
         """Finish the work of a launcher that was killed."""
         for folder in self._folders("repeat-*"):
             with contextlib.suppress(OSError), open(os.path.join(folder, INDEX), "rb+") as index:
-                if try_lock(index.fileno(), required=False):
-                    self._compare(Backup(folder), Comparison())
+                if try_lock(index.fileno(), required=False) and (backup := Backup(folder)).files:
+                    self._compare(backup, Comparison())
 
     def _new_folder(self) -> str:
         return os.path.join(self._store, f"repeat-{os.urandom(6).hex()}")

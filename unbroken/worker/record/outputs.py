@@ -16,10 +16,12 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
+from msgspec import structs
+
 from unbroken.core.log import logger
 from unbroken.core.timestamps import without_time
 from unbroken.worker.record.callers import is_loading_data
-from unbroken.worker.record.entries import Appended, Opened, Output, is_training
+from unbroken.worker.record.entries import Appended, Opened, Output, Removed, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
@@ -79,9 +81,12 @@ class Outputs:
         self._read(history, is_changed=is_changed)
 
     def _read(self, history: History, *, is_changed: bool) -> None:
+        cleared = {(entry.path, entry.phase) for entry in history.entries(Removed)}
         for line in history.lines:
             entry = line.entry
             if isinstance(entry, Output):
+                if entry.is_folder and (entry.path, entry.phase) in cleared:
+                    entry = structs.replace(entry, existed=True)
                 self.earlier.setdefault(entry.path, entry)
                 if history.launch_of(line) != history.launch:
                     self._of_other_launches.add(entry.path)

@@ -10,6 +10,7 @@ import io
 import os
 import shutil
 import tempfile
+import threading
 import weakref
 from collections.abc import Callable
 from typing import IO, Any, NamedTuple
@@ -96,9 +97,10 @@ class Writes:
         record = self._record
         if target.continues:
             opened.seek(0, os.SEEK_END)
-        if not target.may_be_log:
+        # A step must not wait for a thread that writes a checkpoint.
+        if not target.may_be_log and threading.current_thread() is threading.main_thread():
             record.logs.unfollowed.add(opened)
-        else:
+        if target.may_be_log:
             appends = target.continues or "a" in mode
             step = record.completed()
             record.call(

@@ -342,3 +342,19 @@ def test_a_log_that_can_only_be_written_from_its_start_has_each_step_once(job, m
             for step in job.steps(last):
                 print(step, file=file)
     assert files()["rows"].decode().split() == ["header", *"123456"]
+
+
+def test_older_results_that_the_first_set_up_has_moved_away_are_kept(job):
+    os.mkdir("out")
+    Path("out/model").write_text("last week's")
+    for path in ("out/model", "out"):
+        os.utime(path, (1, 1))
+    for first in (0, 1):
+        with job.start():
+            natively(job, shutil.rmtree, "old", True)
+            natively(job, os.rename, "out", "old")
+            os.mkdir("out")
+            job.train(first)
+            for _ in job.steps(1):
+                Path("out/model").write_text("new")
+    assert files("out") == {"out/model": b"new"} and named(job) == {b"last week's"}
