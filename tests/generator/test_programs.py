@@ -66,3 +66,17 @@ def test_I27_a_sample_of_programs_is_unharmed(runner, seed, wanted):
 @pytest.mark.parametrize("seed", range(20))
 def test_I27_I28_seeded_programs_are_unharmed(runner, seed):
     assert_unharmed(runner.check(Program.from_seed(seed)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "names",
+    [
+        "trainer,console_script,relaunch,numpy_history",
+        "shell_script,relaunch,rmtree,shell_mkdir_cp",
+        "shell_script,kill,snapshot_every_3,to_file",
+        "kill,rmtree,links_in_folder",
+    ],
+)
+def test_programs_that_were_once_harmed(runner, names):
+    assert_unharmed(runner.check(Program(complete(names.split(",")), 66)))

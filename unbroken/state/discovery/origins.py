@@ -84,6 +84,19 @@ def is_from_project(code: Any) -> bool:
     )
 
 
+def is_from_local_class(code: Any) -> bool:
+    """Return True for a class that a function of a program has defined, or for one of its methods.
+
+    Its state may be in that function's variables, also if the program is installed.
+    """
+    is_function = type(code) is FunctionType
+    if not is_function and not issubclass(type(code), type):
+        return False
+    _, is_local, name = code.__qualname__.rpartition("<locals>.")
+    is_library = _package_of(code) in LIBRARIES or _package_of(code) in _FRAMEWORKS
+    return bool(is_local) and not is_library and ("." in name or not is_function)
+
+
 @functools.lru_cache(maxsize=4096)
 def _is_project_module(name: str, path: str | None) -> bool:
     if name == "__main__":

@@ -292,6 +292,9 @@ class HeldGraph(ObjectGraph):
             case _:
                 super().visit(path, value)
 
+    def is_from_project(self, code: Any) -> bool:
+        return origins.is_from_project(code) or origins.is_from_local_class(code)
+
     def _is_open(self, value: Any) -> bool:
         cls: Any = type(value)
         if issubclass(cls, DATA_CLASSES):
