@@ -71,6 +71,15 @@ class History:
         return max((opened.phase for opened in self.entries(Opened)), default=0)
 
     @property
+    def has_failed_set_up(self) -> bool:
+        """Whether the last start was a repeat, and has ended before it opened a run."""
+        rounds = list(dict.fromkeys(line.round for line in self.lines))
+        opened = [line for line in self.lines if isinstance(line.entry, Opened)]
+        if len(rounds) <= 1 or self._starts[rounds[-1]].launch != self.launch:
+            return False
+        return not any(line.round == rounds[-1] for line in opened)
+
+    @property
     def is_closed(self) -> bool:
         """Whether the last training has ended or stopped in good order."""
         events = [line.entry for line in self.lines if isinstance(line.entry, Opened | Closed)]

@@ -65,6 +65,8 @@ class Outputs:
     ) -> None:
         self._storage = storage
         self._has_trained = bool(history.last_phase)
+        # It may have refused an output folder that looked like a cache.
+        self._hides_caches = self._has_trained and history.has_failed_set_up
         self._named = named
         self._shown: set[str] = set()
         self.earlier: dict[str, Output] = {}
@@ -191,7 +193,8 @@ class Outputs:
 
         # Inner folders come first, because an outer one is a cache if it holds one.
         for path in sorted(of_set_up, key=len, reverse=True):
-            if of_set_up[path].is_folder and (path in with_results or not self._holds_cache(path)):
+            is_output = path in with_results or self._hides_caches
+            if of_set_up[path].is_folder and (is_output or not self._holds_cache(path)):
                 self.hidden.add(path)
         for path in descriptions:
             folder = os.path.dirname(path)

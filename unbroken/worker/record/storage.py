@@ -21,7 +21,6 @@ import msgspec
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.limits import MAX_RANKS_READ
-from unbroken.core.os import forget_pages
 from unbroken.core.ports import Tier
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.entries import Closed, Entry, Input, Line, Opened, Polled, Started
@@ -165,18 +164,12 @@ class Storage:
             self._tier.delete(path)
             self._tier.create(path, [line])
         elif self._tier is not None:
-            self._overwrite(os.path.join(self._directory, path), line)
+            self._overwrite(os.path.join(self._directory, path), line, os.O_DSYNC)
 
-    def sync_tallies(self) -> None:
-        """Start the write to the run's storage, without waiting for it."""
-        path = os.path.join(self._directory, self._shared_path(self.rank, _TALLIES))
-        with contextlib.suppress(OSError, KeyError):
-            forget_pages(self._descriptors[path])
-
-    def _overwrite(self, path: str, line: bytes) -> None:
+    def _overwrite(self, path: str, line: bytes, flags: int = 0) -> None:
         """Replace a file's first line with one call."""
         if path not in self._descriptors:
-            self._descriptors[path] = _open(path, os.O_WRONLY | os.O_CREAT, 0o666)
+            self._descriptors[path] = _open(path, os.O_WRONLY | os.O_CREAT | flags, 0o666)
         try:
             os.pwrite(self._descriptors[path], line + b"\n", 0)
         except OSError:  # the file server may have been restarted

@@ -20,11 +20,14 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.record.storage import Storage, decoded
 
-SYNC_S = 0.5
-"""The copy in the run folder follows each write, and is sent to its server this often."""
+FIRST_RANK_SHARE_S = 1.5
+SHARE_S = 15.0
+"""The copy in the run folder is written at most this often, unless a log is new."""
 
-LAG_S = 4 * SYNC_S
-"""A lost node's last writes may be missing from that copy for this long."""
+MAX_URGENT = 64
+
+LAG_SHARES = 3
+"""A lost node's last writes may be missing from that copy for so many of these periods."""
 
 
 class Tally(Struct, array_like=True):
@@ -33,18 +36,20 @@ class Tally(Struct, array_like=True):
     Attributes:
         base: The file's size when the count began.
         floor: Bytes below this offset are never cut.
-        end, time_s: Where and when the last write ended. The time is 0 if no write can be missing.
+        end: Where the last write ended.
     """
 
     base: int
     floor: int
     num_bytes: int = 0
     end: int = 0
-    time_s: float = 0.0
 
 
 class _Stored(Struct, array_like=True):
+    """The counts after their last change. If they are `exact`, no later write is missing."""
+
     time_s: float
+    is_exact: bool
     logs: dict[str, Tally]
 
 
@@ -57,8 +62,13 @@ class Tallies:
         self._clock = SystemClock()
         self._is_due = threading.Event()
         self._sharer: threading.Thread | None = None
-        self._logs = self._read([storage.rank]).get(storage.rank, {})
-        self._lagging = {path for path, tally in self._logs.items() if tally.time_s}
+        self._is_urgent = threading.Event()
+        self._period_s = SHARE_S if storage.rank else FIRST_RANK_SHARE_S
+        self._stored = self._read([storage.rank]).get(storage.rank, _Stored(0.0, True, {}))
+        self._logs = self._stored.logs
+        self._lagging = set() if self._stored.is_exact else set(self._logs)
+        self._lagged_until_s = self._stored.time_s + LAG_SHARES * self._period_s
+        self._announced: set[str] = set()
 
     def count(self, path: str, file: IO[Any], size: int, *, appends: bool) -> None:
         """Count what is written through a file that has just been opened with this size."""
@@ -86,20 +96,22 @@ class Tallies:
             return size
         if own.base + own.num_bytes == size:
             return own.floor
-        of_others = self._read(None) | {self._storage.rank: {}}
-        tallies = [own, *(logs[path] for logs in of_others.values() if path in logs)]
+        of_others = [
+            one.logs for rank, one in self._read(None).items() if rank != self._storage.rank
+        ]
+        tallies = [own, *(logs[path] for logs in of_others if path in logs)]
         counted = min(one.base for one in tallies) + sum(one.num_bytes for one in tallies)
         return min(one.floor for one in tallies) if counted == size else size
 
     def begin(self, path: str, size: int, floor: int) -> None:
         """Count anew after a cut."""
+        self._lagging.discard(path)
         self._logs[path] = Tally(size, min(floor, size), end=size)
         self._store()
 
     def share_final(self) -> None:
         """Call when a training ends in good order."""
-        for tally in list(self._logs.values()):
-            tally.time_s = 0.0
+        self._stored.is_exact = True
         if self._logs:
             self._share()
 
@@ -112,10 +124,12 @@ class Tallies:
         tally = self._logs.get(path)
         if tally is not None and os.getpid() == self._pid:
             tally.num_bytes += num_bytes
-            tally.time_s = unix_time(self._clock)
             with contextlib.suppress(OSError):
                 tally.end = os.lseek(fd, 0, os.SEEK_CUR)
             self._store()
+            if path not in self._announced and len(self._announced) < MAX_URGENT:
+                self._announced.add(path)
+                self._is_urgent.set()
         return num_bytes
 
     def _catch_up(self, path: str) -> None:
@@ -127,21 +141,19 @@ class Tallies:
         tally = self._logs.get(path)
         if tally is None or path not in self._lagging:
             return
-        self._lagging.discard(path)
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # the launcher may yet put it back
             status = os.stat(path)
+            self._lagging.discard(path)
             was_alone = tally.base + tally.num_bytes == tally.end
             is_below = os.path.dirname(path) != os.getcwd()
-            if was_alone and is_below and status.st_mtime <= tally.time_s + LAG_S:
+            if was_alone and is_below and status.st_mtime <= self._lagged_until_s:
                 tally.end = status.st_size
                 tally.num_bytes = status.st_size - tally.base
 
-    def _encoded(self) -> bytes:
-        time_s = max((tally.time_s for tally in list(self._logs.values())), default=0.0)
-        return msgspec.json.encode(_Stored(time_s or unix_time(self._clock), dict(self._logs)))
-
     def _store(self) -> None:
-        self._storage.write_tallies(self._encoded())
+        self._stored.time_s = unix_time(self._clock)
+        self._stored.is_exact = False
+        self._storage.write_tallies(msgspec.json.encode(self._stored))
         if not self._storage.is_sharing:
             return
         self._is_due.set()
@@ -154,31 +166,22 @@ class Tallies:
 
     def _keep_sharing(self) -> None:
         """A step must not wait for the run's storage."""
-        sync_at_s = 0.0
-        is_synced = True
-        while True:
-            if self._is_due.wait(None if is_synced else SYNC_S):
-                self._is_due.clear()
-                self._share()
-                is_synced = False
-            if self._clock.monotonic() >= sync_at_s:
-                self._storage.sync_tallies()
-                sync_at_s = self._clock.monotonic() + SYNC_S
-                is_synced = True
-            if self._storage.is_in_bucket:
-                self._clock.sleep(SYNC_S)
+        while self._is_due.wait():
+            self._is_due.clear()
+            self._is_urgent.clear()
+            self._share()
+            self._is_urgent.wait(self._period_s)
 
     def _share(self) -> None:
         with contextlib.suppress(OSError, UnbrokenError):
-            self._storage.share_tallies(self._encoded())
+            self._storage.share_tallies(msgspec.json.encode(self._stored))
 
-    def _read(self, ranks: Iterable[int] | None) -> dict[int, dict[str, Tally]]:
+    def _read(self, ranks: Iterable[int] | None) -> dict[int, _Stored]:
         """Return the newest counts of these ranks, or of all. This node's copy misses no write."""
         newest: dict[int, _Stored] = {}
         for rank, data, is_private in self._storage.read_tallies(ranks):
             stored = next(decoded(data.partition(b"\n")[0], _Stored), None)
             if stored is not None and (rank not in newest or stored.time_s > newest[rank].time_s):
                 newest[rank] = stored
-                for tally in stored.logs.values() if is_private else ():
-                    tally.time_s = 0.0
-        return {rank: stored.logs for rank, stored in newest.items()}
+                stored.is_exact |= is_private
+        return newest

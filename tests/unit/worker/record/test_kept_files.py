@@ -358,3 +358,20 @@ def test_older_results_that_the_first_set_up_has_moved_away_are_kept(job):
             for _ in job.steps(1):
                 Path("out/model").write_text("new")
     assert files("out") == {"out/model": b"new"} and named(job) == {b"last week's"}
+
+
+@pytest.mark.parametrize(("later_s", "rows"), [(0, b"1\n"), (60, b"1\n2\n3\n")])
+def test_after_a_lost_node_only_rows_from_its_last_seconds_count_as_the_jobs(job, later_s, rows):
+    shared = job.run / ".launch/train/000000.tallies"
+    with job.start():
+        os.mkdir("out")
+        job.train()
+        for step in job.steps(3):
+            append("out/rows", step)
+            if step == 2:
+                lagging = (job.record.process.private / shared.name).read_bytes()
+    shared.write_bytes(lagging)
+    os.utime("out/rows", (0, os.path.getmtime("out/rows") + later_s))
+    with job.start(node="spare"):
+        job.train(1)
+    assert files() == {"out/rows": rows}

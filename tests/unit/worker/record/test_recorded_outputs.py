@@ -328,3 +328,13 @@ def test_unpacked_data_does_not_use_up_the_record(job, monkeypatch):
         job.train()
     with job.start():
         assert refuses()
+
+
+def test_a_folder_that_was_taken_for_a_cache_is_hidden_once_the_set_up_has_refused_it(job):
+    with job.start():
+        Path(refuses(), "vocabulary.bin").touch()
+        job.train()
+    with job.start(), pytest.raises(AssertionError):
+        refuses()
+    with job.start():
+        assert refuses()
