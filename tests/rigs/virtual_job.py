@@ -77,7 +77,11 @@ class Launcher:
                 self.election.renew(now_s, lease, has_nodes=not self.job.absent)
             elif self.election.leader == self.leader:
                 self.election.watch(
-                    now_s, lease, silent_s=now_s - self.heard_s, is_closed=is_closed
+                    now_s,
+                    lease,
+                    silent_s=now_s - self.heard_s,
+                    is_closed=is_closed,
+                    has_resigned=bool(self.job and self.job.lacks_lease),
                 )
         except Transient:
             pass

@@ -34,6 +34,12 @@ def launch_of_job() -> str:
     return text_digest(ascii(name))[:32] if name else ""
 
 
+def has_restarted(last_launch: str) -> bool:
+    """Return True if no person has begun this start. `last_launch` has opened the run last."""
+    is_same_job = bool(last_launch) and last_launch == launch_of_job()
+    return is_same_job or environment("SLURM_RESTART_COUNT", "0") != "0"
+
+
 def is_batch_job() -> bool:
     """Return True if a scheduler takes exit code 0 to mean that the work is done."""
     return any(map(environment, ("SLURM_JOB_ID", "JOB_COMPLETION_INDEX", JOB_VARIABLE)))

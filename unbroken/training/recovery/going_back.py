@@ -11,7 +11,7 @@ from msgspec import structs
 from unbroken.checkpoint.branch import make_branch
 from unbroken.checkpoint.reference import Place, parse_place
 from unbroken.core.log import logger
-from unbroken.core.ports import SystemClock, SystemNonces, environment
+from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.heads import (
     Head,
@@ -25,7 +25,7 @@ from unbroken.store.heads import (
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import identity_of, tier_at
 from unbroken.training.config import RunConfig
-from unbroken.training.recovery.attempts import attempt, opened_so_far
+from unbroken.training.recovery.attempts import attempt, is_restarted_by_scheduler, opened_so_far
 
 
 def may_go_back(directory: str, config: RunConfig) -> bool:
@@ -35,7 +35,7 @@ def may_go_back(directory: str, config: RunConfig) -> bool:
     """
     if config.lineage != MAIN_LINEAGE or config.resume == "never" or config.trial is not None:
         return False
-    if environment("SLURM_RESTART_COUNT", "0") != "0":
+    if is_restarted_by_scheduler():
         return False
     opened = opened_so_far()
     if opened is None:

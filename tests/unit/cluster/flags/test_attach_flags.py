@@ -96,3 +96,24 @@ def test_errors_name_the_remedy(parsed):
         parsed("--attach run -- absent")
     with pytest.raises(UsageError, match="--attach DIR -- python3"):
         parsed("python3 train.py")
+
+
+@pytest.mark.parametrize(
+    ("variables", "line", "size"),
+    [
+        ("RANK=1 WORLD_SIZE=2", "-- python train.py", (1, 1)),
+        ("RANK=1 WORLD_SIZE=2", "--nproc-per-node 2 -- python train.py", (2, 2)),
+        ("RANK=1 WORLD_SIZE=2", "train.py", (2, 4)),
+        ("RANK=1 WORLD_SIZE=8", "-- python train.py", (2, 4)),
+        ("", "-- python train.py", (2, 4)),
+        ("", "-- job.sh", (1, 1)),
+    ],
+)
+def test_an_operators_variables_multiply_no_rank_and_override_no_flag(
+    parsed, variables, line, size
+):
+    os.environ.update(word.split("=") for word in variables.split())
+    os.environ.update(PET_NNODES="2", PET_NPROC_PER_NODE="4", PET_NODE_RANK="1")
+    command = parsed(f"--attach run {line}")
+    assert (command.config.max_nodes, command.config.nproc_per_node) == size
+    assert command.attachment.flags == {}

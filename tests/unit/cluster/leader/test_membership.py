@@ -156,6 +156,20 @@ def test_a_follower_that_is_cut_off_does_not_depose_a_working_leader():
     assert job.run(100).leader.id == "a" and job.order == ["a", "d", "c"]
 
 
+@pytest.mark.parametrize(("cut_off", "is_replaced"), [("a", True), ("abcd", False)])
+def test_a_leader_that_alone_has_lost_the_lease_resigns_when_workers_must_start(
+    cut_off, is_replaced
+):
+    job = Job("abcd", has_spares=True)
+    job.isolate(set(cut_off), [STORAGE])
+    assert job.run(60).leader.id == "a", "a change of leader would restart the workers"
+    job.fail("a", -9, "SIGKILL")
+    assert (job.run(60).leader.id != "a") == is_replaced
+    job.cut.clear()
+    state = job.run(10)
+    assert (state.phase, state.leader.term) == ("running", int(is_replaced))
+
+
 def test_a_leader_that_cannot_gather_the_minimum_gives_way():
     job = Job("abcd", has_spares=True)
     job.isolate({"a"}, "abcd")

@@ -17,11 +17,11 @@ import torch.distributed as dist
 
 from unbroken.core.errors import Damaged, Refused, describe
 from unbroken.core.log import logger
-from unbroken.core.ports import Clock, environment
+from unbroken.core.ports import Clock
 from unbroken.core.timestamps import without_time
 from unbroken.state.flatten import Item
 from unbroken.training.own_loops.identity import data, weights
-from unbroken.training.recovery.attempts import opened_so_far
+from unbroken.training.recovery.attempts import is_restarted_by_scheduler, opened_so_far
 from unbroken.training.step.exchange import Exchange
 
 WAYS_ON = (
@@ -157,7 +157,7 @@ class JobCheck:
             )
         found = exchange.share(found, Findings)[0]
         self.end()
-        is_requeue = environment("SLURM_RESTART_COUNT", "0") != "0"
+        is_requeue = is_restarted_by_scheduler()
         if (
             found.certain
             and self.may_refuse
