@@ -57,6 +57,11 @@ class _Log:
         # Another thread's `flush` may be reading the old set.
         self.files = weakref.WeakSet([*(one for one in self.files if not one.closed), file])
 
+    @property
+    def is_exclusive(self) -> bool:
+        """A script that empties a file, and keeps writing at its own offset, cannot share it."""
+        return any("w" in file.mode and not file.closed for file in list(self.files))
+
     def flush(self) -> list[int]:
         """Write what is buffered, which a kill would lose.
 
@@ -242,7 +247,8 @@ class Logs:
             if (found := _status(path)) is None:
                 continue
             length = lengths.get(path)
-            floor = self.tallies.own_from(path, found.st_size)
+            is_exclusive = log.is_exclusive or path in self._to_write_anew
+            floor = 0 if is_exclusive else self.tallies.own_from(path, found.st_size)
             size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
             if repeats_steps and self._has_only_steps(path, phase, step):
                 offsets = self._repeated_from(path, length, phase, step, is_early=is_early)

@@ -21,6 +21,7 @@ import msgspec
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.limits import MAX_RANKS_READ
+from unbroken.core.os import forget_pages
 from unbroken.core.ports import Tier
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.entries import Closed, Entry, Input, Line, Opened, Polled, Started
@@ -164,17 +165,19 @@ class Storage:
             self._tier.delete(path)
             self._tier.create(path, [line])
         elif self._tier is not None:
-            self._overwrite(os.path.join(self._directory, path), line, os.O_DSYNC)
+            # This starts the write to the server. Waiting for it would delay the next counts.
+            forget_pages(self._overwrite(os.path.join(self._directory, path), line))
 
-    def _overwrite(self, path: str, line: bytes, flags: int = 0) -> None:
-        """Replace a file's first line with one call."""
+    def _overwrite(self, path: str, line: bytes) -> int:
+        """Replace a file's first line with one call, and return its descriptor."""
         if path not in self._descriptors:
-            self._descriptors[path] = _open(path, os.O_WRONLY | os.O_CREAT | flags, 0o666)
+            self._descriptors[path] = _open(path, os.O_WRONLY | os.O_CREAT, 0o666)
         try:
             os.pwrite(self._descriptors[path], line + b"\n", 0)
         except OSError:  # the file server may have been restarted
             os.close(self._descriptors.pop(path))
             raise
+        return self._descriptors[path]
 
     def keep_cut_text(self, path: str, text: bytes) -> str:
         """Store what is about to be cut from a log, and return where. Raises OSError otherwise."""

@@ -375,3 +375,12 @@ def test_after_a_lost_node_only_rows_from_its_last_seconds_count_as_the_jobs(job
     with job.start(node="spare"):
         job.train(1)
     assert files() == {"out/rows": rows}
+
+
+def test_a_log_that_the_script_empties_and_keeps_open_is_cut_without_any_counts(job):
+    for first, node in ((0, "a"), (1, "spare")):
+        with job.start(node=node), open("rows", "w") as file:
+            job.train(first)
+            for step in job.steps(3):
+                os.write(file.fileno(), b"%d" % step)
+    assert files() == {"rows": b"123"}
