@@ -90,7 +90,7 @@ def _before_set_up(record: LaunchRecord) -> None:
     """Only the node of rank 0 keeps the job's files. All see the same ones."""
     training = nearest_training() if record.process.is_attached else None
     if training is not None and training.is_in_numbered_folder:
-        is_first_node = os.environb.get(b"GROUP_RANK", b"0") == b"0"
+        is_first_node = os.environb.get(b"GROUP_RANK", b"0") == b"0" and not record.process.copy
         keeps = is_first_node and not record.process.is_standby
         record.call(record.before_set_up, training.number, keeps=keeps)
 

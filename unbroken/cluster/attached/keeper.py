@@ -177,10 +177,10 @@ class FileKeeper:
             self._name({path: set_aside(kept, kept.copy)})
         backup.remove()
 
-    def close(self, *, is_finished: bool) -> None:
+    def close(self, *, is_finished: bool, is_job_running: bool = False) -> None:
         """Call after the command's last process."""
         with contextlib.suppress(Refused):
-            self.settle(Comparison(is_repeat=not is_finished))
+            self.settle(Comparison(is_repeat=not is_finished, is_job_running=is_job_running))
         self._join_closed(())
         self.release()
         if is_finished:

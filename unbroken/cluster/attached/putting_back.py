@@ -69,6 +69,7 @@ class Comparison:
     """Carries out `decide`, and collects what the user must be told.
 
     Attributes:
+        is_job_running: Other nodes have trained meanwhile, so most changes are theirs.
         open_files: What the job's processes are writing.
         seekable: Those of them whose writer can be told to continue at the end.
         set_aside: For each of the job's paths, where its other version is.
@@ -78,6 +79,7 @@ class Comparison:
 
     is_repeat: bool = True
     is_same_code: bool = True
+    is_job_running: bool = False
     open_files: Collection[str] = ()
     seekable: Collection[str] = ()
     put_back: list[str] = field(default_factory=list)
@@ -88,6 +90,13 @@ class Comparison:
 
     def settle(self, kept: Kept) -> None:
         """Raises OSError if the old version is still needed in the backup."""
+        is_ours = kept.path in self.open_files
+        if (
+            self.is_job_running
+            and not is_ours
+            and (os.path.lexists(kept.path) or has_successor(kept))
+        ):
+            return
         if not kept.is_whole:
             is_intact = bool(kept.sample) and sampled_digest(kept.path, kept.size) == kept.sample
             now = status_of(kept.path)

@@ -85,3 +85,12 @@ def refuse_on_other_hosts(directories: Iterable[str], clock: Clock) -> None:
             if now not in (None, lease):
                 who = f"process {lease.pid} on {lease.host}"
                 raise Fenced(RUNNING.format(directory=directory, who=who))
+
+
+def was_renewed(directory: str, since_s: float) -> bool:
+    """Return True if a writer has probably held this run at that time or later."""
+    with contextlib.suppress(OSError, StoreError):
+        lease = read_lease(directory)
+        if lease is not None and lease.renewed:
+            return to_unix(lease.renewed) > since_s - lease.expiry_s / 2
+    return False

@@ -112,7 +112,8 @@ class AttachedCommand:
             for backup in self._inputs.values():
                 backup.remove()
             if "_keeper" in vars(self):
-                self._keeper.close(is_finished=is_finished)
+                is_running = self._keeper.is_keeping and self._is_job_running()
+                self._keeper.close(is_finished=is_finished, is_job_running=is_running)
 
     def _answer_about_training(self, pid: int, request: messages.AboutTraining) -> Answer:
         numbering = self._numbering
@@ -172,7 +173,13 @@ class AttachedCommand:
                 self._finished(request)
             case messages.HandedOver() if self._runs.notes():
                 self._awaited.clear()
-                self._keeper.settle(Comparison(is_same_code=False, open_files=self._open_files()))
+                self._keeper.settle(
+                    Comparison(
+                        is_same_code=False,
+                        is_job_running=self._is_job_running(),
+                        open_files=self._open_files(),
+                    )
+                )
             case messages.Continuing() if self._runs.notes():
                 self._keeper.put_back_log(request.path)
             case messages.Clearing() if self._runs.notes():
@@ -292,6 +299,12 @@ class AttachedCommand:
             backup.add([kept])
             if request.in_place and kept.is_linked:
                 detach(request.path)
+
+    def _is_job_running(self) -> bool:
+        """A spare or a replaced node starts the command while the other nodes train."""
+        shared = [number for number, note in self._runs.notes().items() if not note.has_one_node]
+        directories = map(self._runs.directory_of, shared)
+        return any(second_launch.was_renewed(one, self._launched_s) for one in directories)
 
     def _files_of(self, numbers: Sequence[int]) -> JobFiles:
         files = JobFiles()

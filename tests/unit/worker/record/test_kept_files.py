@@ -15,6 +15,9 @@ import pytest
 
 from unbroken.cluster.attached import backup, keeper, putting_back
 from unbroken.core.errors import Refused
+from unbroken.core.ports import SystemClock
+from unbroken.store.logs.lease import WriterLease, own_writer
+from unbroken.worker.attached_link import HandedOver
 
 
 def files(folder="."):
@@ -384,3 +387,15 @@ def test_a_log_that_the_script_empties_and_keeps_open_is_cut_without_any_counts(
             for step in job.steps(3):
                 os.write(file.fileno(), b"%d" % step)
     assert files() == {"rows": b"123"}
+
+
+def test_a_spare_does_not_undo_what_the_running_job_does_while_it_starts(job):
+    clears_and_trains(job, 0, 3)
+    lease = WriterLease.acquire(str(job.run), own_writer(SystemClock()))
+    with job.start(node="spare"):
+        natively(job, os.rename, "out/model-1", "out/model-4")
+        natively(job, Path("out/rows").write_text, "")
+        expected = natively(job, files)
+        job.record.process.ask(HandedOver())
+    lease.release()
+    assert files() == expected and not job.said
