@@ -81,12 +81,17 @@ class Kept(Struct, frozen=True, omit_defaults=True):
 class Backup:
     """A folder that only its owner can read, with an index.
 
+    Args:
+        is_lasting: It exists while the job is healthy, so it must hold little space, and leave
+            nothing among the job's files that it can avoid.
+
     Attributes:
         files: By the job's path.
     """
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, *, is_lasting: bool = False) -> None:
         self.folder = folder
+        self._is_lasting = is_lasting
         self.files: dict[str, Kept] = {}
         self._places: dict[int, str] = {}
         with contextlib.suppress(OSError), open(os.path.join(folder, INDEX), "rb") as index:
@@ -126,7 +131,11 @@ class Backup:
         spare = spare_bytes(self.folder)
         left = {False: min(spare, COPIED_BYTES), True: min(spare, STREAM_BYTES)}
         failed = []
+        held = 0
         for kept in files:
+            held += kept.size
+            if self._is_lasting and held > spare_bytes(os.path.dirname(kept.copy)):
+                continue
             if kept.path in prefers_link and link(kept.path, kept.copy):
                 continue
             fits = kept.size <= left[kept.is_stream]
@@ -136,11 +145,19 @@ class Backup:
                 failed.append(kept)
         return failed
 
+    def remove_empty_folders(self) -> None:
+        for place in self._side_folders():
+            remove_if_empty(place)
+            remove_if_empty(os.path.dirname(place))
+
+    def _side_folders(self) -> set[str]:
+        return {os.path.dirname(kept.copy) for kept in self.files.values()} - {self.folder}
+
     def remove(self) -> None:
         """Delete the backup. The index goes last, because it names the other folders."""
-        for place in {os.path.dirname(kept.copy) for kept in self.files.values()} - {self.folder}:
+        for place in self._side_folders():
             shutil.rmtree(place, ignore_errors=True)
-            remove_if_empty(os.path.dirname(place))
+        self.remove_empty_folders()
         shutil.rmtree(self.folder, ignore_errors=True)
         remove_if_empty(os.path.dirname(self.folder))
 
@@ -150,6 +167,8 @@ class Backup:
             make_private(self.folder)
             own = status_of(self.folder)
             self._places[own.st_dev if own else -1] = self.folder
+        if self._is_lasting and status.st_size <= SMALL_BYTES:
+            return self.folder
         if status.st_dev not in self._places:
             self._places[status.st_dev] = self._side_folder(path, status.st_dev) or self.folder
         return self._places[status.st_dev]

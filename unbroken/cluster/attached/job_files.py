@@ -108,7 +108,9 @@ class JobFiles:
         for path in named:
             if status := status_of(path):
                 seen.add(path)
-                yield path, status
+                # A data set may be mapped for writing, and never change.
+                if path not in self.streams or status.st_mtime >= self._since_s - CLOCK_SKEW_S:
+                    yield path, status
                 if stat.S_ISDIR(status.st_mode):
                     own.append(path)
 

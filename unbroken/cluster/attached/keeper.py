@@ -23,6 +23,7 @@ from unbroken.cluster.attached.backup import (
     Backup,
     Kept,
     link,
+    make_private,
     remove,
     spare_bytes,
 )
@@ -101,13 +102,13 @@ class FileKeeper:
         backup = self._backup = Backup(self._new_folder())
         self._is_repeat = True
         self._in_use = in_use
+        self._hold(backup)
         only_linked = [
             path
             for path in found
             if path not in files.logs and any(map(files.is_from_steps, (path, *parents(path))))
         ]
         failed = backup.add(map(_sampled, _described(backup, found, files)), only_linked)
-        self._hold(backup)
         if results := [kept.path for kept in failed if kept.is_result]:
             self._say(NOT_KEPT.format(files=_some(results)))
         if not files.is_complete:
@@ -164,7 +165,8 @@ class FileKeeper:
         backups = [*self._ends.values(), *filter(None, [self._backup])]
         versions = [backup.files[path] for backup in backups if path in backup.files]
         for kept in versions:
-            if kept.is_at(path) and self._has_room_for(kept):
+            has_place = make_private(os.path.dirname(kept.copy))
+            if has_place and kept.is_at(path) and self._has_room_for(kept):
                 link(path, kept.copy)
         if in_place and any(kept.is_linked for kept in versions):
             detach(path)
@@ -187,6 +189,8 @@ class FileKeeper:
             for kept in self._versions():
                 if kept.size > SMALL_BYTES or kept.is_at(kept.path):
                     remove(kept.copy)
+        for backup in self._ends.values():
+            backup.remove_empty_folders()
 
     def _compare(self, backup: Backup, comparison: Comparison) -> None:
         for kept in _changed(backup):
@@ -219,6 +223,7 @@ class FileKeeper:
 
     def _hold(self, backup: Backup) -> None:
         """Tell the launchers of other nodes that this backup is not abandoned."""
+        make_private(backup.folder)
         with contextlib.suppress(OSError):
             index = self._lock.enter_context(open(os.path.join(backup.folder, INDEX), "ab"))  # noqa: SIM115
             try_lock(index.fileno(), required=False)
@@ -248,7 +253,7 @@ class FileKeeper:
         for path in files.logs | files.streams:
             found.pop(path, None)
         name = _end_name(number, step)
-        backup = self._ends[name] = Backup(os.path.join(self._store, name))
+        backup = self._ends[name] = Backup(os.path.join(self._store, name), is_lasting=True)
         backup.add(_described(backup, found, files))
 
     def forget_end(self, number: int) -> None:

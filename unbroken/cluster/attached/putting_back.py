@@ -30,6 +30,8 @@ class Change(enum.Enum):
     REMOVED = enum.auto()
     EMPTIED = enum.auto()
     """The file has no byte of its own: it is a prefix of the old one, or has only its lines."""
+    UPDATED = enum.auto()
+    """A binary file that the job keeps open has changed. Other jobs may share such a database."""
     REWRITTEN = enum.auto()
 
 
@@ -60,6 +62,8 @@ def decide(
         return Action.PUT_BACK if is_repeat else Action.SET_ASIDE
     if is_open:
         return Action.JOIN if kept.is_stream else Action.SET_ASIDE
+    if change is Change.UPDATED:
+        return Action.SET_ASIDE
     is_wanted = change is Change.EMPTIED or (kept.is_result and is_same_code)
     return Action.PUT_BACK if is_repeat and is_wanted else Action.SET_ASIDE
 
@@ -146,6 +150,8 @@ def change_of(kept: Kept) -> Change:
         return Change.NONE
     if _starts_with(kept.copy, kept.path) or (kept.is_stream and _has_no_new_line(kept)):
         return Change.EMPTIED
+    if kept.is_stream and not _can_be_continued(kept.copy):
+        return Change.UPDATED
     return Change.REWRITTEN
 
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from types import CellType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -242,7 +242,7 @@ def _children(path: str, value: Any) -> Iterator[tuple[str, Any]]:
             for position, (key, child) in enumerate(list(pairs)):
                 yield path + label_of(key, position), child
     elif kind is Kind.MODULE or (
-        kind is Kind.OBJECT and not origins.belongs_to_process(type(value))
+        kind is Kind.OBJECT and not origins.belongs_to_process(cast(Any, type(value)))
     ):
         for name, child in (entries.attributes_of(value) or {}).items():
             yield f"{path}.{name}", child

@@ -91,7 +91,8 @@ class Restorer(FirstEntriesDecoder):
 
     def _entries(self, path: str, pairs: Sequence[Any], live: Mapping[Any, Any]) -> dict[Any, Any]:
         """Return the entries that can be restored."""
-        found, is_whole = {}, True
+        found: dict[Any, Any] = {}
+        is_whole = True
         for key_node, node in pairs:
             try:
                 key = self.value(key_node, ABSENT)

@@ -83,7 +83,7 @@ class NamedState:
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Call after all code that a restart repeats."""
         places = self._places()
-        missing = []
+        missing: list[str] = []
         for name, content in saved.items():
             is_restored = name in places and self._put(places[name], content)
             missing += content["unsaved"] if is_restored else [name]

@@ -17,7 +17,7 @@ class Hook:
     """
 
     def __init__(self, original: Callable[..., Any], handler: Callable[..., Any]) -> None:
-        functools.update_wrapper(self, original, updated=())
+        functools.update_wrapper(self, original)
         self._original = original
         self._handler = handler
 

@@ -399,3 +399,30 @@ def test_a_spare_does_not_undo_what_the_running_job_does_while_it_starts(job):
         job.record.process.ask(HandedOver())
     lease.release()
     assert files() == expected and not job.said
+
+
+def test_I28_a_healthy_job_leaves_nothing_on_another_file_system(job, any_size, monkeypatch):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        monkeypatch.chdir(folder)
+        folds(job, (0, 0), 2, use=USES["copy"])
+        job.launchers.popitem()[1].close(is_finished=True)
+        assert sorted(os.listdir()) == ["best", "model-0", "model-1"]
+
+
+def test_on_a_tight_disk_a_job_can_free_space_just_after_its_training(job, large, monkeypatch):
+    monkeypatch.setattr(backup, "spare_bytes", lambda _: 0)
+    with job.start():
+        job.train()
+        Path("shard").write_text("weights")
+        job.finish()
+        assert os.stat("shard").st_nlink == 1
+
+
+def test_a_database_that_another_job_updates_during_the_restart_is_not_rolled_back(job):
+    with job.start(), natively(job, open, "study.db", "wb") as file:
+        job.train()
+        file.write(b"\0ours")
+    with job.start():
+        natively(job, Path("study.db").write_bytes, b"\0theirs and ours")
+        job.train()
+    assert files() == {"study.db": b"\0theirs and ours"}
