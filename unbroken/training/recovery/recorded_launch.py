@@ -105,11 +105,15 @@ class JobLogs:
         self._exchange = exchange
         self._record = launch_record()
         self._lengths: list[Length] = []
+        self._needs_barriers = False
         if self._record is not None:
             self._record.completed = completed
         if plan.source != "fresh":
             own = msgspec.msgpack.decode(saved, type=list[Length]) if saved else []
-            self._lengths = merged(exchange.share(own, list[Length]), own)
+            has_logs = self._record is not None and self._record.logs.has_any_to_resume
+            of_ranks = exchange.share((own, has_logs), tuple[list[Length], bool])
+            self._lengths = merged((lengths for lengths, _ in of_ranks), own)
+            self._needs_barriers = any(has_logs for _, has_logs in of_ranks[1:])
 
     def state(self) -> bytes:
         record = self._record
@@ -127,14 +131,21 @@ class JobLogs:
 
         Call on all ranks. Only the first call has an effect.
         """
-        is_shared = any(length.num_ranks > 1 for length in self._lengths)
-        if is_shared:  # no rank may cut before all have written the lines of their set-up
-            if self._record is not None:
-                self._record.call(self._record.logs.flush)
+        needs_barriers = self._needs_barriers
+        self._needs_barriers = False
+        self._before_cut()
+        if needs_barriers:  # the launcher would put back a log that is cut too early
             self._exchange.share(True, bool)
         self._cut(self._lengths)
-        if is_shared:  # no rank may write before all have cut
+        if needs_barriers:  # no rank may write before all have cut
             self._exchange.share(True, bool)
+
+    def _before_cut(self) -> None:
+        record = self._record
+        if record is not None and record.is_replaying:
+            record.call(record.logs.flush)
+        if record is not None and _kept is not None:
+            _kept.resumed()
 
     def close(self) -> None:
         """Like `resume`, for a run that was finished already.
@@ -145,13 +156,12 @@ class JobLogs:
             msgspec.structs.replace(one, has_other_writer=True) if one.num_ranks > 1 else one
             for one in self._lengths
         ]
+        self._before_cut()
         self._cut(lengths)
 
     def _cut(self, lengths: list[Length]) -> None:
         self._lengths = []
         record = self._record
-        if record is not None and _kept is not None:
-            _kept.resumed()
         if record is not None and record.resumes_outputs:
             record.call(
                 record.resume_outputs,

@@ -132,6 +132,10 @@ class Logs:
         """Return True if an earlier start has used this file as a log while it trained."""
         return any(is_training(entry.phase) for entry in self._earlier.get(path, ()))
 
+    @property
+    def has_any_to_resume(self) -> bool:
+        return bool(self._own_earlier or self._before_set_up)
+
     def is_known(self, path: str) -> bool:
         return path in self._earlier
 
@@ -245,6 +249,8 @@ class Logs:
             log = self._logs.get(path) or _Log(recorded_phase=0)
             is_open = bool(log.flush())
             if (found := _status(path)) is None:
+                if self.tallies.num_bytes(path):  # another rank has cut all of it
+                    self.tallies.begin(path, 0, 0)
                 continue
             length = lengths.get(path)
             is_exclusive = log.is_exclusive or path in self._to_write_anew
