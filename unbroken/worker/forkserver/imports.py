@@ -29,6 +29,7 @@ from unbroken.worker.modules import (
     next_keys,
     twister_keys,
 )
+from unbroken.worker.record.hook import Hook
 
 _UNSET = -1
 """In place of the checksum of a variable that the script has deleted.
@@ -224,7 +225,9 @@ def fingerprint(name: str) -> int:
     """
     namespace = dict(namespace_of(name))
     origins = [str(namespace.get("__file__"))]
-    for key, value in namespace.items():
+    for key, found in namespace.items():
+        # Only a worker has the launch record's hooks.
+        value = vars(found)["__wrapped__"] if type(found) is Hook else found
         if type(value) is FunctionType:
             origins.append(f"{key} {value.__globals__.get('__name__')} {value.__code__.co_name}")
         elif issubclass(type(value), type):

@@ -5,15 +5,18 @@ import inspect
 import os
 import random
 import secrets
+import sys
 import tempfile
 import uuid
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import pytest
 import torch
 
 from unbroken.core.errors import Refused
+from unbroken.worker.forkserver.imports import fingerprint
 from unbroken.worker.record import inputs
 from unbroken.worker.record.credentials import has_credentials
 
@@ -204,3 +207,14 @@ def test_a_standby_draws_as_the_rank_that_it_becomes(job):
     with job.start(node="spare", is_standby=True):
         job.record.call(job.record.promoted, "next", 2)
         assert draws() == expected
+
+
+def test_a_library_that_imports_a_hooked_function_can_still_be_preloaded(job, monkeypatch):
+    def imported():
+        monkeypatch.setitem(sys.modules, "library", ModuleType("library"))
+        exec("from uuid import uuid4; from shutil import rmtree", vars(sys.modules["library"]))
+        return fingerprint("library")
+
+    in_fork_server = imported()
+    with job.start():
+        assert imported() == in_fork_server
