@@ -12,6 +12,7 @@ import ast
 import functools
 import io
 import os
+import re
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
@@ -29,6 +30,7 @@ _LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), PACKAGE)
 _INSTALLED = ("site-packages", "dist-packages")
 _NOT_LIBRARY_CODE = frozenset({"benchmarks", "examples", "test", "testing", "tests"})
 _BACKWARD = b"backward("
+_STEP = re.compile(rb"(?:opt|scaler)\w*\.step\(")
 
 packages: set[str] = set()
 """The packages that are part of the project even if they are installed."""
@@ -92,7 +94,9 @@ def has_training_loop(package: str) -> bool:
     likely = {path for path in paths if _BACKWARD in read(path)}
     if not likely:
         return False
-    likely.update(path for path in paths if "train" in os.path.basename(path))
+    likely.update(
+        path for path in paths if "train" in os.path.basename(path) or _STEP.search(read(path))
+    )
     sources = list(filter(None, map(parsed, likely)))
     return any(site.trains_with(sources) for source in sources for site in source.sites.values())
 

@@ -637,6 +637,7 @@ class LoopRun(Adapter):
         """
         self._live = live
         REPEATING.clear()
+        LOADERS.take()  # what was fetched before, as for a probe, belongs to no step
         self.start_epoch()
         self._saved_updates = self._updates()
         self._has_begun = True

@@ -303,19 +303,24 @@ def _trains(summaries: Iterable[Summary]) -> bool:
 
 
 def _reached(start: Summary, sources: Iterable[Source]) -> Iterator[Summary]:
-    sources = list(sources)
+    functions = _functions_of(tuple(sources))
     todo = [start]
     seen = set[str]()
     for summary in todo:
         yield summary
         names = summary.names - seen
         seen |= names
-        todo += [
-            found
-            for name in names
-            for source in sources
-            for found in source.functions.get(name, ())
-        ]
+        todo += [found for name in names for found in functions.get(name, ())]
+
+
+@functools.lru_cache(maxsize=2)
+def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[Summary]]:
+    """A large package has hundreds of files, and each of its loops reaches thousands of names."""
+    functions = defaultdict(list)
+    for source in sources:
+        for name, summaries in source.functions.items():
+            functions[name] += summaries
+    return functions
 
 
 def _scopes(

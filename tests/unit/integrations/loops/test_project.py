@@ -12,6 +12,8 @@ FILES = {
         "def update():\n    loss.backward()\n    optimizer.step()\n"
     ),
     "site-packages/layers/examples/mnist.py": LOOP,
+    "site-packages/split/__init__.py": LOOP.replace("optimizer.step", "after_batch"),
+    "site-packages/split/callbacks.py": "def after_batch():\n    optimizer.step()\n",
     "helpers/__init__.py": "from . import launch",
     "helpers/launch.py": "import fitter",
     "own_engine.py": LOOP,
@@ -24,6 +26,7 @@ FILES = {
         ("from fitter.cli import main", {"fitter"}),
         ("import torch, layers, fitter, absent  # it calls backward()", {"fitter"}),
         ("import helpers", {"fitter"}),
+        ("import split", {"split"}),
         ("import layers", set()),
         ("import fitter\n" + LOOP, set()),
         ("import fitter, own_engine", set()),

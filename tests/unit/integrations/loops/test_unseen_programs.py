@@ -163,3 +163,15 @@ def test_a_variable_that_no_restart_can_bind_is_named_early(tmp_path, capsys, va
     Script(tmp_path, textwrap.dedent(text)).attached(fail_after=6, every=1)
     said = capsys.readouterr().err
     assert said.count("cannot resume from step 4: the loop reads helper") == (not is_made_again)
+
+
+def test_a_batch_from_before_the_loop_is_not_compared_with_the_first_step(tmp_path, capsys):
+    text = """
+        batches = iter(DataLoader(Noisy(20), 2))
+        next(batches)
+        for step in range(5):
+            update(next(batches))
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=3)
+    assert script.attached() == script.plain() and "WARNING" not in capsys.readouterr().err
