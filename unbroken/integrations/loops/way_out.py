@@ -16,6 +16,7 @@ import sys
 from collections.abc import Iterable
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.trial import trial_in_force
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.integrations.loops.sites import SOURCES, last_name
 from unbroken.worker.attach.checkpoint_files import is_checkpoint
@@ -61,6 +62,8 @@ def may_be_from_restore(
 
 def way_out() -> str:
     """Return the advice with the command. Call during the training."""
+    if trial_in_force() is not None:  # the arguments are those of the trial
+        return "Otherwise leave out --loops, and use the program's own checkpoints."
     training = nearest_training()
     assert training is not None
     attachment = training.attachment
