@@ -52,6 +52,17 @@ def job_of(jobset):
     }
 
 
+@pytest.mark.parametrize("name", ["job.yaml", "jobset.yaml"])
+def test_the_pods_pass_the_restricted_level(cluster, name):
+    job = manifest(name)[0]
+    job = job_of(job) if job["kind"] == "JobSet" else job
+    create = ["create", "--dry-run=server", "--warnings-as-errors", "-f", "-"]
+    cluster.kubectl(*create, body=job)
+    del job["spec"]["template"]["spec"]["containers"][0]["securityContext"]
+    with pytest.raises(AssertionError, match="restricted"):
+        cluster.kubectl(*create, body=job)
+
+
 def test_the_job_of_the_kubeflow_runtime_is_valid(cluster):
     runtime, _, policy = manifest("kubeflow.yaml")
     (group,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
