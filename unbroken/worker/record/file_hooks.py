@@ -244,6 +244,7 @@ class FileHooks(ExitStack):
             return False
         shutil.copytree(src, dst, symlinks=True, copy_function=os.replace, dirs_exist_ok=True)
         shutil.rmtree(src)
+        self.writes.made_folder(dst)
         return True
 
     def _link(

@@ -43,6 +43,8 @@ _CHECKPOINT = re.compile(
 )
 _OF_ONE_STEP = re.compile(r"/(checkpoint-|step-|iter_)\d+$|(epoch|step)=\d[^/]*\.ckpt$")
 """The trainers' names. In others, such as `checkpoint_0.pt`, the number may be a rank."""
+_OF_STEP_0 = re.compile(r"(?i)(step|iter|epoch)[-_=]?0+(\.ckpt|\.pth?)?$|/checkpoint-0$")
+"""A set-up may save the initial state, which is no cache."""
 _NUMBER = re.compile(r"\d+")
 
 
@@ -68,6 +70,7 @@ class Outputs:
         # It may have refused an output folder that looked like a cache.
         self._hides_caches = self._has_trained and history.has_failed_set_up
         self._named = named
+        self._of_step_0: set[str] = set()
         self._shown: set[str] = set()
         self.earlier: dict[str, Output] = {}
         self.hidden: set[str] = set()
@@ -179,10 +182,10 @@ class Outputs:
             if not output.existed and not output.is_cache and output.phase >= phase
         }
         self.hidden = {path for path in created if self._last_phase[path] > phase}
-        # A set-up may save step 0, which is no cache.
-        families = {numbered(path)[0] for path in self.hidden if looks_like_checkpoint(path)}
-        saves = {path for path in created if numbered(path)[0] in families} - self.hidden
-        self.hidden |= {path for path in created if not saves.isdisjoint((path, *parents(path)))}
+        self._of_step_0 = set(filter(_OF_STEP_0.search, created))
+        self.hidden |= {
+            path for path in created if not self._of_step_0.isdisjoint((path, *parents(path)))
+        }
         with_results = {parent for path in self.hidden for parent in parents(path)}
         of_set_up = {path: output for path, output in created.items() if path not in self.hidden}
         descriptions = {
@@ -207,7 +210,7 @@ class Outputs:
                 self.hidden.discard(path)
             elif self.is_from_later(path, phase):  # an output folder may be called `step1` too
                 self.show(path)
-        self.listed_folders = {os.path.dirname(path) for path in self.hidden}
+        self.listed_folders = {os.path.dirname(path) for path in self.hidden} | self._of_step_0
         self._lowest_hidden = {}
         for path in self.hidden:
             family, numbers = numbered(path)
@@ -275,18 +278,18 @@ class Outputs:
             return
         beside = {
             other
-            for other in self.hidden
+            for other in self.hidden - self._of_step_0
             if os.path.dirname(other) == folder and not self.earlier[other].is_folder
         }
         self.hidden -= {other for other in beside if self._last_phase[other] == phase} | set(
             parents(path)
         )
 
-    def is_left_out_of_listing(self, path: str) -> bool:
+    def is_left_out_of_listing(self, path: str, phase: int) -> bool:
         """Higher numbers than a hidden one are newer too: another job's `version_3`, or the
         checkpoint of a rank that is not read.
         """
-        if path in self.hidden:
+        if self.is_hidden(path, phase):
             return True
         if path in self.earlier or path in self._own:
             return False

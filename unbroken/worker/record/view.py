@@ -255,7 +255,7 @@ class View(ExitStack):
             return {
                 name
                 for name in os.listdir(folder)
-                if record.outputs.is_left_out_of_listing(os.path.join(folder, name))
+                if record.outputs.is_left_out_of_listing(os.path.join(folder, name), record.phase)
             }
         return set()
 

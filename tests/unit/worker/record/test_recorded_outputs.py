@@ -338,3 +338,15 @@ def test_a_folder_that_was_taken_for_a_cache_is_hidden_once_the_set_up_has_refus
         refuses()
     with job.start():
         assert refuses()
+
+
+def test_a_set_up_saves_step_0_again_through_a_temporary_folder(job):
+    for _ in range(3):
+        with job.start():
+            assert not glob.glob("out/step0/*") and not os.path.exists("out/step0/model/weights")
+            os.makedirs("out/step0-tmp/model")
+            Path("out/step0-tmp/model/weights").write_text("initial")
+            os.replace("out/step0-tmp", "out/step0")
+            assert os.listdir("out/step0") == ["model"]
+            job.train()
+    assert files() == {"out/step0/model/weights": "initial"}
