@@ -242,8 +242,12 @@ class Outputs:
             return True
         if self._shown and not self._shown.isdisjoint((path, *parents(path))):
             return False
-        return any(
-            parent in self.hidden and self.earlier[parent].phase > phase for parent in parents(path)
+        return any(self._hides_contents(parent, phase) for parent in parents(path))
+
+    def _hides_contents(self, folder: str, phase: int) -> bool:
+        """Return True for a hidden folder that cannot hold a cache, such as a checkpoint."""
+        return folder in self.hidden and (
+            self.earlier[folder].phase > phase or folder in self._of_step_0
         )
 
     def looked_for(self, path: str, phase: int) -> None:
