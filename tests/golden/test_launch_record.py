@@ -14,6 +14,8 @@ import numpy as np
 import torch
 
 from tests.rigs.recorded import RecordedJob
+from unbroken.worker.record.entries import Closed, Line, Output, Placed, Removed
+from unbroken.worker.record.storage import decoded
 
 GOLDEN = Path(__file__).with_name("launch_record.json")
 
@@ -57,6 +59,16 @@ def test_a_stored_record_gives_the_same_folder_settings_and_draws(tmp_path, monk
     os.mkdir(golden["seen"][0])
     with RecordedJob(tmp_path).start(round_="restart"):
         assert set_up() == golden["seen"]
+
+
+def test_the_entries_that_came_after_the_first_release_are_read():
+    stored = GOLDEN.with_name("launch_entries.jsonl").read_bytes()
+    assert [line.entry for line in decoded(stored, Line)] == [
+        Placed(copy=1, first_rank=0, rank=1, seed="00ff"),
+        Output("/out/labels", 1, step=3, is_cache=True),
+        Removed("/out/old", 1, 4),
+        Closed(),
+    ]
 
 
 if __name__ == "__main__":
