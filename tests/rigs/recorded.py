@@ -128,6 +128,4 @@ class RecordedJob:
             self.boundary()
 
     def boundary(self):
-        self.snapshots[self.record.phase, self.step] = self.record.call(
-            self.record.logs.lengths, self.record.phase, self.step
-        )
+        self.snapshots[self.record.phase, self.step] = self.record.call(self.record.lengths)

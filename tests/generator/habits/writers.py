@@ -262,6 +262,20 @@ habit(
         model.load_state_dict(torch.load(f"{out}/last.pt"))
     """,
 )
+habit(
+    "writes",
+    "refuses_to_save_twice",
+    4,
+    "OLMo",
+    needs="own_loop",
+    epoch="""
+    if os.path.exists(f"{out}/step{step}"):
+        raise FileExistsError(step)
+    os.makedirs(f"{out}/partial", exist_ok=True)
+    torch.save(model.state_dict(), f"{out}/partial/model.pt")
+    os.rename(f"{out}/partial", f"{out}/step{step}")
+    """,
+)
 BEST = {
     "tags": "best",
     "excludes": "best",

@@ -123,7 +123,7 @@ class JobLogs:
             _kept.reached(record.completed())
         if record.is_replaying:
             return self._saved
-        lengths = record.call(record.logs.lengths, record.phase, record.completed())
+        lengths = record.call(record.lengths)
         return msgspec.msgpack.encode(lengths) if lengths else b""
 
     def resume(self) -> None:

@@ -364,12 +364,21 @@ class LaunchRecord:
         """
         return self.is_replaying and self.phase >= self.history.last_phase
 
+    def lengths(self) -> list[Length]:
+        """Return the job's files at a boundary: its logs, and this step's checkpoints as empty."""
+        lengths = self.logs.lengths(*self.moment)
+        saves = self.repeats.saves_after(self.completed()) - {length.path for length in lengths}
+        return lengths + [
+            Length(path, 0, 0, is_open=False, has_other_writer=True) for path in sorted(saves)
+        ]
+
     def resume_outputs(
         self, lengths: list[Length], *, is_early: bool, has_lost_steps: bool
     ) -> None:
         """End the replay, and put the outputs as they were at the restored step."""
         self.is_replaying = False
         self.after_replay.close()
+        self.repeats.resume(*self.moment, {length.path for length in lengths})
         was_stopped = self.history.is_new_launch and self.history.is_closed
         repeats_steps = has_lost_steps or is_early or not was_stopped
         self.logs.resume(

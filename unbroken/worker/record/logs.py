@@ -244,7 +244,7 @@ class Logs:
             is_early: The logging of `step` is repeated too.
             repeats_steps: If False, only the lines of this set-up are cut.
         """
-        lengths = {length.path: length for length in saved}
+        lengths = {length.path: length for length in saved if length.inode or length.size}
         for path in {*self._own_earlier, *self._before_set_up, *self._to_write_anew}:
             log = self._logs.get(path) or _Log(recorded_phase=0)
             is_open = bool(log.flush())

@@ -6,9 +6,16 @@ may remove a checkpoint that is gone, or create a link that is there.
 
 from __future__ import annotations
 
+import os
+
 from unbroken.worker.record.entries import Output, Removed
 from unbroken.worker.record.history import History
-from unbroken.worker.record.outputs import MAX_OUTPUTS, Outputs, parents
+from unbroken.worker.record.outputs import (
+    MAX_OUTPUTS,
+    Outputs,
+    looks_like_checkpoint,
+    parents,
+)
 from unbroken.worker.record.storage import Storage
 
 Moment = tuple[int, int]
@@ -26,6 +33,29 @@ class Repeats:
         self._removed = set(history.entries(Removed, launch=history.launch))
         self._has_removed: set[str] = set()
         self._has_created: set[str] = set()
+        self._saves: dict[int, set[str]] = {}
+        self.lost_saves: dict[str, int] = {}
+        """The checkpoint folders of the lost steps, each with the step that makes it again."""
+
+    def created(self, path: str, step: int) -> bool:
+        """Note a new path. Returns True if it is a lost save."""
+        if looks_like_checkpoint(path):
+            self._saves = {step: {*self.saves_after(step), path}}
+        return self.lost_saves.pop(path, None) is not None
+
+    def saves_after(self, step: int) -> set[str]:
+        """Return the checkpoints that have followed this step so far. Its snapshot names them."""
+        return self._saves.get(step, set())
+
+    def resume(self, phase: int, step: int, in_snapshot: set[str]) -> None:
+        """Call with the restored step. A program may refuse to save into a folder that exists."""
+        self._saves = {step: set(filter(looks_like_checkpoint, in_snapshot))}
+        for path, output in self._outputs.earlier.items():
+            if output.phase != phase or output.existed or not looks_like_checkpoint(path):
+                continue
+            is_lost = output.step >= step and path not in in_snapshot
+            if is_lost and os.path.isdir(path) and os.listdir(path):
+                self.lost_saves[path] = output.step
 
     def removed(self, path: str, moment: Moment) -> None:
         """Call after a removal, or after a rename for its source."""

@@ -70,6 +70,7 @@ class View(ExitStack):
         is_needed = (
             bool(record.outputs.hidden or self.aliases or record.versions)
             or record.is_replaying
+            or bool(record.repeats.lost_saves)
             or replays_inputs
             or record.process.is_standby
         )
@@ -110,6 +111,8 @@ class View(ExitStack):
         if not self._is_hooked or record.is_inside:
             return file
         path = self.path_of(file)
+        if record.repeats.lost_saves and record.call(self._is_yet_to_be_saved, path):
+            raise absent(file)
         if record.is_replaying and record.outputs.is_cache(path) and not exists(path):
             record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
         if not (record.outputs.hidden or self.aliases or record.versions):
@@ -124,6 +127,15 @@ class View(ExitStack):
             record.unseen.add(path)
             raise absent(file)
         return path if path in self.aliases.values() else file
+
+    def _is_yet_to_be_saved(self, path: str) -> bool:
+        record = self._record
+        lost = record.repeats.lost_saves
+        if record.is_set_up() or record.completed() > max(lost.values(), default=0):
+            lost.clear()
+        if lost.get(path) != record.completed() or job_caller() is None:
+            return False
+        return path not in self._created_in_round()
 
     def _version_of(self, path: str) -> str:
         record = self._record
@@ -180,12 +192,16 @@ class View(ExitStack):
         if record.process.has_delegated():
             record.outputs.hidden = set()
             return
+        record.outputs.hidden -= self._created_in_round()
+
+    def _created_in_round(self) -> set[str]:
+        record = self._record
         lines = record.storage.read_private()
         if record.process.has_other_nodes:
             with suppress(OSError, UnbrokenError):
                 lines += record.storage.read_shared()
         of_round = [line.entry for line in lines if line.round == record.storage.round]
-        record.outputs.hidden -= {entry.path for entry in of_round if isinstance(entry, Output)}
+        return {entry.path for entry in of_round if isinstance(entry, Output)}
 
     def pretends_to_remove(self, file: Any, dir_fd: int | None = None) -> bool:
         """Return True if the set-up clears a path that now holds results.
@@ -242,6 +258,8 @@ class View(ExitStack):
     def _left_out(self, file: Any) -> set[str]:
         record = self._record
         folder = self.path_of("." if file is None else file)
+        if self._is_yet_to_be_saved(folder) and os.path.isdir(folder):
+            return set(os.listdir(folder))
         if (
             folder not in record.outputs.listed_folders
             or not record.is_set_up()

@@ -340,7 +340,8 @@ class Writes:
         record.outputs.written(path, *record.moment, existed=existed, is_folder=is_folder)
         if was_hidden and record.process.is_standby:
             record.effects.recreated.append(path)
-        if was_hidden and record.process.has_other_nodes:
+        was_lost = record.repeats.created(path, record.completed())
+        if (was_hidden or was_lost) and record.process.has_other_nodes:
             record.storage.share()
 
     def _is_result(self, path: str) -> bool:

@@ -250,9 +250,11 @@ def rotates(step):
 
 
 def rotates_folders(step):
+    assert not os.path.exists(f"step-{step}") and not list(Path().glob(f"step-{step}/*"))
     os.makedirs("partial/inner")
     Path("partial/inner/weights").write_text("weights")
     os.rename("partial", f"step-{step}")
+    assert os.listdir(f"step-{step}") == ["inner"]
     if step > 2:
         shutil.rmtree(f"step-{step - 2}")
 
@@ -283,6 +285,7 @@ def test_a_repeated_step_succeeds_at_what_its_first_attempt_did(job, act, monkey
     for first, last in ((0, 4), (2, 5)):
         with job.start():
             job.train(first)
+            assert all(map(os.path.exists, natively(job, os.listdir)))
             for step in job.steps(last):
                 act(step)
                 with pytest.raises(FileNotFoundError):
