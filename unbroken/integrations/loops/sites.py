@@ -316,7 +316,7 @@ def _reached(start: Summary, sources: Iterable[Source]) -> Iterator[Summary]:
 @functools.lru_cache(maxsize=2)
 def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[Summary]]:
     """A large package has hundreds of files, and each of its loops reaches thousands of names."""
-    functions = defaultdict(list)
+    functions: dict[str, list[Summary]] = defaultdict(list)
     for source in sources:
         for name, summaries in source.functions.items():
             functions[name] += summaries

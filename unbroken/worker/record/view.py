@@ -111,7 +111,7 @@ class View(ExitStack):
         if not self._is_hooked or record.is_inside:
             return file
         path = self.path_of(file)
-        if record.repeats.lost_saves and record.call(self._is_yet_to_be_saved, path):
+        if record.repeats.lost_saves and bool(record.call(self._is_yet_to_be_saved, path)):
             raise absent(file)
         if record.is_replaying and record.outputs.is_cache(path) and not exists(path):
             record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
