@@ -131,7 +131,7 @@ class FileKeeper:
             self._name(comparison.set_aside)
 
     def remove_new(self, folder: str) -> None:
-        """Remove the files that repeated code itself has put into a folder, such as a shell's."""
+        """Take the files that are newer than the backup, such as a shell's, out of a folder."""
         backup = self._backup
         index = backup and status_of(os.path.join(backup.folder, INDEX))
         if backup is None or not index or not self._is_repeat:
@@ -139,7 +139,8 @@ class FileKeeper:
         for path in glob.glob(os.path.join(glob.escape(folder), "*")):
             status = status_of(path)
             is_new = status is not None and status.st_mtime_ns >= index.st_mtime_ns
-            if is_new and path not in backup.files and path not in self._in_use:
+            is_known = path in backup.files or path in self._in_use
+            if is_new and not is_known and os.path.isfile(path) and self.set_aside(path):
                 remove(path)
 
     def settle(self, comparison: Comparison) -> None:
@@ -171,18 +172,22 @@ class FileKeeper:
         if in_place and any(kept.is_linked for kept in versions):
             detach(path)
 
-    def set_aside(self, path: str) -> None:
-        """Keep a file that the job is about to replace without having seen it."""
+    def set_aside(self, path: str) -> bool:
+        """Keep and name a file that is about to go. Returns False if that is impossible."""
         backup = Backup(self._new_folder())
         kept = backup.describe(path, os.lstat(path), is_stream=True)
-        if not backup.add([kept]):
+        is_kept = not backup.add([kept])
+        if is_kept:
             self._name({path: set_aside(kept, kept.copy)})
         backup.remove()
+        return is_kept
 
     def close(self, *, is_finished: bool, is_job_running: bool = False) -> None:
         """Call after the command's last process."""
-        with contextlib.suppress(Refused):
+        try:
             self.settle(Comparison(is_repeat=not is_finished, is_job_running=is_job_running))
+        except Refused as loss:
+            self._say(f"WARNING: {loss}")
         self._join_closed(())
         self.release()
         if is_finished:
@@ -305,6 +310,8 @@ class FileKeeper:
             if path not in backup.files and not self._is_repeat:
                 backup.add([backup.describe(path, status, is_own=True, is_result=True)])
             if path in backup.files and not backup.files[path].is_whole:
+                return False
+            if path not in backup.files and path not in self._shown and not self.set_aside(path):
                 return False
         put_back(version)
         self._shown[path] = version

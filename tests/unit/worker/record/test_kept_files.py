@@ -429,3 +429,30 @@ def test_a_database_that_another_job_updates_during_the_restart_is_not_rolled_ba
         natively(job, Path("study.db").write_bytes, b"\0theirs and ours")
         job.train()
     assert files() == {"study.db": b"\0theirs and ours"}
+
+
+def test_a_new_file_in_a_folder_that_the_set_up_clears_is_kept(job):
+    clears_and_trains(job, 0, 1)
+    with job.start():
+        natively(job, Path("out/notes").write_text, "a person's")
+        shutil.rmtree("out")
+        job.train(1)
+    assert files() == after_steps(1) and named(job) == {b"a person's"}
+
+
+def test_a_new_file_in_the_place_of_a_finished_trainings_version_is_kept(job):
+    folds(job, (0, 0), 0, use=USES["rename"])
+    with job.start():
+        natively(job, Path("best").write_text, "a person's")
+        job.train(2)
+    assert named(job) == {b"a person's"}
+
+
+def test_a_loss_is_named_although_the_set_up_fails(job, large, monkeypatch):
+    monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
+    clears_and_trains(job, 0, 1)
+    with job.start():
+        natively(job, os.remove, "out/model-1")
+    job.said.clear()
+    job.launchers.popitem()[1].close(is_finished=False)
+    assert "out/model-1" in "".join(job.said)
