@@ -76,6 +76,7 @@ def test_I27_I28_seeded_programs_are_unharmed(runner, seed):
         "shell_script,relaunch,rmtree,shell_mkdir_cp",
         "shell_script,kill,snapshot_every_3,to_file",
         "kill,rmtree,links_in_folder",
+        "lightning,kill,system_rm",
     ],
 )
 def test_programs_that_were_once_harmed(runner, names):

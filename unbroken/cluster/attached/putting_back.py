@@ -124,6 +124,8 @@ class Comparison:
                 self._put_back(kept, change)
                 return
         aside = set_aside(kept, kept.copy)
+        if action is Action.JOIN:
+            _finish_gzip(aside)
         if action is Action.JOIN and _can_be_continued(aside):
             if kept.path not in self.seekable:
                 self.to_join[kept.path] = aside
@@ -250,6 +252,21 @@ def _has_no_new_line(kept: Kept) -> bool:
 def _is_text(path: str) -> bool:
     with open(path, "rb") as file:
         return b"\0" not in file.read(_BLOCK_BYTES)
+
+
+def _finish_gzip(path: str) -> None:
+    """Give a compressed log its end marker, if its writer did not live to close it."""
+    partial = f"{path}.partial"
+    try:
+        with gzip.open(path) as torn, gzip.open(partial, "wb", compresslevel=1) as whole:
+            shutil.copymode(path, partial)
+            while block := torn.read1(_BLOCK_BYTES):
+                whole.write(block)
+    except EOFError:
+        os.replace(partial, path)
+    except (OSError, zlib.error):
+        pass
+    remove(partial)
 
 
 def _can_be_continued(path: str) -> bool:

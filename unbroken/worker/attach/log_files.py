@@ -23,7 +23,7 @@ from unbroken.core.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.worker.attach.remembered import choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
-from unbroken.worker.record.current import show_output
+from unbroken.worker.record.current import put_back_log, show_output
 
 _logs = OptionalPart("the continuation of log files")
 
@@ -97,6 +97,7 @@ def _continue_csv(writer: Any) -> bool:
         return False
     made.keep(True)
     setattr(writer, _LOGGED, set())
+    put_back_log(path)
     if made.earlier is None or not files.isfile(path):
         return False
     content = files.cat_file(path)

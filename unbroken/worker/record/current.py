@@ -6,6 +6,7 @@ import os
 from contextlib import ExitStack
 from typing import Any
 
+from unbroken.worker.attached_link import Continuing
 from unbroken.worker.record.draws import Draws
 from unbroken.worker.record.file_hooks import FileHooks
 from unbroken.worker.record.launch_record import LaunchRecord, Process
@@ -58,6 +59,12 @@ def show_output(path: object) -> None:
     """
     if _record is not None and path and isinstance(path, str | os.PathLike):
         _record.outputs.show(os.path.abspath(path))
+
+
+def put_back_log(path: str) -> None:
+    """Call before such a log is continued. The repeated set-up may have removed it."""
+    if _record is not None and _record.is_replaying:
+        _record.process.ask(Continuing(_record.call(os.path.realpath, path) or path))
 
 
 def training_outputs() -> list[str]:

@@ -156,7 +156,8 @@ class FileHooks(ExitStack):
         file = self.view.find(file, for_reading=True)
         if "/site-packages/" in os.fsdecode(file):  # transformers reads thousands of its own files
             return original(file, mode, *args, **kwargs)
-        if record.is_replaying and record.logs.is_known(path := self.view.path_of(file)):
+        is_repeating = record.is_replaying or record.logs.tallies.expected
+        if is_repeating and record.logs.is_known(path := self.view.path_of(file)):
             record.logs.read_again(path)
         if (
             record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))

@@ -142,6 +142,7 @@ class Logs:
     def read_again(self, path: str) -> None:
         """A script that has seen its rows, as of a cache, will not write them again."""
         self._is_read.add(path)
+        self.tallies.expected.pop(path, None)
 
     def continues(self, path: str, *, is_replaying: bool) -> bool:
         """Return True if opening this file must not empty it."""
@@ -256,9 +257,13 @@ class Logs:
             is_exclusive = log.is_exclusive or path in self._to_write_anew
             floor = 0 if is_exclusive else self.tallies.own_from(path, found.st_size)
             size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
-            if repeats_steps and self._has_only_steps(path, phase, step):
-                offsets = self._repeated_from(path, length, phase, step, is_early=is_early)
-                size = min([size, *(max(offset, floor) for offset in offsets)])
+            later = [entry.offset for entry in self._earlier[path] if entry.phase > phase]
+            offsets = list(later)
+            if repeats_steps:
+                offsets += self._repeated_from(path, length, phase, step, is_early=is_early)
+            start = min([size, *offsets]) if self._is_appended_again(path, step) else size
+            if not later:  # rows from after the training may never come again
+                size = min(size, max(start, floor))
             if path in self._to_write_anew:
                 self._write_anew(path, size)
                 continue
@@ -274,6 +279,8 @@ class Logs:
                     self.cut[path] = kept
             found = _status(path)
             self.tallies.begin(path, found.st_size if found else 0, floor)
+            if 0 < before_set_up - start <= MAX_CUT_BYTES:
+                self.tallies.expect(path, start, before_set_up)
             _seek_end(log)
         self._before_set_up.clear()
 
@@ -287,11 +294,9 @@ class Logs:
         is_own = floor <= before or size - before == self.tallies.num_bytes(path) - counted
         return before if is_own else size
 
-    def _has_only_steps(self, path: str, phase: int, step: int) -> bool:
-        """Return True if the file's end has only rows that the restart writes again."""
-        has_later_rows = any(entry.phase > phase for entry in self._earlier[path])
+    def _is_appended_again(self, path: str, step: int) -> bool:
         is_rewritten = self._rewritten.get(path, -1) >= step
-        return not (has_later_rows or is_rewritten or path in self._is_read)
+        return not (is_rewritten or path in self._is_read)
 
     def _repeated_from(
         self, path: str, length: Length | None, phase: int, step: int, *, is_early: bool

@@ -1,6 +1,7 @@
 """Count the bytes that a rank writes to each log, so that a restart cuts only its own.
 
-A file whose size is not the sum of those counts has had another writer.
+A file whose size is not the sum of those counts has had another writer. It is not cut. Instead, a
+repeated write is left out if the rank's first attempt has written the same rows.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ SHARE_S = 15.0
 
 MAX_URGENT = 64
 
+MAX_SPANS = 32
+
 LAG_SHARES = 3
 """A lost node's last writes may be missing from that copy for so many of these periods."""
 
@@ -37,12 +40,24 @@ class Tally(Struct, array_like=True):
         base: The file's size when the count began.
         floor: Bytes below this offset are never cut.
         end: Where the last write ended.
+        spans: The start and the end of the newest ranges that the rank has written.
     """
 
     base: int
     floor: int
     num_bytes: int = 0
     end: int = 0
+    spans: list[tuple[int, int]] = []
+
+    def add_span(self, start: int, end: int) -> None:
+        if self.spans and self.spans[-1][1] == start:
+            start = self.spans.pop()[0]
+        self.spans = [*self.spans, (start, end)][-MAX_SPANS:]
+        self.end = end
+
+    def spans_within(self, start: int, end: int) -> list[tuple[int, int]]:
+        clipped = [(max(first, start), min(last, end)) for first, last in self.spans]
+        return [(first, last) for first, last in clipped if first < last]
 
 
 class _Stored(Struct, array_like=True):
@@ -69,12 +84,15 @@ class Tallies:
         self._lagging = set() if self._stored.is_exact else set(self._logs)
         self._lagged_until_s = self._stored.time_s + LAG_SHARES * self._period_s
         self._announced: set[str] = set()
+        self.expected: dict[str, bytearray] = {}
+        """For each log, the rank's own rows that were not cut, and are due to come again."""
 
     def count(self, path: str, file: IO[Any], size: int, *, appends: bool) -> None:
         """Count what is written through a file that has just been opened with this size."""
         self._catch_up(path)
         if not appends or self.has_shrunk(path, size) or path not in self._logs:
             self._logs[path] = Tally(size, size)
+            self.expected.pop(path, None)
         raw = getattr(getattr(file, "buffer", file), "raw", None)
         if isinstance(raw, io.FileIO):  # its buffer looks the method up by name
             vars(raw)["write"] = partial(self._write, path, raw.fileno())
@@ -106,8 +124,17 @@ class Tallies:
     def begin(self, path: str, size: int, floor: int) -> None:
         """Count anew after a cut."""
         self._lagging.discard(path)
-        self._logs[path] = Tally(size, min(floor, size), end=size)
+        spans = self._logs[path].spans_within(0, size) if path in self._logs else []
+        self._logs[path] = Tally(size, min(floor, size), end=size, spans=spans)
         self._store()
+
+    def expect(self, path: str, start: int, end: int) -> None:
+        """Call after `begin`, with the range of the rows that the restart repeats."""
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            self.expected[path] = bytearray().join(
+                os.pread(file.fileno(), last - first, first)
+                for first, last in self._logs[path].spans_within(start, end)
+            )
 
     def share_final(self) -> None:
         """Call when a training ends in good order."""
@@ -115,7 +142,18 @@ class Tallies:
         if self._logs:
             self._share()
 
+    def _is_there_already(self, path: str, data: bytes) -> bool:
+        """From the first write that differs, all are written. So is a part of a row."""
+        rows = self.expected.pop(path, bytearray())
+        if os.getpid() != self._pid or not (data.endswith(b"\n") and rows.startswith(data)):
+            return False
+        del rows[: len(data)]
+        self.expected[path] = rows
+        return True
+
     def _write(self, path: str, fd: int, data: Any) -> int:
+        if path in self.expected and self._is_there_already(path, bytes(data)):
+            return len(data)
         try:
             num_bytes = os.write(fd, data)
         except OSError as error:  # the job's own, which must not be diagnosed as ours
@@ -125,7 +163,8 @@ class Tallies:
         if tally is not None and os.getpid() == self._pid:
             tally.num_bytes += num_bytes
             with contextlib.suppress(OSError):
-                tally.end = os.lseek(fd, 0, os.SEEK_CUR)
+                end = os.lseek(fd, 0, os.SEEK_CUR)
+                tally.add_span(end - num_bytes, end)
             self._store()
             if path not in self._announced and len(self._announced) < MAX_URGENT:
                 self._announced.add(path)

@@ -328,6 +328,51 @@ def test_rows_from_after_the_training_are_not_cut(job):
     assert files() == {"answers": b"0\n1\n"}
 
 
+def test_a_shared_table_gets_no_repeated_row_twice(job):
+    for first, last in ((0, 4), (1, 5)):
+        with job.start():
+            job.train(first)
+            for step in job.steps(last):
+                append("table", step)
+                if not first:
+                    natively(job, append, "table", "5")
+    assert files()["table"].decode().split() == [*"15253545", "5"]
+
+
+def test_after_a_row_that_differs_all_repeated_rows_are_written(job):
+    for rows in ("ab", "xa"):
+        with job.start():
+            job.train()
+            for step in job.steps(2):
+                append("table", rows[step - 1])
+            natively(job, append, "table", "-")
+    assert files()["table"].decode().split() == [*"ab-xa-"]
+
+
+@pytest.mark.parametrize(("reads", "rows"), [(False, b"done\n"), (True, b"done\ndone\n")])
+def test_a_result_is_appended_once_unless_the_script_has_seen_it(job, reads, rows):
+    Path("results").touch()
+    for first in (0, 1):
+        with job.start():
+            job.train(first)
+            list(job.steps(1))
+            job.finish()
+            if reads:
+                Path("results").read_text()
+            append("results", "done")
+    assert files() == {"results": rows}
+
+
+def test_a_compressed_log_that_was_never_closed_is_continued(job):
+    with job.start(), open("rows.gz", "wb") as file:
+        job.train()
+        file.write(gzip.compress(b"1\n")[:-8])
+    with job.start(), gzip.open("rows.gz", "wb") as file:
+        job.train()
+        file.write(b"2\n")
+    assert gzip.decompress(files()["rows.gz"]) == b"1\n2\n"
+
+
 def test_every_cut_row_is_kept_for_its_owner_alone(job):
     row = "token: 0123456789ABCDEF0123456789ABCDEF"
     for last in (1, 0):
