@@ -9,7 +9,7 @@ import socket
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from itertools import chain
 from types import CellType, FunctionType, ModuleType
 from typing import Any, cast
@@ -91,6 +91,7 @@ class LoopGraph(ObjectGraph):
         self.savable_loaders: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
         self._iterator_names: dict[int, list[str]] = {}
         self.places: dict[str, tuple[Any, Any]] = {}
+        self._parents: dict[str, tuple[str, Any]] = {}
         self.large = LargeVariables()
         self._cursors: dict[int, Cursor] = {}
         self._with_cursors: set[str] = set()
@@ -170,7 +171,21 @@ class LoopGraph(ObjectGraph):
     def schedule(self, path: str, parent: str, key: Any) -> None:
         if kind_of(self.objects[path]) in (Kind.TENSOR, Kind.ARRAY):
             self.places[path] = self._holder_of(parent, key), key
+        self._parents[path] = parent, key
         super().schedule(path, parent, key)
+
+    def is_container_dropped(self, path: str, referenced: Set[str]) -> bool:
+        """Return True if the only way to an object led through a dict's entry that is gone.
+
+        `referenced` has the objects that have moved to another place.
+        """
+        while path in self._parents and path not in referenced and self._num_parents[path] == 1:
+            parent, key = self._parents[path]
+            holder: Any = self._holder_of(parent, key)
+            if kind_of(holder) is Kind.DICT and dict.get(holder, key) is not self.objects[path]:
+                return True
+            path = parent
+        return False
 
     def visit(self, path: str, value: Any) -> None:
         if type(value) is Cursor:

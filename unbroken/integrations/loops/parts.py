@@ -156,11 +156,11 @@ class FoundParts:
         ]
 
     def _is_in_use(self, path: str, referenced: Set[str] | None) -> bool:
-        return (
-            referenced is None
-            or path in referenced
-            or _holds(*self._known.places[path], self._known.objects[path])
-        )
+        if referenced is None or path in referenced:
+            return True
+        known = self._known
+        is_in_place = _holds(*known.places[path], known.objects[path])
+        return is_in_place and not known.is_container_dropped(path, referenced)
 
     def _is_trained(self, module: nn.Module) -> bool:
         parameters = set(map(id, module.parameters()))

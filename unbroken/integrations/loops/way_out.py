@@ -23,12 +23,13 @@ from unbroken.worker.attach.checkpoint_files import is_checkpoint
 from unbroken.worker.attach.own_checkpoints import OWN_CHECKPOINT
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.record.current import training_outputs
+from unbroken.worker.record.outputs import is_of_step_0, looks_like_checkpoint, parents
 
 MAX_FILES = 10_000
 
 WITH_CHECKPOINT = """\
 The run keeps its snapshots. This command continues from the program's own newest checkpoint, with \
-restarts and without snapshots. If the program does not load that file, it is stopped before it \
+restarts and without snapshots. If the program does not load it, it is stopped before it \
 trains: add its option to resume then.
     {command}"""
 
@@ -96,16 +97,25 @@ def without_loops(arguments: list[str], directory: str) -> list[str]:
 
 
 def newest_checkpoint(outputs: Iterable[str]) -> str:
-    """Return the newest checkpoint among these files and in these folders, or ""."""
-    files = set(outputs)
+    """Return the newest checkpoint among these files and in these folders, or "".
+
+    A folder such as `step20` is one checkpoint. Each restart's set-up may save step 0 again.
+    """
+    recorded = set(outputs)
+    files = set(recorded)
     below = (
         os.path.join(folder, name)
-        for path in list(files)
+        for path in recorded
         for folder, _, names in os.walk(path)
         for name in names
     )
     files.update(itertools.islice(below, MAX_FILES))
     by_age = sorted(filter(os.path.isfile, files), key=os.path.getmtime, reverse=True)
+    for file in filter(is_checkpoint, by_age):
+        own = [one for one in parents(file) if not recorded.isdisjoint((one, *parents(one)))]
+        checkpoint = next(filter(looks_like_checkpoint, own), file)
+        if not is_of_step_0(checkpoint):
+            return checkpoint
     return next(filter(is_checkpoint, by_age), "")
 
 

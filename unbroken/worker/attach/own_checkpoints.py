@@ -132,6 +132,9 @@ class SavedFiles:
 
 def _entries_beside(checkpoint: str) -> list[dict[str, Any]]:
     """The program may prefer another checkpoint of that folder, such as last.pt to best.pt."""
+    if os.path.isdir(checkpoint):
+        files = Path(checkpoint).rglob("*")
+        return [{"path": str(path), "since": 0.0, "is_sure": False} for path in files]
     since = _modified(checkpoint)
     return [
         {"path": str(path), "since": since, "is_sure": str(path) == checkpoint}

@@ -182,7 +182,7 @@ class Outputs:
             if not output.existed and not output.is_cache and output.phase >= phase
         }
         self.hidden = {path for path in created if self._last_phase[path] > phase}
-        self._of_step_0 = set(filter(_OF_STEP_0.search, created))
+        self._of_step_0 = set(filter(is_of_step_0, created))
         self.hidden |= {
             path for path in created if not self._of_step_0.isdisjoint((path, *parents(path)))
         }
@@ -325,6 +325,10 @@ class Outputs:
 def looks_like_checkpoint(path: str) -> bool:
     """Tell one checkpoint from an output folder, by its name."""
     return _CHECKPOINT.search(path.rstrip(os.sep)) is not None
+
+
+def is_of_step_0(path: str) -> bool:
+    return _OF_STEP_0.search(path) is not None
 
 
 def _describes_run(path: str) -> bool:

@@ -92,6 +92,19 @@ PROGRAMS = {
         optimizer="root.optimizer",
         more="root.step()",
     ),
+    "the set-up leaves a timing that the first step logs and drops": """
+        import os
+        pending = {0: {"save time": torch.tensor(list(os.urandom(8)))}}
+        for step in range(15):
+            update(torch.randn(4, 8))
+            pending.clear()
+    """,
+    "a tensor's container moves to another key": """
+        sums = {0: {"total": torch.zeros(8)}}
+        for step in range(15):
+            sums[step + 1] = sums.pop(step)
+            update(sums[step + 1]["total"].add_(1) * torch.randn(4, 8))
+    """,
     "the optimizer updates a plain tensor": """
         result = torch.randn(4, 8, requires_grad=True)
         optimizer = torch.optim.Adam([result])

@@ -1,6 +1,7 @@
 """An error that only a restore brings is doubted, and `variables` overrides what is restored."""
 
 import gzip
+import os
 import zipfile
 
 import pytest
@@ -119,3 +120,12 @@ def test_a_checkpoint_is_known_by_its_content(tmp_path, container):
             torch.save({}, file)
     (tmp_path / "log.gz").write_bytes(gzip.compress(b"reading a/data.pkl"))
     assert newest_checkpoint([str(tmp_path)]) == str(path)
+
+
+def test_the_newest_checkpoint_is_a_whole_folder_and_not_the_set_ups_step_0(tmp_path):
+    for age, step in enumerate((10, 20, 0)):
+        shard = tmp_path / f"step{step}/model/__0_0.distcp"
+        shard.parent.mkdir(parents=True)
+        shard.touch()
+        os.utime(shard, (age, age))
+    assert newest_checkpoint(map(str, tmp_path.iterdir())) == str(tmp_path / "step20")
