@@ -31,7 +31,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import unbroken
-from unbroken.training.step.bucket import gradient_buffer_bytes
+from unbroken.training.run_loop.step.bucket import gradient_buffer_bytes
 
 WIDTH, SAMPLES = 1024, 8
 LAYER_BYTES = 4 * WIDTH * (WIDTH + 1)

@@ -16,8 +16,8 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from unbroken.training.step.anomalies import Anomalies, Watch
-from unbroken.training.step.spike_detector import SpikeDetector
+from unbroken.training.anomalies import Anomalies, Watch
+from unbroken.training.own_loops.spike_detector import SpikeDetector
 
 LARGE_RATIO = 1.2
 

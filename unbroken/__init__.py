@@ -46,9 +46,9 @@ if TYPE_CHECKING:
     from unbroken.data.loader import keyed as keyed
     from unbroken.data.stripes import Stripes as Stripes
     from unbroken.integrations.follow import follow as follow
+    from unbroken.training.anomalies import Anomalies as Anomalies
+    from unbroken.training.anomalies import Spike as Spike
     from unbroken.training.run_loop.run import Run as Run
-    from unbroken.training.step.anomalies import Anomalies as Anomalies
-    from unbroken.training.step.anomalies import Spike as Spike
 
 __version__ = "0.2.0"
 
@@ -61,8 +61,8 @@ _HOME = {
     "Sampler": "unbroken.data.loader",
     "keyed": "unbroken.data.loader",
     "Stripes": "unbroken.data.stripes",
-    "Anomalies": "unbroken.training.step.anomalies",
-    "Spike": "unbroken.training.step.anomalies",
+    "Anomalies": "unbroken.training.anomalies",
+    "Spike": "unbroken.training.anomalies",
     "Store": "unbroken.checkpoint.store",
     "open": "unbroken.checkpoint.archive",
     "import_checkpoint": "unbroken.checkpoint.archive",

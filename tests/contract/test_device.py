@@ -35,9 +35,9 @@ from unbroken.state.rng import Streams
 from unbroken.state.tensors import DTYPES
 from unbroken.store.packs import loading
 from unbroken.training.bad_steps import BadSteps
+from unbroken.training.collectives.live_buffers import tensor_bytes
 from unbroken.training.config import configure
-from unbroken.training.step.live_buffers import tensor_bytes
-from unbroken.training.step.metrics import Metrics
+from unbroken.training.session.metrics import Metrics
 from unbroken.worker.forkserver import preloading
 
 ACCELERATORS = accelerators()

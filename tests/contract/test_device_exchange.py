@@ -10,10 +10,10 @@ import torch.distributed as dist
 
 from tests.contract.test_device import ACCELERATORS
 from unbroken.core.boxes import Box
-from unbroken.training.step.clipping import integer_norm
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.gather import Place, ShardGatherer
-from unbroken.training.step.routing import route
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.routing import route
+from unbroken.training.run_loop.step.clipping import integer_norm
+from unbroken.training.run_loop.step.gather import Place, ShardGatherer
 
 pytestmark = pytest.mark.long
 
@@ -46,8 +46,8 @@ def test_gradients_that_are_offloaded_to_the_host_are_clipped_through_the_device
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
 def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    monkeypatch.setattr("unbroken.training.step.exchange.BROADCAST_BYTES", 1000)
-    monkeypatch.setattr("unbroken.training.step.exchange.STAGING_BYTES", 1000)
+    monkeypatch.setattr("unbroken.training.collectives.exchange.BROADCAST_BYTES", 1000)
+    monkeypatch.setattr("unbroken.training.collectives.exchange.STAGING_BYTES", 1000)
     store = dist.HashStore()
 
     def received(rank):

@@ -28,7 +28,7 @@ from unbroken.snapshot.capture.copying import Capture, Replicas, fingerprints
 from unbroken.snapshot.capture.sampling import Sampler
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.state.tree import flatten, rebuild
-from unbroken.training.recovery.snapshots import Snapshots
+from unbroken.training.snapshots.snapshotter import Snapshots
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -283,7 +283,9 @@ def test_no_automatic_snapshot_waits_for_its_slot_to_be_pinned(device, tmp_path,
             wait_until(lambda: not any(one.is_queued for one in pages), "all slots are pinned")
 
     monkeypatch.setattr("unbroken.snapshot.capture.pinning.pin", pin_the_first_slot_only)
-    monkeypatch.setattr("unbroken.training.session.memory_schedule.is_affordable", lambda *_: True)
+    monkeypatch.setattr(
+        "unbroken.training.snapshots.memory_schedule.is_affordable", lambda *_: True
+    )
     trailed_job.train(tmp_path / "run", after=after, device=device, snapshot_every="auto")
     assert trailed_job.captured(tmp_path / "run")[:2] == [0, 4]
 

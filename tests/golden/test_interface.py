@@ -49,6 +49,8 @@ DOCUMENTED_BEFORE = [
     "unbroken.training.own_loops.follow.FollowedRun",
     "unbroken.training.follow.FollowedRun",
     "unbroken.training.controls.Controls",
+    "unbroken.training.step.micro.Batch",
+    "unbroken.training.step.micro.Micro",
     "unbroken.training.manual_update.OwnUpdate",
 ]
 NEED_ENGINES = ("deepspeed", "megatron", "torchtitan")

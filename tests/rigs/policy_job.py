@@ -21,8 +21,8 @@ norm = nn.LayerNorm if MODE in ("hsdp", "hsdp, unsharded") else nn.BatchNorm1d
 model = nn.Sequential(nn.Linear(8, 96), norm(96), nn.Dropout(0.1), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 1))
 data, loading = TensorDataset(torch.randn(512, 8)), dict()
 if MODE in ("epochs", "large"):  # gradients are sent and hashed during backward, as a large model's are
-    from unbroken.training.integrity import tap
-    from unbroken.training.step import reduce
+    from unbroken.training.run_loop.verification import tap
+    from unbroken.training.run_loop.step import reduce
     reduce.BUCKET_BYTES = tap.BACKGROUND_BYTES = 2048
 if MODE == "epochs":
     data, loading = TensorDataset(data[:128][0]), dict(num_workers=1)

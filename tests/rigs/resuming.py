@@ -13,8 +13,8 @@ import torch
 from tests.rigs.step_rank import CPU, raw, stack_of, step
 from tests.rigs.unusual_state import STEPS, Script
 from unbroken.state.tree import flatten
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.update import Update
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.run_loop.step.update import Update
 
 Make = Callable[[], Script]
 

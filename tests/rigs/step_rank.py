@@ -15,9 +15,10 @@ from unbroken.core.records import Piece
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.state.tree import Item, write_item
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.facts import Flags
-from unbroken.training.step.update import Applied, Update
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.progress import Applied
+from unbroken.training.run_loop.step.update import Update
 
 CPU = torch.device("cpu")
 

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import torch
 from torch.distributed import HashStore
 
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 
 T = TypeVar("T")
 WAIT_S = 20.0

@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import unbroken
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives.exchange import Exchange
 
 RANK = int(os.environ.get("RANK", "0"))
 
@@ -39,7 +39,7 @@ def fail_once(update_of: list[int]) -> None:
             left[0] = False
             if late:
                 genuine(self, *given, **options)
-            from unbroken.training.step.exchange import ExchangeFailed
+            from unbroken.training.collectives.exchange import ExchangeFailed
 
             raise ExchangeFailed("made to fail")
         return genuine(self, *given, **options)

@@ -16,10 +16,10 @@ import torch.distributed as dist
 from torch import nn
 
 from tests.rigs.step_rank import run_units, stack_of
-from unbroken.training.step import reduce
-from unbroken.training.step.exchange import Exchange, ExchangeFailed, join_world
-from unbroken.training.step.facts import Flags
-from unbroken.training.step.update import Update
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed, join_world
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.run_loop.step import reduce
+from unbroken.training.run_loop.step.update import Update
 
 WIDTH, DEPTH = 255, 16
 

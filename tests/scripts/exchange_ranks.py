@@ -15,9 +15,9 @@ import torch.distributed as dist
 
 from tests.rigs.thread_exchange import bits_of
 from unbroken.core.order.units import blocks
-from unbroken.training.step.exchange import Exchange, ExchangeFailed, join_world
-from unbroken.training.step.facts import RankFacts, UnitFacts
-from unbroken.training.step.reduce import OrderedReduction
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed, join_world
+from unbroken.training.run_loop.step.facts import RankFacts, UnitFacts
+from unbroken.training.run_loop.step.reduce import OrderedReduction
 
 NUM_UNITS = 8
 """On three ranks their blocks are covered by 2, 2 and 1 nodes: what the ranks send is not equally

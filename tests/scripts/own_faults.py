@@ -28,8 +28,8 @@ SHARED = [
     "training.session.ending:Ending.replace_lost_agent",
     "training.session.saver:Saver.pieces",
     "training.session.saver:Saver.drops_incomplete_snapshot",
-    "training.recovery.snapshots:Snapshots.take",
-    "training.reporter:Reporter.send",
+    "training.snapshots.snapshotter:Snapshots.take",
+    "training.session.reporter:Reporter.send",
     "training.integrity.monitor:IntegrityMonitor.inspect",
     "agent.heartbeat:Heartbeat.begin",
 ]

@@ -10,7 +10,7 @@ import sys
 from typing import Any
 from unittest.mock import patch
 
-from unbroken.training.step.micro import Micro
+from unbroken.training.run_loop.step.micro import Micro
 
 
 def run(script: str, folder: str) -> None:

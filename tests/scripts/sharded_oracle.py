@@ -25,7 +25,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import DataLoader, DistributedSampler
 
 import unbroken
-from unbroken.training.step import clipping
+from unbroken.training.run_loop.step import clipping
 
 BATCH, MAX_NORM = 24, 0.05
 DEVICE = os.environ.get("SHARDED_DEVICE", "cpu")

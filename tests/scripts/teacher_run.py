@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import unbroken
-from unbroken.training.session import slot_planning
+from unbroken.training.snapshots import slot_planning
 
 if __name__ == "__main__":
     if sys.argv[2:]:

@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import unbroken
-from unbroken.training.step import reduce
+from unbroken.training.run_loop.step import reduce
 
 
 class Torture(nn.Module):

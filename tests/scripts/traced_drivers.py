@@ -24,7 +24,7 @@ from unbroken.agent.client import AgentClient
 from unbroken.core.messages import Journal, Ready, Status
 from unbroken.core.ports import SystemClock
 from unbroken.integrations.adapter import Adapter, TrainingSetup
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives.exchange import Exchange
 
 STEPS, STOP, CRASH = 16, 10, 14
 OPTIONS = {"lose_at_most": "7s", "snapshot_every": "3 steps", "rescue": True, "seed": 0}

@@ -12,7 +12,7 @@ from unbroken.agent.client import ask_agent
 from unbroken.core.errors import SaveFailed
 from unbroken.core.ports import SystemClock
 from unbroken.snapshot import allocator
-from unbroken.training.recovery import snapshots
+from unbroken.training.snapshots import snapshotter as snapshots
 
 pytestmark = pytest.mark.usefixtures("runtime")
 

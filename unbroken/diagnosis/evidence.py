@@ -58,8 +58,8 @@ _COLLECTIVE_FILES = (
 )
 _TRANSFER_FILES = (
     "torch/distributed/pipelining/",
-    "unbroken/training/step/exchange.py",
-    "unbroken/training/step/comm_thread.py",
+    "unbroken/training/collectives/exchange.py",
+    "unbroken/training/run_loop/step/comm_thread.py",
 )
 _DEVICE_READ = re.compile(r"\.(item|cpu|tolist|numpy|synchronize)\(")
 

@@ -21,7 +21,7 @@ from unbroken.core.trial import trial_in_force
 from unbroken.integrations.existing_run import start_record
 from unbroken.training.config import Options, configure
 from unbroken.training.internal_faults import is_own_fault
-from unbroken.training.session.safeguard import STORE_WAIT_S
+from unbroken.training.own_loops.safeguard import STORE_WAIT_S
 from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.trainings import has_run, has_trained
 from unbroken.worker.exits import uncatchable

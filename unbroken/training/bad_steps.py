@@ -37,9 +37,9 @@ from unbroken.diagnosis.errors import kind_of_exception, original_error
 from unbroken.state import sharded
 from unbroken.store import paths
 from unbroken.store.tiers.choose import tier_at
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.together import on_rank_0
 from unbroken.training.config import RunConfig
-from unbroken.training.recovery.collective import on_rank_0
-from unbroken.training.step.exchange import Exchange
 from unbroken.training.stream_probe import sticky_error
 from unbroken.worker.link import LAUNCH_FILE, Ask, Skippable, tell
 

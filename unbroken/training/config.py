@@ -58,7 +58,7 @@ from unbroken.state.discovery.selected import Variables, parse_variables
 from unbroken.store.commits import retention
 from unbroken.store.paths import check_lineage
 from unbroken.store.tiers.choose import check_place, place_of, shown
-from unbroken.training.step.anomalies import Anomalies, parse_anomalies, sets_watch
+from unbroken.training.anomalies import Anomalies, parse_anomalies, sets_watch
 
 Resume = Literal["auto", "must", "never"]
 Reduce = Literal["ordered", "ring"]

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.core.messages import Plan
 from unbroken.data.split import SplitChange
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives.exchange import Exchange
 
 
 class ExternalSource(ABC):

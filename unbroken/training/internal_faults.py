@@ -11,7 +11,7 @@ from unbroken.core.errors import StepLost, UnbrokenError
 from unbroken.core.optional_part import PACKAGE
 from unbroken.core.ports import failpoint
 from unbroken.diagnosis.errors import kind_of_exception
-from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.worker.attach.trainings import has_trained
 
 _OTHERS_KINDS = ("device", "device_memory", "host_memory", "peer", "network", "timeout")

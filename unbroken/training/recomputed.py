@@ -16,7 +16,7 @@ from unbroken.core.order.ledger import fold_digests
 from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.store.logs.journal import read_ends
-from unbroken.training.step.update import Applied
+from unbroken.training.progress import Applied
 
 WAIT_S = 10.0
 POLL_S = 0.2

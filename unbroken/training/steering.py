@@ -24,8 +24,9 @@ from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.planner.steering import RECENT_FAILURES, Decision, Situation
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval
 from unbroken.store.tiers.choose import absolute, local_folder
-from unbroken.training.context import Counters, RunContext
+from unbroken.training.progress import Counters
 from unbroken.training.recovery.attempts import attempt
+from unbroken.training.session.context import RunContext
 from unbroken.training.timing import Timings
 
 PERIOD_S = 30.0

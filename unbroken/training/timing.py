@@ -16,10 +16,10 @@ from unbroken.core.os import process_age_s
 from unbroken.core.ports import environment
 from unbroken.core.scheduler_job import job_facts
 from unbroken.planner.tuning import Observed
-from unbroken.training.context import RunContext
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.recovery.recorded_launch import has_compared_inputs
+from unbroken.training.session.context import RunContext
 from unbroken.worker.standby.parking import was_standby
 
 MIN_PAUSE_S = 0.05

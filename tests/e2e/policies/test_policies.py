@@ -150,8 +150,8 @@ def test_checkpoints_and_milestones_continue_while_a_rank_is_absent(tmp_path, re
 @pytest.mark.long
 def test_a_rank_that_missed_an_update_receives_it(tmp_path, reference):
     more = """
-from unbroken.training.step import reduce
-from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.training.run_loop.step import reduce
+from unbroken.training.collectives.exchange import ExchangeFailed
 share = reduce.share_facts
 def complete_elsewhere(*args):
     facts, reduce.share_facts = share(*args), share

@@ -16,7 +16,7 @@ import torch
 import unbroken
 from tests.rigs.journals import journal
 from tests.rigs.tiny_run import loss_of, open_run, samples
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 
 STEPS = 6
 HIT = 4

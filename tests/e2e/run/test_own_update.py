@@ -20,7 +20,7 @@ from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import Tiny, loss_of, open_run, samples, train
 from unbroken.core.codec.losses import NO_LOSS
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 
 SCRIPT = str(ROOT / "tests/scripts/adversaries.py")
 GAN = str(ROOT / "examples/train_gan.py")

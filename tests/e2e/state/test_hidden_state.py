@@ -18,7 +18,7 @@ from torch import nn
 
 import unbroken
 from tests.rigs.tiny_run import Tiny, bits_of, end_agent, loss_of, open_run
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 
 STEPS = 6
 

@@ -14,7 +14,7 @@ from tests.rigs.torture_runs import launch, reference
 from tests.rigs.waiting import wait_until
 from unbroken.core.messages import Rules, Status, StatusReply
 from unbroken.core.ports import arm
-from unbroken.training.session import memory_schedule
+from unbroken.training.snapshots import memory_schedule
 
 
 @pytest.mark.long

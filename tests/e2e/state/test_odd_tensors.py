@@ -96,8 +96,8 @@ import unbroken
 from tests.rigs.odd_tensors import bits, odd_tensors
 from tests.rigs.tiny_run import Tiny, open_run, loss_of
 import numpy as np
-from unbroken.training import context
-from unbroken.training.step import exchange
+from unbroken.training.session import context
+from unbroken.training.collectives import exchange
 
 folder, rank = Path(sys.argv[1]), int(sys.argv[2])
 

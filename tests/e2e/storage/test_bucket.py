@@ -153,7 +153,9 @@ def test_the_lightning_callback_takes_a_url(url, directory):
 
 
 def test_slots_that_do_not_fit_in_memory_go_to_the_local_folder(url, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("unbroken.training.session.slot_planning.available_memory_bytes", lambda: 0)
+    monkeypatch.setattr(
+        "unbroken.training.snapshots.slot_planning.available_memory_bytes", lambda: 0
+    )
     train(url, 2)
     assert f"staged on disk in {tmp_path}/cache/unbroken/runs/" in capsys.readouterr().err
     assert unbroken.open(url).steps()[-1].step == 2

@@ -24,8 +24,8 @@ from unbroken.cli.app import app
 from unbroken.core.errors import Damaged
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.recovery.journal_client import JournalClient
-from unbroken.training.step.update import Applied
+from unbroken.training.progress import Applied
+from unbroken.training.session.journal_client import JournalClient
 
 KINDS = ("pack", "manifest", "log", "journal", "run.json")
 TRAILER = (-64, -56, -48, -17, -12, -1)

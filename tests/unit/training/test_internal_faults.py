@@ -12,24 +12,24 @@ import unbroken
 from tests.rigs import threaded_agents
 from unbroken.core.errors import GaveUp, StepLost
 from unbroken.core.ports import SystemClock
+from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.session import session
-from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.web.concerns import concerns_of
 from unbroken.web.watcher import Options, Watcher
 
-CAPTURE = "unbroken.training.recovery.snapshots:Snapshots.take"
+CAPTURE = "unbroken.training.snapshots.snapshotter:Snapshots.take"
 HOOK = "unbroken.training.own_loops.own_loop:OwnLoop._record"
 
 UNPROTECTING = [
     CAPTURE,
     HOOK,
     "unbroken.integrations.follow:content_digest",
-    "unbroken.training.recovery.journal_client:JournalClient.step",
+    "unbroken.training.session.journal_client:JournalClient.step",
     "unbroken.training.session.session:Session.boundary",
     "unbroken.agent.heartbeat:Heartbeat.done",
 ]
 HARMLESS = [
-    "unbroken.training.reporter:Reporter.committed",
+    "unbroken.training.session.reporter:Reporter.committed",
     "unbroken.agent.watchdog:Watchdog.look",
 ]
 

@@ -14,7 +14,7 @@ from torch.optim import SGD, AdamW, Optimizer
 from tests.rigs.step_rank import stack_of
 from unbroken.snapshot.capture.copying import Replicas
 from unbroken.state.flatten import Item
-from unbroken.training.memory_plan import (
+from unbroken.training.snapshots.memory_plan import (
     RankMemory,
     future_moments,
     plan_memory,

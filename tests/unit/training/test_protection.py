@@ -8,7 +8,7 @@ from unbroken.agent.client import AgentClient
 from unbroken.core.errors import GaveUp
 from unbroken.core.messages import Committed, Failed
 from unbroken.training.config import configure
-from unbroken.training.protection import Protection
+from unbroken.training.snapshots.protection import Protection
 
 
 def watch():

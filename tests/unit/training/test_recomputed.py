@@ -8,7 +8,7 @@ import pytest
 
 from unbroken.core.records import StepRecord
 from unbroken.training import recomputed
-from unbroken.training.step.update import Applied
+from unbroken.training.progress import Applied
 
 UNITS = ("0" * 32,)
 

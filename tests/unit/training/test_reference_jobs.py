@@ -26,9 +26,14 @@ from unbroken.snapshot.memory_source import Entry
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.state.flatten import Item
 from unbroken.store import paths
-from unbroken.training.memory_plan import plan_memory, rank_memory, remote_replicas, tensor_item
-from unbroken.training.step.bucket import gradient_buffer_bytes
-from unbroken.training.step.sharded import added_device_bytes
+from unbroken.training.run_loop.step.bucket import gradient_buffer_bytes
+from unbroken.training.run_loop.step.sharded import added_device_bytes
+from unbroken.training.snapshots.memory_plan import (
+    plan_memory,
+    rank_memory,
+    remote_replicas,
+    tensor_item,
+)
 
 MB, GB, PER_NODE = 10**6, 10**9, 8
 DIGEST = "0" * 64

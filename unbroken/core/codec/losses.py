@@ -19,3 +19,13 @@ def loss_bits(loss: float | None) -> str:
     if loss is None:
         return NO_LOSS
     return _NAN if math.isnan(loss) else struct.pack(">d", loss).hex()
+
+
+def bits(value: float) -> str:
+    """Return the 64 bits of a float as 16 hex digits, most significant first."""
+    return struct.pack(">d", value).hex()
+
+
+def from_bits(text: str) -> float:
+    """Invert `bits`."""
+    return float(struct.unpack(">d", bytes.fromhex(text))[0])

@@ -58,15 +58,15 @@ from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.rounds import launch_round
+from unbroken.training.collectives.together import on_rank_0, together
 from unbroken.training.config import RUN, peer_bytes_per_s
 from unbroken.training.recovery.attempts import tell_launcher
-from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.nodes import Nodes
-from unbroken.training.recovery.snapshots import Snapshots
 from unbroken.training.recovery.sources import InMemory, open_reader
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.rounds import launch_round
+from unbroken.training.snapshots.snapshotter import Snapshots
 
 T = TypeVar("T")
 

@@ -25,7 +25,7 @@ from unbroken.integrations.huggingface.state import SAVED_BY_NAME, WRAPPED, Prog
 from unbroken.integrations.huggingface.step_end import STEP_END, StepEnd, is_long
 from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.training.own_loops.held.roots import named_by_class
-from unbroken.training.session.safeguard import guarded
+from unbroken.training.own_loops.safeguard import guarded
 
 _START_HOOKS = ("on_train_begin", "on_epoch_begin")
 

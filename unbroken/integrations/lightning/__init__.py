@@ -37,7 +37,7 @@ from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
 from unbroken.training.own_loops.held.roots import named_by_class
-from unbroken.training.session.safeguard import guarded
+from unbroken.training.own_loops.safeguard import guarded
 from unbroken.worker.record.current import show_output
 
 UNTESTED = (3,)

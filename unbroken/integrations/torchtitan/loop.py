@@ -12,7 +12,7 @@ from typing import Any
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.named_checkpoints import of_torchtitan
-from unbroken.training.session.safeguard import guarded
+from unbroken.training.own_loops.safeguard import guarded
 
 
 class _Step:

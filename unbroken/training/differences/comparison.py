@@ -31,8 +31,8 @@ from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state.flatten import Item
 from unbroken.state.per_rank import Distrust, record_items
 from unbroken.state.training_state import TrainingState
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.differences.groups import Classifier, Member, classifier_of, reduced_by
-from unbroken.training.step.exchange import Exchange
 
 _MAX_NAMED = 3
 _LEVELS: tuple[Distrust, ...] = ("", "optimizer", "all")

@@ -28,12 +28,13 @@ from unbroken.health.records import MAX_MESSAGE_CHARS, Finding
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state.flatten import Item
 from unbroken.store.tiers.choose import absolute, local_folder
-from unbroken.training.context import Counters, RunContext
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.collectives.together import as_step_lost, together
 from unbroken.training.integrity.digests import balanced_term, is_compared, parts_of
 from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
 from unbroken.training.integrity.suspicion import Suspicion
-from unbroken.training.recovery.collective import as_step_lost, together
-from unbroken.training.step.facts import Flags
+from unbroken.training.progress import Counters
+from unbroken.training.session.context import RunContext
 from unbroken.worker.link import Fault, tell
 
 MAX_STRIKES = 3

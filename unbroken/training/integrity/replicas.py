@@ -17,6 +17,7 @@ from msgspec import Struct
 from unbroken.core.codec.digest import MODULUS
 from unbroken.core.records import Piece
 from unbroken.state.flatten import Item
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.integrity.digests import (
     NUM_PARTS,
     balanced_term,
@@ -27,7 +28,6 @@ from unbroken.training.integrity.digests import (
     tensor_fingerprints,
 )
 from unbroken.training.integrity.verdicts import farther_from, outliers
-from unbroken.training.step.exchange import Exchange
 
 MAX_LOCAL_PIECES = 4
 """A flipped bit spreads to no more pieces than a weight and its optimizer state, because all

@@ -15,8 +15,8 @@ from unbroken.store.commits.logged import LoggedValues
 from unbroken.store.logs.log import key_of
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
-from unbroken.training.context import RunContext
-from unbroken.training.recovery.collective import on_rank_0, together
+from unbroken.training.collectives.together import on_rank_0, together
+from unbroken.training.session.context import RunContext
 
 
 class BestWeights:

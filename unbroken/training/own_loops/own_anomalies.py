@@ -25,11 +25,11 @@ from unbroken.core.log import logger
 from unbroken.core.spikes import SpikeRecord
 from unbroken.diagnosis.ranks import name_ranks
 from unbroken.state.finite import first_poison
+from unbroken.training.anomalies import Spike, Watch, divergence_rule, judge, window_of
+from unbroken.training.collectives.together import as_step_lost, on_rank_0, together
 from unbroken.training.own_loops.spike_watch import SpikeWatch, StepValues
-from unbroken.training.recovery.collective import as_step_lost, on_rank_0, together
 from unbroken.training.session.causes import Rollback
 from unbroken.training.session.session import Session
-from unbroken.training.step.anomalies import Spike, Watch, divergence_rule, judge, window_of
 from unbroken.worker.link import Ask, Blamed, Skippable, tell
 
 MAX_DROPPED = 8

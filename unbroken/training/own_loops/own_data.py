@@ -24,12 +24,12 @@ from unbroken.state import sharded
 from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import Parts
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, unsynced
 from unbroken.training.own_loops.identity.job import JobCheck
 from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
-from unbroken.training.step.exchange import Exchange
 from unbroken.worker.link import Fits, tell
 
 _NOT_OURS = ("total_steps", "reduce", "units")

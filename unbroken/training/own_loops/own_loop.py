@@ -47,8 +47,9 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.bad_steps import BadSteps
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.collectives.together import as_step_lost
 from unbroken.training.config import Options
-from unbroken.training.context import RunContext, device_of
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.best_weights import BestWeights
 from unbroken.training.own_loops.ddp_buckets import (
@@ -72,20 +73,19 @@ from unbroken.training.own_loops.own_data import OwnLoopData, config_of, ranks_p
 from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
 from unbroken.training.own_loops.replica_buffers import track_buffers
 from unbroken.training.own_loops.resized_streams import reseed_like, share_host_streams
+from unbroken.training.own_loops.safeguard import Safeguard, guarded
 from unbroken.training.own_loops.spike_watch import StepValues
 from unbroken.training.own_loops.step_report import ReportGatherer, StepTotal, add_reports
 from unbroken.training.own_loops.uneven_steps import UnevenSteps
+from unbroken.training.progress import Applied
 from unbroken.training.recomputed import batches_of
 from unbroken.training.recovery.attempts import attempt, launch_id
-from unbroken.training.recovery.collective import as_step_lost
-from unbroken.training.recovery.journal_client import JournalClient
 from unbroken.training.recovery.recorded_launch import JobLogs
 from unbroken.training.rewind import Rewind
+from unbroken.training.session.context import RunContext, device_of
 from unbroken.training.session.generation import Generation
-from unbroken.training.session.safeguard import Safeguard, guarded
+from unbroken.training.session.journal_client import JournalClient
 from unbroken.training.session.session import DriverHooks, Session
-from unbroken.training.step.facts import Flags
-from unbroken.training.step.update import Applied
 from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt

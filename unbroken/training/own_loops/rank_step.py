@@ -6,9 +6,10 @@ from typing import Any, NamedTuple
 
 import torch
 
+from unbroken.core.codec.losses import bits
+from unbroken.training.collectives.flags import Flags
 from unbroken.training.own_loops.batch_digest import PendingDigest
 from unbroken.training.own_loops.step_report import StepReport, on_device
-from unbroken.training.step.facts import Flags, bits
 
 
 class MicroBatch(NamedTuple):

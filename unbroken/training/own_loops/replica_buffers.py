@@ -15,8 +15,13 @@ import torch
 from unbroken.state import sharded
 from unbroken.state.model_state import ModelState, form_of
 from unbroken.state.training_state import TrainingState
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.live_buffers import REPLACED, LiveBuffers, as_bytes, from_first_rank
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.live_buffers import (
+    REPLACED,
+    LiveBuffers,
+    as_bytes,
+    from_first_rank,
+)
 
 
 def track_buffers(

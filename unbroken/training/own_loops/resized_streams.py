@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from unbroken.state.rng import Streams
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.own_loops.batch_digest import content_digest
 from unbroken.training.own_loops.own_data import broadcast_state
-from unbroken.training.step.exchange import Exchange
 
 
 def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:

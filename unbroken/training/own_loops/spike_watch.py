@@ -20,8 +20,8 @@ from unbroken.core.log import logger
 from unbroken.core.ports import environment, unix_time
 from unbroken.core.spikes import SPIKES_FILE, Outcome, RecentSpikes, SpikeRecord
 from unbroken.health.files import read_json, write_json
+from unbroken.training.own_loops.spike_detector import LEVEL_STEPS, Rise, SpikeDetector
 from unbroken.training.session.session import Session
-from unbroken.training.step.spike_detector import LEVEL_STEPS, Rise, SpikeDetector
 from unbroken.worker.link import Ask, tell
 
 MAX_RECENT = 20

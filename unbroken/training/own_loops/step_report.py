@@ -24,9 +24,10 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.codec.losses import bits, from_bits
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.flags import Flags, as_summands, from_sums
 from unbroken.training.recomputed import PartedDigest
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.facts import Flags, bits, from_bits
 
 MAX_GATHERED_RANKS = 8
 
@@ -296,66 +297,21 @@ def _summands(losses: torch.Tensor) -> torch.Tensor:
 
 
 def _counts(report: StepReport) -> list[int]:
-    flags = [
-        report.flags.stop,
-        report.flags.snapshot_next,
-        report.flags.agent_lost,
-        bool(report.flags.poisoned),
-    ]
-    return [
-        report.samples,
-        bool(report.loss),
-        report.flags.verify_ppm,
-        report.flags.distrusted,
-        report.skipped,
-        report.wrote_buffers,
-        *flags,
-        report.flags.memory_deferred,
-        report.flags.storage_slow,
-        report.flags.memory_missing,
-        report.flags.early_deferred,
-        report.flags.snapshot_sum,
-        report.flags.replica_sum,
-    ]
+    own = [report.samples, bool(report.loss), report.skipped, report.wrote_buffers]
+    return own + as_summands(report.flags)
 
 
 def _total(counts: list[int], units: tuple[str, ...], loss_sum: float, norm: float) -> StepTotal:
-    samples, num_losses, verify_ppm, distrusted = counts[:4]
-    (
-        skipped,
-        wrote_buffers,
-        stop,
-        snapshot_next,
-        agent_lost,
-        poisoned,
-        deferred,
-        is_slow,
-        is_missing,
-        early_deferred,
-    ) = map(bool, counts[4:-2])
-    flags = Flags(
-        stop,
-        snapshot_next,
-        agent_lost,
-        poisoned,
-        snapshot_sum=counts[-2],
-        replica_sum=counts[-1],
-        memory_deferred=deferred,
-    )
-    flags = msgspec.structs.replace(
-        flags, storage_slow=is_slow, memory_missing=is_missing, early_deferred=early_deferred
-    )
-    # Only rank 0 sets them.
-    flags = msgspec.structs.replace(flags, verify_ppm=verify_ppm, distrusted=distrusted)
+    samples, num_losses, num_skipped, num_with_buffers, *flag_sums = counts
     return StepTotal(
-        units,
-        samples,
-        loss_sum,
-        num_losses,
-        skipped,
-        flags,
-        wrote_buffers,
-        norm if norm > 0 else None,
+        units=units,
+        samples=samples,
+        loss_sum=loss_sum,
+        num_losses=num_losses,
+        skipped=num_skipped > 0,
+        flags=from_sums(flag_sums),
+        wrote_buffers=num_with_buffers > 0,
+        norm=norm if norm > 0 else None,
     )
 
 

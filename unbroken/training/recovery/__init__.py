@@ -1,3 +1,1 @@
-"""The worker's side of restoring and saving: the agent connection, restore plans, snapshots and the
-journal.
-"""
+"""The worker's side of a restore: meet the node's agent, get a plan, and read the state."""

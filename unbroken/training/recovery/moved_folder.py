@@ -15,9 +15,9 @@ from unbroken.core.log import logger
 from unbroken.core.timestamps import without_time
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, tier_at
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.together import together
 from unbroken.training.recovery.attempts import Opened, attempt, opened_so_far
-from unbroken.training.recovery.collective import together
-from unbroken.training.step.exchange import Exchange
 
 
 def earlier_folder(directory: str, now: int, opened: Sequence[Opened]) -> str:

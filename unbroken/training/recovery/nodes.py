@@ -44,10 +44,10 @@ from unbroken.core.messages import (
 from unbroken.core.ports import Clock, environment
 from unbroken.health.network.routes import Routes
 from unbroken.store.tiers.choose import identity_of, unique_name_of
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.together import on_rank_0, together
 from unbroken.training.recovery.attempts import wait_for_other_tasks
-from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.sources import InMemory
-from unbroken.training.step.exchange import Exchange
 
 T = TypeVar("T")
 Echoed = TypeVar("Echoed", Join, FindSlots, Resumed)

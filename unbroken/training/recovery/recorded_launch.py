@@ -11,7 +11,7 @@ import msgspec
 
 from unbroken.core.messages import Plan
 from unbroken.core.trial import trial_in_force
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.worker.attach.trainings import has_one_node, nearest_training
 from unbroken.worker.attached_link import HandedOver
 from unbroken.worker.record.current import launch_record

@@ -26,7 +26,7 @@ from unbroken.snapshot.slots import checksum
 from unbroken.store.packs.layout import is_large
 from unbroken.store.packs.loading import OWN_PAGES_BYTES, fresh
 from unbroken.store.packs.stored_state import StoredState
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 
 LEAST_BYTES = 8 << 20
 """Reading less than this alone is quicker than forming a group."""

@@ -31,8 +31,8 @@ from unbroken.snapshot.capture.sampling import Sampler, window_of
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.flatten import Item
-from unbroken.training.context import Counters
-from unbroken.training.outline import VERSION, Outline, Values
+from unbroken.training.progress import Counters
+from unbroken.training.snapshots.outline import VERSION, Outline, Values
 
 MAX_OWN_BYTES = 1 << 20
 """A rank's own tensor is recorded by value up to this size, because no replica has it."""

@@ -29,9 +29,9 @@ from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import fastest_mapping
 from unbroken.snapshot.slots import Hashes, Slot, slot_bytes
 from unbroken.state.flatten import Item
-from unbroken.training.context import RunContext
-from unbroken.training.outline import Outline
 from unbroken.training.rescue.boundary import InDoubt, items_of
+from unbroken.training.session.context import RunContext
+from unbroken.training.snapshots.outline import Outline
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from unbroken.snapshot.capture.copying import Replicas
-from unbroken.training.context import Counters
 from unbroken.training.integrity.monitor import IntegrityMonitor
+from unbroken.training.progress import Counters
 
 
 class TrailingSnapshots(Protocol):

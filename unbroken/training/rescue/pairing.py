@@ -9,7 +9,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.rescue_messages import Address, Pair
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
-from unbroken.training.context import RunContext
+from unbroken.training.session.context import RunContext
 
 
 class Pairing(NamedTuple):

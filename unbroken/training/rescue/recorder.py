@@ -12,9 +12,10 @@ from unbroken.core.ports import Clock
 from unbroken.snapshot.slots import Hashes
 from unbroken.state import walks
 from unbroken.state.flatten import Item
-from unbroken.training.context import Counters, RunContext
-from unbroken.training.outline import Outline
+from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import Boundary, Division, InDoubt, hash_items
+from unbroken.training.session.context import RunContext
+from unbroken.training.snapshots.outline import Outline
 
 RECORD_SHARE = 0.007
 AUDIT_SHARE = 0.0005

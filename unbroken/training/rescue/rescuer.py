@@ -35,7 +35,7 @@ from unbroken.core.ports import failpoint
 from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
 from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.capture.reserve import Reserve, reserve_of
-from unbroken.training.context import Counters, RunContext
+from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import InDoubt
 from unbroken.training.rescue.closures import after_gradients
 from unbroken.training.rescue.donor import Donor
@@ -43,6 +43,7 @@ from unbroken.training.rescue.host import RescueHost
 from unbroken.training.rescue.pairing import pair_nodes
 from unbroken.training.rescue.recorder import Budget, Recorder
 from unbroken.training.rescue.script_groups import AbortHooks, require_intact_groups
+from unbroken.training.session.context import RunContext
 
 MAX_REASON_CHARS = 500
 

@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from unbroken.training.step.connection import error_of
+from unbroken.training.collectives.connection import error_of
 
 
 class AbortHooks:

@@ -22,12 +22,7 @@ from unbroken.core.events import ROLLBACK, SPIKE
 from unbroken.core.log import logger
 from unbroken.core.ports import failpoint
 from unbroken.state.finite import first_poison
-from unbroken.training.context import Counters
-from unbroken.training.integrity.verifier import Coverage
-from unbroken.training.recovery.collective import as_step_lost, together
-from unbroken.training.session.causes import Rollback
-from unbroken.training.session.session import Session
-from unbroken.training.step.anomalies import (
+from unbroken.training.anomalies import (
     Action,
     Anomalies,
     Watch,
@@ -36,9 +31,13 @@ from unbroken.training.step.anomalies import (
     judge,
     window_of,
 )
-from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.reduce import Reduced
-from unbroken.training.step.update import Applied
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.together import as_step_lost, together
+from unbroken.training.progress import Applied, Counters
+from unbroken.training.run_loop.step.reduce import Reduced
+from unbroken.training.run_loop.verification.verifier import Coverage
+from unbroken.training.session.causes import Rollback
+from unbroken.training.session.session import Session
 from unbroken.worker.link import Skippable, tell
 
 

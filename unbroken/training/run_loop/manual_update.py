@@ -26,9 +26,9 @@ from contextlib import contextmanager
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import StepLost
 from unbroken.core.ports import failpoint
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.progress import Applied
 from unbroken.training.run_loop.stepper import Stepper
-from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.update import Applied
 
 
 class ManualStepper(Stepper):

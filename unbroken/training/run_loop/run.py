@@ -35,20 +35,20 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options, configure
-from unbroken.training.context import RunContext, device_of
 from unbroken.training.rewind import Rewind
 from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
 from unbroken.training.run_loop.manual_update import ManualStepper, OwnUpdate
 from unbroken.training.run_loop.policies.base import FirstAttempt
 from unbroken.training.run_loop.policies.choose import choose_policy
+from unbroken.training.run_loop.step.micro import Batch
 from unbroken.training.schedulers import (
     check_interval,
     describe_scheduler,
     refuse_metric_schedulers,
 )
+from unbroken.training.session.context import RunContext, device_of
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.session import DriverHooks, Session
-from unbroken.training.step.micro import Batch
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt, left_by_error
 
@@ -399,7 +399,7 @@ class Run:
 
         Call once per batch on all ranks.
 
-        Costs two collectives of the gradient's size; see `training.step.update`.
+        Costs two collectives of the gradient's size; see `training.run_loop.step.update`.
 
         Args:
             clip_grad_norm: The maximum 2-norm of the reduced gradient over all parameters.

@@ -23,31 +23,32 @@ from unbroken.core.ports import failpoint, position
 from unbroken.data.cursor import Cursor
 from unbroken.data.loader import OrderedSource
 from unbroken.data.source import Unit
+from unbroken.training.anomalies import Action
 from unbroken.training.batch_scaling import scale_learning_rates
-from unbroken.training.context import RunContext
-from unbroken.training.integrity.verifier import Verifier
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.progress import Applied
 from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
 from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
 from unbroken.training.run_loop.policies.shadow_check import ShadowCheck
-from unbroken.training.session.session import Session
-from unbroken.training.step.anomalies import Action
-from unbroken.training.step.clipping import Clipper
-from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.facts import Flags, RankFacts, UnitFacts, share_facts
-from unbroken.training.step.micro import Batch, Micro
-from unbroken.training.step.reduce import Reduced
-from unbroken.training.step.ring import RingUpdate
-from unbroken.training.step.roles import Roles, roles_of
-from unbroken.training.step.sharded import ShardedUpdate
-from unbroken.training.step.undo import Undo
-from unbroken.training.step.update import (
-    Applied,
+from unbroken.training.run_loop.step.clipping import Clipper
+from unbroken.training.run_loop.step.facts import RankFacts, UnitFacts, share_facts
+from unbroken.training.run_loop.step.micro import Batch, Micro
+from unbroken.training.run_loop.step.reduce import Reduced
+from unbroken.training.run_loop.step.ring import RingUpdate
+from unbroken.training.run_loop.step.roles import Roles, roles_of
+from unbroken.training.run_loop.step.sharded import ShardedUpdate
+from unbroken.training.run_loop.step.undo import Undo
+from unbroken.training.run_loop.step.update import (
     Finished,
     Update,
     check_clip,
     passed_over,
     refuse_scaled,
 )
+from unbroken.training.run_loop.verification.verifier import Verifier
+from unbroken.training.session.context import RunContext
+from unbroken.training.session.session import Session
 
 
 class Stepper:

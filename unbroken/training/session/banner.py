@@ -23,11 +23,11 @@ from unbroken.snapshot.allocator import slot_directory
 from unbroken.store.logs.journal import read_ends
 from unbroken.store.tiers.choose import local_folder, tier_at
 from unbroken.training.config import RunConfig, told_strange_variables
-from unbroken.training.context import RunContext
-from unbroken.training.memory_plan import MemoryPlan
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.schedulers import warn_of_unsaved_plateau
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
+from unbroken.training.snapshots.memory_plan import MemoryPlan
 from unbroken.worker.link import Ask, tell
 
 GRADES = {

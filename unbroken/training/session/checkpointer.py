@@ -19,17 +19,17 @@ from unbroken.core.os import boot_id
 from unbroken.core.ports import position
 from unbroken.core.records import EventRecord
 from unbroken.snapshot.capture.copying import Replicas
-from unbroken.training.context import Counters, RunContext
-from unbroken.training.memory_plan import MemoryPlan
-from unbroken.training.recovery.collective import as_step_lost, together
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.collectives.together import as_step_lost, together
+from unbroken.training.progress import Applied, Counters
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.ending import Ending
 from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.saver import Saver
-from unbroken.training.session.snapshot_schedule import LongEvaluations
 from unbroken.training.session.step_journal import StepJournal
-from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.facts import Flags
-from unbroken.training.step.update import Applied
+from unbroken.training.snapshots.checkpoint_schedule import LongEvaluations
+from unbroken.training.snapshots.memory_plan import MemoryPlan
 
 
 class SaveRequest(NamedTuple):

@@ -10,14 +10,15 @@ from functools import partial
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import SaveFailed
 from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, REMOVAL_WAIT_S
-from unbroken.training.context import Counters, RunContext
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.turned_off import has_turned_off
+from unbroken.training.progress import Counters
 from unbroken.training.recovery.replication import wait_for_copy, wait_for_removal
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.interval_tuner import SLOW_WRITE_S
 from unbroken.training.session.last_write import wait_later
-from unbroken.training.session.safeguard import has_turned_off
 from unbroken.training.session.saver import Saver
 from unbroken.training.session.step_journal import StepJournal
-from unbroken.training.step.exchange import ExchangeFailed
 
 
 class Ending:

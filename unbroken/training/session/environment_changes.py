@@ -11,7 +11,7 @@ from unbroken.core.records import Piece
 from unbroken.state.flatten import view
 from unbroken.state.training_state import Pieces
 from unbroken.state.tree import Item, rebuild
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives.exchange import Exchange
 
 MAX_DIFFERENCES = 64
 """Limit on the differences that are logged, journalled and certified, so that they fit in one

@@ -11,7 +11,7 @@ from unbroken.core.messages import Plan
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.split import SplitChange
 from unbroken.snapshot.slots import Hashes
-from unbroken.training.context import Counters
+from unbroken.training.progress import Counters
 from unbroken.training.rewind import RestoreSource
 
 

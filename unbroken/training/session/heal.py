@@ -22,10 +22,11 @@ from unbroken.snapshot.capture.copying import LARGE_BYTES
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.flatten import Item, view
 from unbroken.state.tree import rebuild
-from unbroken.training.context import Counters, RunContext
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
+from unbroken.training.progress import Counters
 from unbroken.training.recovery.memory import mismatched
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Handover
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.worker.restarting import StoreThread
 
 _UNCHANGED_IN_A_STEP = ("parameter", "frozen", "optimizer_state", "extra")

@@ -25,8 +25,9 @@ from unbroken.planner.tuning import (
     paced_interval_s,
     retune,
 )
-from unbroken.training.context import Counters, RunContext
-from unbroken.training.session.snapshot_schedule import SnapshotSchedule
+from unbroken.training.progress import Counters
+from unbroken.training.session.context import RunContext
+from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule
 from unbroken.training.steering import Steering
 from unbroken.training.timing import Timings
 
@@ -55,7 +56,7 @@ class IntervalTuner:
         context: RunContext,
         plan: Plan,
         counters: Counters,
-        schedule: SnapshotSchedule,
+        schedule: CheckpointSchedule,
         journal: Callable[[EventRecord], None],
     ) -> None:
         config, is_first = context.config, context.exchange.rank == 0

@@ -24,10 +24,10 @@ from unbroken.core.errors import StepLost
 from unbroken.core.log import logger
 from unbroken.core.order.deal import NO_STATE, Report, View, donors, survivors
 from unbroken.core.ports import environment, set_environment
-from unbroken.training.context import RunContext
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed, renew_world
 from unbroken.training.recovery.attempts import attempt
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Owed
-from unbroken.training.step.exchange import Exchange, ExchangeFailed, renew_world
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
 from unbroken.worker.restarting import StoreThread
 

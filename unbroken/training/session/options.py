@@ -16,12 +16,13 @@ from unbroken.store.logs.log import Log, replay_of
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig, peer_bytes_per_s
-from unbroken.training.context import Counters, RunContext
 from unbroken.training.external_source import ExternalSource
-from unbroken.training.step.clipping import INTEGER_NORM, TORCH_NORM
-from unbroken.training.step.ring import require_equal_shares, require_fixed_buckets
-from unbroken.training.step.roles import roles_of
-from unbroken.training.step.sharded import max_shards, require_known_sharding
+from unbroken.training.progress import Counters
+from unbroken.training.run_loop.step.clipping import INTEGER_NORM, TORCH_NORM
+from unbroken.training.run_loop.step.ring import require_equal_shares, require_fixed_buckets
+from unbroken.training.run_loop.step.roles import roles_of
+from unbroken.training.run_loop.step.sharded import max_shards, require_known_sharding
+from unbroken.training.session.context import RunContext
 
 
 def require_sound_parts(context: RunContext) -> None:

@@ -29,8 +29,9 @@ from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
 from unbroken.state.tree import Item, rebuild
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
-from unbroken.training.context import Counters, RunContext
-from unbroken.training.recovery.collective import together
+from unbroken.training.collectives.global_digests import global_root
+from unbroken.training.collectives.together import together
+from unbroken.training.progress import Counters
 from unbroken.training.recovery.heap import keep_heap
 from unbroken.training.recovery.memory import check_copied, mismatched, require_sound
 from unbroken.training.recovery.pretrained import PretrainedWeights
@@ -39,7 +40,7 @@ from unbroken.training.recovery.replica_reads import Replicas, broadcast_commit
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders, planned_commit
 from unbroken.training.rewind import RestoreSource
-from unbroken.training.step.global_digests import global_root
+from unbroken.training.session.context import RunContext
 
 MAX_REASON_CHARS = 4000
 MAX_OBJECTS = 16

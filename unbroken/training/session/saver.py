@@ -27,22 +27,22 @@ from unbroken.core.unprotected import STORAGE
 from unbroken.state.tree import Item
 from unbroken.state.walks import unchanging
 from unbroken.store.tiers.choose import absolute, local_folder
-from unbroken.training.context import RunContext
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.turned_off import REMEDY, has_turned_off
 from unbroken.training.integrity.monitor import IntegrityMonitor
-from unbroken.training.memory_plan import MemoryPlan, future_moments
-from unbroken.training.protection import NO_MEMORY, UNSTORABLE, Protection
-from unbroken.training.recovery.journal_client import JournalClient
-from unbroken.training.recovery.snapshots import Snapshots, Taken
-from unbroken.training.replay import ReplayChecker
-from unbroken.training.reporter import Reporter
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.grace import GraceCheck
 from unbroken.training.session.interval_tuner import IntervalTuner
-from unbroken.training.session.memory_snapshots import MemorySnapshots
-from unbroken.training.session.safeguard import REMEDY, has_turned_off
-from unbroken.training.session.slot_planning import plan_slots
-from unbroken.training.session.snapshot_schedule import SnapshotSchedule
-from unbroken.training.step.exchange import ExchangeFailed
+from unbroken.training.session.journal_client import JournalClient
+from unbroken.training.session.replay import ReplayChecker
+from unbroken.training.session.reporter import Reporter
+from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule
+from unbroken.training.snapshots.memory_plan import MemoryPlan, future_moments
+from unbroken.training.snapshots.memory_policy import MemorySnapshots
+from unbroken.training.snapshots.protection import NO_MEMORY, UNSTORABLE, Protection
+from unbroken.training.snapshots.slot_planning import plan_slots
+from unbroken.training.snapshots.snapshotter import Snapshots, Taken
 
 
 class Pending(NamedTuple):
@@ -87,7 +87,7 @@ class Saver:
             Pending(self.saved_step, milestone=False) if plan.source == "memory" else None
         )
         self.has_slots = True
-        self.schedule = SnapshotSchedule(config.interval, self._clock, counters.step)
+        self.schedule = CheckpointSchedule(config.interval, self._clock, counters.step)
 
         self.journal = JournalClient(context.link, plan, self._rank, world_size)
         self.journal.keeps_backlog |= context.policy.continues  # any rank may become rank 0

@@ -29,7 +29,8 @@ from unbroken.core.messages import Plan
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import position
 from unbroken.core.scheduler_job import with_stop_cause
-from unbroken.training.context import RunContext
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.flags import Flags
 from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.pace import PaceMeter
@@ -40,13 +41,12 @@ from unbroken.training.rescue.rescuer import Rescuer
 from unbroken.training.session.banner import announce
 from unbroken.training.session.causes import Cause, LostAgent, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.last_write import wait_now
 from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
 from unbroken.training.session.trial_course import TrialCourse
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.facts import Flags
 from unbroken.training.timing import total_steps
 from unbroken.worker.preempt import Signalled, StopRequest
 

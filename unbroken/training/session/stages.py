@@ -26,8 +26,10 @@ from unbroken.state.finite import first_poison
 from unbroken.store.heads import locate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
-from unbroken.training.context import Counters, RunContext
+from unbroken.training.collectives.exchange import leave_world
+from unbroken.training.collectives.together import on_rank_0, together
 from unbroken.training.external_source import ExternalSource
+from unbroken.training.progress import Counters
 from unbroken.training.recovery.attempts import (
     attempt,
     launchers_notes,
@@ -35,11 +37,11 @@ from unbroken.training.recovery.attempts import (
     opened_so_far,
     tell_launcher,
 )
-from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.recorded_launch import changed_inputs
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.environment_changes import environment_changes
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.heal import receive_state, send_state
@@ -55,7 +57,6 @@ from unbroken.training.session.options import (
 from unbroken.training.session.restore import Restorer
 from unbroken.training.session.standby import follow_until_promoted
 from unbroken.training.session.start_from import take_over
-from unbroken.training.step.exchange import leave_world
 from unbroken.worker.standby.parking import end_set_up, parking
 
 REMOVED = (

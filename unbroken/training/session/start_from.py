@@ -13,10 +13,10 @@ from unbroken.core.errors import NoCheckpoint
 from unbroken.core.messages import Plan
 from unbroken.core.ports import Clock
 from unbroken.state.training_state import TrainingState
-from unbroken.training.context import RunContext
-from unbroken.training.recovery.collective import within_memory
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.together import within_memory
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.restore import Restorer
-from unbroken.training.step.exchange import Exchange
 
 
 def take_over(

@@ -11,12 +11,12 @@ from unbroken.core.events import CLOSED, DIVERGED, EVALUATION, STARTED_FROM, Clo
 from unbroken.core.inexact import is_inexact
 from unbroken.core.log import logger
 from unbroken.store.tiers.choose import tier_at
-from unbroken.training.context import RunContext
 from unbroken.training.external_source import ExternalSource
+from unbroken.training.progress import Applied
 from unbroken.training.recomputed import PartedDigest, RecomputedSteps
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.saver import Saver
-from unbroken.training.step.update import Applied
 from unbroken.training.timing import EvaluationTimer, latest_moments, start_facts
 from unbroken.worker.attach.trainings import nearest_training
 

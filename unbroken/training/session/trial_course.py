@@ -15,7 +15,7 @@ from torch import nn
 from unbroken.core.patches import Patch
 from unbroken.core.ports import Clock
 from unbroken.core.trial import EVENTS, PROGRESS, Course, Trial
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives.exchange import Exchange
 
 MAX_TRAINING_S = 120.0
 MAX_EPOCH_S = 30.0

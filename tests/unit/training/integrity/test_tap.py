@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from tests.unit.training.step.test_sharded import stack_of
-from unbroken.training.integrity import tap
 from unbroken.training.integrity.digests import combined, tensor_fingerprints
+from unbroken.training.run_loop.verification import tap
 
 
 @pytest.fixture

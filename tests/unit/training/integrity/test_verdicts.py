@@ -16,9 +16,9 @@ from unbroken.core.codec.digest import MODULUS
 from unbroken.data.source import Unit
 from unbroken.training.config import configure
 from unbroken.training.integrity.digests import balanced_term, combined, tensor_fingerprints
-from unbroken.training.integrity.unit_codec import decode_unit, encode_unit
 from unbroken.training.integrity.verdicts import farther_from, judge_replay, outliers
-from unbroken.training.integrity.verifier import NUM_REPLAYS, check_rounds
+from unbroken.training.run_loop.verification.unit_codec import decode_unit, encode_unit
+from unbroken.training.run_loop.verification.verifier import NUM_REPLAYS, check_rounds
 
 
 @pytest.mark.parametrize(

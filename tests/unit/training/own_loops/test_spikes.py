@@ -23,9 +23,9 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import configure
 from unbroken.training.own_loops import spike_watch
+from unbroken.training.own_loops.spike_detector import MIN_LOSS_RISE, Curve, SpikeDetector
 from unbroken.training.own_loops.spike_watch import StepValues, Suspect, judge_repeat
 from unbroken.training.session.checkpointer import Checkpointer
-from unbroken.training.step.spike_detector import MIN_LOSS_RISE, Curve, SpikeDetector
 from unbroken.web.chart_data import MetricChoice, metric_panel
 from unbroken.web.watcher import Options, read_history
 

@@ -8,9 +8,10 @@ import pytest
 import torch
 
 from tests.rigs.thread_exchange import all_ranks
+from unbroken.core.codec.losses import bits
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.flags import Flags
 from unbroken.training.own_loops.step_report import ReportGatherer, StepReport, add_reports
-from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.facts import Flags, bits
 
 
 def combined(reports, combine, losses=None):

@@ -11,9 +11,9 @@ from tests.rigs import thread_exchange
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core import errors
 from unbroken.core.ports import SystemClock
-from unbroken.training.recovery import collective
-from unbroken.training.recovery.collective import together, within_memory
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives import together as collective
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.together import together, within_memory
 
 
 def test_each_rank_gets_its_own_result() -> None:

@@ -19,9 +19,9 @@ from unbroken.core.events import SAVE_FAILED, STOPPED
 from unbroken.core.limits import MAX_MESSAGE_BYTES
 from unbroken.core.messages import Committed, Journal, Plan
 from unbroken.core.records import EventRecord, Record, StepRecord
-from unbroken.training.recovery.journal_client import JournalClient
-from unbroken.training.recovery.snapshots import Taken
-from unbroken.training.step.update import Applied
+from unbroken.training.progress import Applied
+from unbroken.training.session.journal_client import JournalClient
+from unbroken.training.snapshots.snapshotter import Taken
 
 Ends = tuple[AgentClient, Channel]
 

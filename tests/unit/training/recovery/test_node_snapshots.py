@@ -21,7 +21,7 @@ from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.snapshot.slots import RESERVE_BYTES, Slot
 from unbroken.state.tree import Item, flatten
-from unbroken.training.recovery.snapshots import Snapshots
+from unbroken.training.snapshots.snapshotter import Snapshots
 
 TENSOR_BYTES = 1 << 20
 

@@ -16,12 +16,12 @@ from unbroken.core.records import Piece
 from unbroken.store.packs.parts import Part
 from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.wrapper import WrappedTier
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.together import together
 from unbroken.training.recovery import replica_reads
-from unbroken.training.recovery.collective import together
 from unbroken.training.recovery.rank_reader import RankReader
 from unbroken.training.recovery.replica_reads import Replicas, broadcast_commit
 from unbroken.training.recovery.sources import InMemory, planned_commit
-from unbroken.training.step.exchange import ExchangeFailed
 
 PARTS = [
     tensor(f"/w{i}", np.random.default_rng(i).random((256, 512), np.float32)) for i in range(9)

@@ -20,7 +20,7 @@ from unbroken.snapshot.capture import copying
 from unbroken.snapshot.capture.copying import plan_slot
 from unbroken.snapshot.slots import Slot, slot_bytes
 from unbroken.state.tree import Item, flatten
-from unbroken.training.recovery.snapshots import Snapshots, Taken
+from unbroken.training.snapshots.snapshotter import Snapshots, Taken
 
 
 @pytest.fixture

@@ -7,9 +7,10 @@ from __future__ import annotations
 import math
 
 from tests.rigs.thread_exchange import all_ranks
+from unbroken.core.codec.losses import bits
 from unbroken.training.run_loop.anomaly_guard import _whose
-from unbroken.training.step.facts import RankFacts, UnitFacts, bits, share_facts
-from unbroken.training.step.reduce import Reduced
+from unbroken.training.run_loop.step.facts import RankFacts, UnitFacts, share_facts
+from unbroken.training.run_loop.step.reduce import Reduced
 
 
 def unit(number: int, weight: int, loss: str) -> UnitFacts:

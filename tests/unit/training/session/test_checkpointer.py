@@ -34,14 +34,14 @@ from unbroken.core.messages import (
 from unbroken.core.ports import position
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
+from unbroken.training.collectives.flags import Flags
 from unbroken.training.config import configure
-from unbroken.training.context import Counters, RunContext
+from unbroken.training.progress import Applied, Counters
 from unbroken.training.run_loop.policies.barrier import ask_to_retry
 from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
-from unbroken.training.session.snapshot_schedule import LongEvaluations, SnapshotSchedule
-from unbroken.training.step.facts import Flags
-from unbroken.training.step.update import Applied
+from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule, LongEvaluations
 from unbroken.worker.preempt import EVALUATION_S
 
 STEP = Applied(loss=1.0, loss_bits="0" * 16, status="applied", num_samples=8, units=("0" * 32,))
@@ -142,7 +142,7 @@ def make_rig() -> Iterator[Callable[..., CheckpointerRig]]:
             one.second.close()
 
 
-def snapshots(clock: HandClock, pace: SnapshotSchedule, length: float, steps: range) -> list[int]:
+def snapshots(clock: HandClock, pace: CheckpointSchedule, length: float, steps: range) -> list[int]:
     """The steps of a run at whose boundary a snapshot is taken: rank 0's word travels with the step
     before.
     """
@@ -160,18 +160,18 @@ def snapshots(clock: HandClock, pace: SnapshotSchedule, length: float, steps: ra
 
 def test_steps_are_counted_from_the_runs_beginning_not_from_this_start() -> None:
     clock = HandClock()
-    assert not SnapshotSchedule(Interval(steps=4), clock, 6).due
-    assert snapshots(clock, SnapshotSchedule(Interval(steps=4), clock, 6), 1.0, range(7, 18)) == [
+    assert not CheckpointSchedule(Interval(steps=4), clock, 6).due
+    assert snapshots(clock, CheckpointSchedule(Interval(steps=4), clock, 6), 1.0, range(7, 18)) == [
         8,
         12,
         16,
     ]
-    assert snapshots(clock, SnapshotSchedule(Interval(steps=4), clock, 7), 1.0, range(8, 18)) == [
+    assert snapshots(clock, CheckpointSchedule(Interval(steps=4), clock, 7), 1.0, range(8, 18)) == [
         8,
         12,
         16,
     ], "the very next boundary, too"
-    assert snapshots(clock, SnapshotSchedule(Interval(steps=1), clock, 0), 1.0, range(1, 5)) == [
+    assert snapshots(clock, CheckpointSchedule(Interval(steps=1), clock, 0), 1.0, range(1, 5)) == [
         1,
         2,
         3,
@@ -184,7 +184,7 @@ def test_no_more_work_than_was_said_lies_between_snapshots_and_not_much_less(len
     """In seconds, with steps of equal length."""
     clock = HandClock()
     taken = snapshots(
-        clock, SnapshotSchedule(Interval(seconds=10), clock, 0), length, range(1, 1000)
+        clock, CheckpointSchedule(Interval(seconds=10), clock, 0), length, range(1, 1000)
     )
     gaps = [(b - a) * length for a, b in pairwise(taken)]
     assert len(gaps) > 7 and max(gaps) <= 10 + 1e-9
@@ -193,7 +193,7 @@ def test_no_more_work_than_was_said_lies_between_snapshots_and_not_much_less(len
 
 def test_steps_longer_than_the_interval_are_all_saved() -> None:
     clock = HandClock()
-    taken = snapshots(clock, SnapshotSchedule(Interval(seconds=1), clock, 0), 30.0, range(1, 20))
+    taken = snapshots(clock, CheckpointSchedule(Interval(seconds=1), clock, 0), 30.0, range(1, 20))
     assert taken == list(range(taken[0], 20)) and taken[0] <= 3
 
 
@@ -225,7 +225,7 @@ def test_with_two_long_evaluations_ten_steps_apart_the_next_one_finds_a_snapshot
 
 def test_one_long_step_is_remembered_for_a_while_and_then_forgotten() -> None:
     clock = HandClock()
-    pace = SnapshotSchedule(Interval(seconds=100), clock, 0)
+    pace = CheckpointSchedule(Interval(seconds=100), clock, 0)
     clock.sleep(60)
     pace.step_done()
     pace.saved()
@@ -639,7 +639,7 @@ def test_a_snapshot_stays_due_while_no_slot_is_free(
 
 
 def test_a_missed_snapshot_is_taken_as_soon_as_there_is_room() -> None:
-    schedule = SnapshotSchedule(Interval(steps=100), HandClock(), 0)
+    schedule = CheckpointSchedule(Interval(steps=100), HandClock(), 0)
     schedule.missed()
     assert not schedule.catch_up(due=True, has_room=False)
     assert schedule.catch_up(due=False, has_room=True)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.rigs.agent_end import HandClock
 from unbroken.core import cgroups
-from unbroken.training.session.free_cores import FreeCores
+from unbroken.training.snapshots.free_cores import FreeCores
 
 
 @pytest.mark.parametrize(

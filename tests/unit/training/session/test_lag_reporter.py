@@ -15,8 +15,8 @@ from unbroken.cli.app import app
 from unbroken.core.lag import LagTable
 from unbroken.core.ports import SystemClock
 from unbroken.training.rescue.recorder import Budget
-from unbroken.training.session import lag_reporter, memory_schedule
-from unbroken.training.session.lag_reporter import LagReporter
+from unbroken.training.snapshots import lag_reporter, memory_schedule
+from unbroken.training.snapshots.lag_reporter import LagReporter
 from unbroken.web.metrics import RunCollector
 from unbroken.web.watcher import Options, Watcher
 
@@ -72,7 +72,7 @@ def test_paused_step_records_are_reported_while_snapshots_go_on():
 def test_the_gaps_that_the_user_has_asked_for_are_no_lag(directory, monkeypatch, capsys):
     monkeypatch.setattr(lag_reporter, "LAG_S", 0)
     monkeypatch.setattr(
-        "unbroken.training.recovery.snapshots.Snapshots.is_pinning", lambda self: True
+        "unbroken.training.snapshots.snapshotter.Snapshots.is_pinning", lambda self: True
     )
     train(directory, snapshot_every="100 steps")
     assert "are behind" not in capsys.readouterr().err

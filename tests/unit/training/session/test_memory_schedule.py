@@ -6,7 +6,7 @@ import pytest
 
 from tests.rigs.agent_end import HandClock
 from unbroken.training.config import configure
-from unbroken.training.session.memory_schedule import (
+from unbroken.training.snapshots.memory_schedule import (
     BUDGET,
     FIRST_AFTER_S,
     MemorySchedule,

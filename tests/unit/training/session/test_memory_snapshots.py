@@ -14,8 +14,8 @@ from tests.rigs.tiny_run import commits
 from tests.rigs.trailed_job import WIDTH, captured, plain, train
 from unbroken.core.ports import arm
 from unbroken.snapshot.capture import copying, huge_pages, trailing
-from unbroken.training.session import memory_schedule, slot_planning
-from unbroken.training.session.free_cores import FreeCores
+from unbroken.training.snapshots import memory_schedule, slot_planning
+from unbroken.training.snapshots.free_cores import FreeCores
 
 pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore:step . was interrupted")]
 

@@ -14,8 +14,8 @@ from unbroken.core.errors import CheckFailed
 from unbroken.core.messages import Begin, Hello, Opened
 from unbroken.core.order.deal import NO_STATE, Report
 from unbroken.training.config import configure
-from unbroken.training.context import RunContext
 from unbroken.training.session.causes import LostAgent, Regroup, Rollback
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.stages import Stages
 
 pytestmark = pytest.mark.usefixtures("runtime")

@@ -35,13 +35,14 @@ from unbroken.snapshot.transfer import SnapshotServer
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import configure
-from unbroken.training.context import RunContext, fact_items
 from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.session.causes import LostAgent, Start
+from unbroken.training.session.context import RunContext, fact_items
 from unbroken.training.session.environment_changes import (
     MAX_DIFFERENCE_CHARS,
     MAX_DIFFERENCES,
@@ -51,7 +52,6 @@ from unbroken.training.session.generation import Generation
 from unbroken.training.session.options import rules_of
 from unbroken.training.session.restore import Restorer, _Found
 from unbroken.training.session.stages import Stages
-from unbroken.training.step.exchange import Exchange
 from unbroken.worker import link
 
 FRESH = Plan(generation=0, step=0, source="fresh")

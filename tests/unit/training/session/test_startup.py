@@ -23,20 +23,17 @@ from unbroken.core.ports import SystemClock
 from unbroken.data.loader import Batches, as_source
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.state.tree import rebuild
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import configure
-from unbroken.training.context import (
-    Counters,
-    RunContext,
-    device_of,
-)
-from unbroken.training.memory_plan import RankMemory, plan_memory
 from unbroken.training.own_loops.own_data import OwnLoopData
+from unbroken.training.progress import Counters
 from unbroken.training.run_loop.run import refuse_sync_batch_norm
 from unbroken.training.schedulers import refuse_metric_schedulers
 from unbroken.training.session.banner import announce
+from unbroken.training.session.context import RunContext, device_of
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.options import adopt_options, new_run_options
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.snapshots.memory_plan import RankMemory, plan_memory
 from unbroken.training.timing import latest_moments
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from unbroken.training.step.anomalies import (
+from unbroken.training.anomalies import (
     Anomalies,
     Spike,
     Watch,

@@ -13,8 +13,8 @@ from tests.rigs.resuming import Make, Process, build, differing
 from tests.rigs.step_rank import CPU, run_units
 from tests.rigs.thread_exchange import all_ranks
 from tests.rigs.unusual_state import SCRIPTS, Layer, Script, count_experts, script
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.update import Update
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.run_loop.step.update import Update
 
 UNITS, STEPS = 4, 3
 

@@ -5,8 +5,8 @@ import math
 import pytest
 import torch
 
-from unbroken.training.step.clipping import Clipper, integer_norm
-from unbroken.training.step.exchange import Exchange
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.run_loop.step.clipping import Clipper, integer_norm
 
 
 def test_the_norm_has_torchs_bits_and_older_runs_keep_theirs():

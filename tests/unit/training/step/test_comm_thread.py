@@ -7,7 +7,7 @@ import time
 import pytest
 import torch
 
-from unbroken.training.step.comm_thread import CommThread
+from unbroken.training.run_loop.step.comm_thread import CommThread
 
 pytestmark = pytest.mark.long
 

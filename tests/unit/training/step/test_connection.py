@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from unbroken.training.step.connection import new_group
+from unbroken.training.collectives.connection import new_group
 
 
 class Nccl:

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from tests.rigs.step_rank import CPU, stack_of, step
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.update import Update
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.run_loop.step.update import Update
 
 
 class Graphed(torch.autograd.Function):

@@ -14,7 +14,7 @@ import torch
 
 from tests.rigs.ranks import run_ranks
 from tests.scripts import exchange_ranks
-from unbroken.training.step.exchange import Exchange, ExchangeFailed, join_world
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed, join_world
 
 CPU = torch.device("cpu")
 

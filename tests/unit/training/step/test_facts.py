@@ -11,10 +11,12 @@ import pytest
 import torch
 
 from tests.rigs.thread_exchange import all_ranks
+from unbroken.core.codec.losses import bits
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.order.tree import Node, merge
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.facts import Flags, RankFacts, UnitFacts, bits, share_facts
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.run_loop.step.facts import RankFacts, UnitFacts, share_facts
 
 
 @pytest.mark.parametrize("num_units", [2, 7, 64, 67])

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.boxes import Box, whole
-from unbroken.training.step import gather
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.gather import Place, ShardGatherer
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.run_loop.step import gather
+from unbroken.training.run_loop.step.gather import Place, ShardGatherer
 
 TYPES = (torch.float32, torch.bfloat16, torch.int64, torch.bool)
 

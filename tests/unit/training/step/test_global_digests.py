@@ -13,8 +13,8 @@ from unbroken.core.errors import CheckFailed
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ownership import shard_piece
 from unbroken.core.records import Piece
-from unbroken.training.step import global_digests
-from unbroken.training.step.global_digests import whole_digests
+from unbroken.training.collectives import global_digests
+from unbroken.training.collectives.global_digests import whole_digests
 
 SHAPES = {"/few": (2, 3), "/empty": (0, 4), "/large": (3001, 1000)}
 TENSORS = {

@@ -16,8 +16,8 @@ from unbroken.core.codec.metrics import encode
 from unbroken.core.limits import MAX_MESSAGE_BYTES, MAX_METRICS_BYTES
 from unbroken.core.messages import Journal
 from unbroken.core.records import EventRecord
-from unbroken.training.step import metrics
-from unbroken.training.step.metrics import Metrics
+from unbroken.training.session import metrics
+from unbroken.training.session.metrics import Metrics
 
 
 def taken(values: dict[str, Any]) -> dict[str, Any]:

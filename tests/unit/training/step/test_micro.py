@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from unbroken.data.source import Unit
-from unbroken.training.step.micro import Batch, Micro
+from unbroken.training.run_loop.step.micro import Batch, Micro
 
 
 def micro(data: Any, calls: list[torch.Tensor | None] | None = None) -> Micro:

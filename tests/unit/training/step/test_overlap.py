@@ -16,10 +16,10 @@ from torch.utils.checkpoint import checkpoint
 from tests.rigs.step_rank import run_units, same_bits, stack_of, step, tensors_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.order.units import blocks
-from unbroken.training.step import reduce
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.facts import Flags
-from unbroken.training.step.update import Update
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.run_loop.step import reduce
+from unbroken.training.run_loop.step.update import Update
 
 NUM_UNITS = 5
 BUCKET_BYTES = 300

@@ -14,14 +14,15 @@ from hypothesis import strategies as st
 from tests.rigs.thread_exchange import ThreadExchange, all_ranks, bits_of
 from unbroken.core.order.tree import merge
 from unbroken.core.order.units import blocks
-from unbroken.training.step.bucket import BUCKET_BYTES, gradient_buffer_bytes
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.facts import Flags, RankFacts, UnitFacts
-from unbroken.training.step.flat import sum_type
-from unbroken.training.step.partial import Partial, add
-from unbroken.training.step.reduce import OrderedReduction, Reduced
-from unbroken.training.step.row_sum import RowSum
-from unbroken.training.step.shares import Shares
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.run_loop.step.bucket import BUCKET_BYTES, gradient_buffer_bytes
+from unbroken.training.run_loop.step.facts import RankFacts, UnitFacts
+from unbroken.training.run_loop.step.flat import sum_type
+from unbroken.training.run_loop.step.partial import Partial, add
+from unbroken.training.run_loop.step.reduce import OrderedReduction, Reduced
+from unbroken.training.run_loop.step.row_sum import RowSum
+from unbroken.training.run_loop.step.shares import Shares
 
 CPU = torch.device("cpu")
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)

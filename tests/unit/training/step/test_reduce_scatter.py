@@ -12,7 +12,7 @@ import torch
 from tests.scripts.sharded_oracle import tree_sum
 from unbroken.core.order.deal import shadow_deal
 from unbroken.core.order.schedule import Schedule, ranks_per_host
-from unbroken.training.step.reduce_scatter import ShardSums
+from unbroken.training.run_loop.step.reduce_scatter import ShardSums
 
 
 class Group:

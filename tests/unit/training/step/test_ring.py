@@ -17,10 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tests.rigs.step_rank import CPU, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.facts import Flags
-from unbroken.training.step.ring import RingUpdate, require_fixed_buckets
-from unbroken.training.step.update import Applied
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.progress import Applied
+from unbroken.training.run_loop.step.ring import RingUpdate, require_fixed_buckets
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from torch.distributed import TCPStore
 
-from unbroken.training.step.rounds import agree
+from unbroken.training.collectives.rounds import agree
 
 pytestmark = pytest.mark.long
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.rigs.thread_exchange import ThreadExchange, all_ranks
 from unbroken.core.order.schedule import MAX_PEERS, stages_of
-from unbroken.training.step.routing import route
+from unbroken.training.collectives.routing import route
 
 
 @pytest.mark.parametrize("world_size", [1, 3, 18])

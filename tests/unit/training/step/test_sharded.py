@@ -25,11 +25,15 @@ from unbroken.core.errors import Refused
 from unbroken.core.order.schedule import Schedule
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState
-from unbroken.training.step.clipping import scratch_bytes
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.fsdp import OrderedReduceScatter, Round
-from unbroken.training.step.roles import Roles, roles_of
-from unbroken.training.step.sharded import ShardedUpdate, added_device_bytes, require_known_sharding
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.run_loop.step.clipping import scratch_bytes
+from unbroken.training.run_loop.step.fsdp import OrderedReduceScatter, Round
+from unbroken.training.run_loop.step.roles import Roles, roles_of
+from unbroken.training.run_loop.step.sharded import (
+    ShardedUpdate,
+    added_device_bytes,
+    require_known_sharding,
+)
 
 
 class Two(nn.Module):

@@ -19,10 +19,12 @@ from torch.utils.checkpoint import checkpoint
 
 from tests.rigs.step_rank import CPU, Loss, run_units, same_bits, stack_of, step, tensors_of
 from tests.rigs.thread_exchange import all_ranks
-from unbroken.training.step.exchange import Exchange, ExchangeFailed
-from unbroken.training.step.facts import Flags, bits, from_bits
-from unbroken.training.step.live_buffers import tensor_bytes
-from unbroken.training.step.update import Applied, Update, refuse_scaled
+from unbroken.core.codec.losses import bits, from_bits
+from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.collectives.live_buffers import tensor_bytes
+from unbroken.training.progress import Applied
+from unbroken.training.run_loop.step.update import Update, refuse_scaled
 
 WORLDS = (1, 2, 3, 5)
 

@@ -19,16 +19,17 @@ from torch import nn
 
 from tests.rigs.step_rank import CPU, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
-from unbroken.core.codec.losses import NO_LOSS, loss_bits
+from unbroken.core.codec.losses import NO_LOSS, from_bits, loss_bits
 from unbroken.core.limits import MAX_WEIGHT
 from unbroken.core.order.units import blocks
 from unbroken.data.source import Unit
-from unbroken.training.step.exchange import Exchange
-from unbroken.training.step.facts import Flags, from_bits
-from unbroken.training.step.micro import Micro
-from unbroken.training.step.partial import NO_SHIFT, shift_of
-from unbroken.training.step.ring import RingUpdate
-from unbroken.training.step.update import Applied, Update
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.progress import Applied
+from unbroken.training.run_loop.step.micro import Micro
+from unbroken.training.run_loop.step.partial import NO_SHIFT, shift_of
+from unbroken.training.run_loop.step.ring import RingUpdate
+from unbroken.training.run_loop.step.update import Update
 
 WORLDS = (1, 2, 3, 4)
 TOKENS = [1007, 3, 0, 4096, 250, 1]

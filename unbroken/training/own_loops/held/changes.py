@@ -18,9 +18,9 @@ from unbroken.snapshot.capture.copying import LARGE_BYTES, fingerprints
 from unbroken.snapshot.capture.sampling import Sampler
 from unbroken.state.flatten import flatten
 from unbroken.state.tensors import host_bytes, unwritable
-from unbroken.training.outline import VERSION
 from unbroken.training.rescue.boundary import sample_of, to_host
 from unbroken.training.rescue.recorder import AUDIT_SHARE
+from unbroken.training.snapshots.outline import VERSION
 
 Leaves = Mapping[str, Sequence[torch.Tensor]]
 """By path, the plain tensors that hold the values of a tensor or an array."""

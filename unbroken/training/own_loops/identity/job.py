@@ -20,9 +20,9 @@ from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.core.timestamps import without_time
 from unbroken.state.flatten import Item
+from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.own_loops.identity import data, weights
 from unbroken.training.recovery.attempts import is_restarted_by_scheduler, opened_so_far
-from unbroken.training.step.exchange import Exchange
 
 WAYS_ON = (
     "To train anew, use a new run folder. To continue from step {step} on purpose, set "

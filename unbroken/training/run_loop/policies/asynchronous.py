@@ -14,12 +14,12 @@ from unbroken.core.limits import MAX_ATTEMPTS
 from unbroken.core.log import logger
 from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, recovery_deal
 from unbroken.core.ports import environment
+from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
+from unbroken.training.run_loop.step.update import Finished
 from unbroken.training.session.causes import Regroup
 from unbroken.training.session.membership import Membership
 from unbroken.training.session.session import Session
-from unbroken.training.step.exchange import ExchangeFailed
-from unbroken.training.step.update import Finished
 from unbroken.worker.link import REPLACED_VARIABLE
 from unbroken.worker.replacement_setup import end_setup
 

@@ -8,9 +8,9 @@ from unbroken.core.errors import StepLost
 from unbroken.core.limits import MAX_ATTEMPTS, REPLACE_WAIT_S
 from unbroken.core.messages import Refuse, Verdict
 from unbroken.core.order.deal import Report
-from unbroken.training.context import RunContext
 from unbroken.training.run_loop.policies.base import Policy
-from unbroken.training.step.update import Finished
+from unbroken.training.run_loop.step.update import Finished
+from unbroken.training.session.context import RunContext
 
 
 class Barrier(Policy):

@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from typing import NamedTuple
 
 from unbroken.core.order.deal import Deal, Report
+from unbroken.training.run_loop.step.update import Finished
 from unbroken.training.session.session import Session
-from unbroken.training.step.update import Finished
 
 
 class FirstAttempt(NamedTuple):

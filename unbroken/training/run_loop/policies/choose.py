@@ -6,14 +6,14 @@ from unbroken.core.errors import Refused
 from unbroken.core.ports import environment
 from unbroken.data.loader import OrderedSource
 from unbroken.state import sharded
-from unbroken.training.context import RunContext
 from unbroken.training.run_loop.policies.asynchronous import Async
 from unbroken.training.run_loop.policies.barrier import Barrier
 from unbroken.training.run_loop.policies.base import Policy
 from unbroken.training.run_loop.policies.shadow import Shadow
+from unbroken.training.run_loop.step.extrapolation import has_momentum
+from unbroken.training.run_loop.step.sharded import max_shards
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.session import Session
-from unbroken.training.step.extrapolation import has_momentum
-from unbroken.training.step.sharded import max_shards
 from unbroken.worker.standby.parking import end_set_up, parking
 
 

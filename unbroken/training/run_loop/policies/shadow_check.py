@@ -15,12 +15,12 @@ from xxhash import xxh3_64_intdigest
 from unbroken.core.codec.digest import MODULUS
 from unbroken.core.corruption import Corruption
 from unbroken.core.order.deal import Deal
-from unbroken.training.context import RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor
-from unbroken.training.integrity.tap import GradientTap
 from unbroken.training.integrity.verdicts import judge_replay
-from unbroken.training.step.micro import Micro
-from unbroken.training.step.update import Update
+from unbroken.training.run_loop.step.micro import Micro
+from unbroken.training.run_loop.step.update import Update
+from unbroken.training.run_loop.verification.tap import GradientTap
+from unbroken.training.session.context import RunContext
 
 NUM_REPLAYS = 3
 

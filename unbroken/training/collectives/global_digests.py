@@ -1,0 +1,222 @@
+"""Compute the state root of a state that is spread over ranks, without gathering a tensor.
+
+Each rank hashes the leaves that it owns (`core.ownership`), so replicas share the work. Only the
+bytes of leaves that straddle shards travel. One rank per tensor joins the leaf digests, and all
+ranks then learn one digest per tensor.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
+from itertools import chain
+from typing import Any, NamedTuple
+
+import torch
+
+from unbroken.core.boxes import Box
+from unbroken.core.codec.digest import state_root
+from unbroken.core.errors import CheckFailed
+from unbroken.core.ownership import (
+    SPAN_BYTES,
+    Boxes,
+    Layout,
+    Names,
+    ShardKey,
+    ShardMap,
+    Tiling,
+    disagreements,
+    leaf_digests,
+    shard_key,
+    tensor_digest,
+)
+from unbroken.core.ports import Buffer
+from unbroken.core.records import Piece
+from unbroken.snapshot.capture.device_copy import host_range
+from unbroken.state.tensors import Placed, host_bytes
+from unbroken.store.pipeline import on_own_cores
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.collectives.routing import route
+
+Data = torch.Tensor | Buffer
+_Span = tuple[str, range, dict[Box, range]]
+"""A byte range of a tensor, and the ranges of other ranks' shards in it."""
+
+
+class _Range(NamedTuple):
+    """Whole leaves of a piece."""
+
+    pointer: str
+    start: int
+    blocks: list[memoryview]
+
+    def size_bytes(self) -> int:
+        return sum(map(len, self.blocks))
+
+    def hashed(self) -> tuple[str, int, bytes]:
+        return self.pointer, self.start, b"".join(leaf_digests(self.blocks))
+
+
+def global_root(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> str:
+    """Return the state root of what all ranks hold together. See `whole_digests`."""
+    return state_root(whole_digests(exchange, held).values())
+
+
+def whole_digests(
+    exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]
+) -> dict[str, tuple[Piece, str]]:
+    """Return the description and digest of every logical piece that any rank holds, by pointer.
+
+    Call on all ranks.
+
+    Args:
+        exchange: The ranks.
+        held: This rank's pieces, each with its data and a checksum of that data. Replicas are
+            compared by their checksums.
+
+    Raises:
+        CheckFailed: On all ranks, if replicas differ or shards do not make up their tensor.
+    """
+    own = {
+        shard_key(piece): (piece, data, value)
+        for piece, data, value in held
+        if piece.scope == "logical"
+    }
+    shards = _shard_map(exchange, Layout.of(piece for piece, _, _ in own.values()))
+    digests = {key: value for key, (_, _, value) in own.items()}
+    _compare_replicas(exchange, shards, digests)
+    joiner = {
+        pointer: number % exchange.world_size for number, pointer in enumerate(shards.tilings)
+    }
+    outgoing: defaultdict[int, list[tuple[str, int, bytes]]] = defaultdict(list)
+    ranges = _owned_ranges(exchange, shards, {key: data for key, (_, data, _) in own.items()})
+    for pointer, start, found in on_own_cores(ranges, _Range.hashed, _Range.size_bytes):
+        outgoing[joiner[pointer]].append((pointer, start, found))
+    leaves: defaultdict[str, list[tuple[int, bytes]]] = defaultdict(list)
+    for pointer, start, found in chain(
+        *route(exchange, outgoing, list[tuple[str, int, bytes]]).values()
+    ):
+        leaves[pointer].append((start, found))
+    tables = exchange.share(
+        {pointer: tensor_digest(found) for pointer, found in leaves.items()}, dict[str, str]
+    )
+    return {
+        pointer: (shards.piece(pointer), tables[rank][pointer]) for pointer, rank in joiner.items()
+    }
+
+
+def _shard_map(exchange: Exchange, own: Layout) -> ShardMap:
+    key = own.names_digest
+    layouts = exchange.share((key, own.boxes), tuple[str, Boxes])
+    keys, names = [other for other, _ in layouts], {key: own.names}
+    if len(set(keys)) > 1:
+        sent = exchange.share(own.names if keys.index(key) == exchange.rank else (), Names)
+        names = {other: sent[keys.index(other)] for other in set(keys)}
+    return ShardMap(
+        {rank: Layout(names[other], boxes) for rank, (other, boxes) in enumerate(layouts)}
+    )
+
+
+def _compare_replicas(
+    exchange: Exchange, shards: ShardMap, digests: Mapping[ShardKey, str]
+) -> None:
+    if odd := disagreements(exchange.share(shards.fingerprints(digests), dict[str, str])):
+        rank, other = min(odd.items())
+        tables = exchange.share(
+            list(digests.items()) if exchange.rank in (rank, other) else [],
+            list[tuple[ShardKey, str]],
+        )
+        expected = dict(tables[other])
+        wrong = sorted({key[0] for key, value in tables[rank] if expected.get(key, value) != value})
+        raise CheckFailed(
+            f"{len(wrong)} pieces differ, first {wrong[:3]} (ranks {other} and {rank})"
+        )
+
+
+def _owned_ranges(
+    exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data]
+) -> Iterator[_Range]:
+    """Yield this rank's byte ranges, in host memory. Uses collectives."""
+    needs = cache(Tiling.needs)  # tensors of one shape share their tiling
+    local: list[tuple[ShardKey, int, range]] = []
+    straddling: list[_Span] = []
+    for pointer, tiling, span in shards.share(exchange.rank):
+        needed = needs(tiling, span) if tiling.is_sharded else {tiling.whole: span}
+        remote = {
+            box: part for box, part in needed.items() if exchange.rank not in tiling.holders[box]
+        }
+        if remote or len(needed) != 1:
+            straddling.append((pointer, span, remote))
+        else:
+            local += [((pointer, box), span.start, part) for box, part in needed.items()]
+
+    # The collectives come first. A rank that hashed its own shards between two of them would keep
+    # all others waiting.
+    yield from _assembled_ranges(exchange, shards, own, straddling)
+    for key, start, part in local:
+        yield _Range(key[0], start, [_slice(own[key], part.start, part.stop or None)])
+
+
+def _assembled_ranges(
+    exchange: Exchange, shards: ShardMap, own: Mapping[ShardKey, Data], straddling: list[_Span]
+) -> Iterator[_Range]:
+    """Yield the ranges that consist of several shards, and serve those of the other ranks."""
+    rounds = _rounds(straddling)
+    rounds += [[]] * (max(exchange.share(len(rounds), int)) - len(rounds))
+    for spans in rounds:
+        requests: defaultdict[int, list[tuple[ShardKey, int, int]]] = defaultdict(list)
+        for pointer, _, remote in spans:
+            for box, needed in remote.items():
+                requests[shards.tilings[pointer].sources(box, exchange.rank)[0]].append(
+                    ((pointer, box), needed.start, needed.stop)
+                )
+        asked = route(exchange, requests, list[tuple[ShardKey, int, int]])
+        slices = {
+            rank: [_slice(own[key], start, end) for key, start, end in wanted]
+            for rank, wanted in asked.items()
+        }
+        answers = route(exchange, slices, list[memoryview])
+        fetched = {
+            request[:2]: data
+            for rank, wanted in requests.items()
+            for request, data in zip(wanted, answers[rank], strict=True)
+        }
+        for pointer, span, remote in spans:
+            parts = {
+                box: (fetched[(pointer, box), needed.start], needed.start)
+                for box, needed in remote.items()
+            }
+
+            def read(
+                box: Box, start: int, end: int, pointer: str = pointer, parts: Any = parts
+            ) -> memoryview:
+                data, base = parts.get(box) or (own[pointer, box], 0)
+                return _slice(data, start - base, end - base)
+
+            tiling = shards.tilings[pointer]
+            yield _Range(
+                pointer, span.start, [tiling.assemble([box], read) for box in tiling.boxes(span)]
+            )
+
+
+def _rounds(spans: list[_Span]) -> list[list[_Span]]:
+    """Group a rank's ranges so that it receives at most SPAN_BYTES at a time."""
+    rounds: list[list[_Span]] = []
+    room = -1
+    for pointer, span, remote in spans:
+        size = sum(map(len, remote.values()))
+        if size > room:
+            rounds.append([])
+            room = SPAN_BYTES
+        rounds[-1].append((pointer, span, remote))
+        room -= size
+    return rounds
+
+
+def _slice(data: Data, start: int, end: int | None) -> memoryview:
+    if isinstance(data, memoryview) and isinstance(data.obj, Placed):
+        data = data.obj.tensor
+    if not isinstance(data, torch.Tensor):
+        return memoryview(data)[start:end]
+    return host_bytes(host_range(data, start, data.nbytes if end is None else end))

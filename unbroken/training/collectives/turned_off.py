@@ -1,0 +1,39 @@
+"""The notice that a rank leaves in the store when a bug has turned unbroken off there (I23).
+
+With it, the other ranks can tell their next failed collective from a lost rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from unbroken.core.optional_part import REPORT
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.worker.restarting import StoreThread
+
+REMEDY = f"Training continues without snapshots until the job restarts. {REPORT}"
+
+STORE_WAIT_S = 2.0
+"""The store may have been on a node that is lost, and the error about that must not be held up."""
+
+_NOTICE = "turned off"
+
+
+def has_turned_off(exchange: Exchange) -> bool:
+    """Return True if any rank has left the group on purpose."""
+    found: list[bool] = []
+
+    def look() -> None:
+        with contextlib.suppress(RuntimeError):
+            found.append(exchange.store.check([_NOTICE]))
+
+    if exchange.store is not None:
+        thread = StoreThread(look, name="unbroken-notice")
+        thread.start()
+        thread.join(STORE_WAIT_S)
+    return any(found)
+
+
+def post_notice(exchange: Exchange) -> bool:
+    """Call before the group is dropped. Returns True on the first rank that does."""
+    return exchange.store is None or bool(exchange.store.add(_NOTICE, 1) == 1)

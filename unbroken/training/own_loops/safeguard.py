@@ -1,0 +1,98 @@
+"""Let an external loop train on without unbroken after a bug in one of its hooks (I23).
+
+The hooks contain collectives, so all ranks must stop calling them. The rank that meets the error
+says so in the store, and then drops our private process group. Its peers' next collective fails,
+they find the notice, and turn off too. The script's groups are untouched.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import signal
+from collections.abc import Callable, Iterator
+from typing import Any, ParamSpec, TypeVar, cast
+
+from unbroken.core.errors import GaveUp, StepLost
+from unbroken.core.optional_part import OptionalPart
+from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.collectives.turned_off import REMEDY, has_turned_off, post_notice
+from unbroken.training.internal_faults import is_own_fault
+from unbroken.training.session.session import Session
+from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.exits import uncatchable
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Safeguard(OptionalPart):
+    """All that unbroken does between an external loop's restore and its end.
+
+    Args:
+        session: An open session.
+        has_given_up: Returns True once the loop is known to be unsound, as during a rollback. Any
+            error then ends the job.
+        stop_driver: Makes the driver save nothing more.
+    """
+
+    def __init__(
+        self, session: Session, has_given_up: Callable[[], bool], stop_driver: Callable[[], None]
+    ) -> None:
+        super().__init__("unbroken", is_own=self._counts, on_off=self._leave)
+        self._session = session
+        self._has_given_up = has_given_up
+        self._stop_driver = stop_driver
+
+    @contextlib.contextmanager
+    def guard(self) -> Iterator[None]:
+        """Also keep our requests to restart or stop from an attached script."""
+        with uncatchable(has_trained(), self._session.leave), super().guard():
+            yield
+
+    def _counts(self, error: Exception) -> bool:
+        if self._has_given_up() and not self.is_off:
+            return False
+        if isinstance(error.__cause__ if isinstance(error, StepLost) else error, ExchangeFailed):
+            return self.is_off or has_turned_off(self._session.exchange)
+        return is_own_fault(error)
+
+    def _leave(self, reason: str) -> None:
+        session, context = self._session, self._session.context
+        is_first = post_notice(session.exchange)
+        steps = [
+            session.exchange.abandon,
+            context.watchdog.stop,
+            self._stop_driver,
+            session.stop.remove,
+        ]
+        steps.append(lambda: context.launcher.report("leaves"))
+        if is_first:
+            steps.append(
+                lambda: session.checkpointer.protection.reject(
+                    session.counters.step + 1, reason, REMEDY
+                )
+            )
+        for step in steps:
+            with contextlib.suppress(Exception):  # the bug may be in any of them
+                step()
+        if context.config.if_unprotected == "stop":
+            raise GaveUp(reason)
+        if session.stop.requested:  # no boundary will obey it
+            signal.raise_signal(signal.Signals[session.stop.name])
+
+
+def guarded(method: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a hook of an object that has a `safeguard`, or an `own_loop` with one.
+
+    It does nothing once that is off.
+    """
+
+    @functools.wraps(method)
+    def hook(*args: P.args, **kwargs: P.kwargs) -> T:
+        owner: Any = getattr(args[0], "own_loop", args[0])
+        if not hasattr(owner, "safeguard"):  # the run is not open yet
+            return method(*args, **kwargs)
+        return cast(T, owner.safeguard.call(lambda: method(*args, **kwargs)))
+
+    return hook

@@ -1,0 +1,62 @@
+"""The result of a step, and the counters that steps advance."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from unbroken.training.anomalies import Watch
+
+
+@dataclass(frozen=True)
+class Applied:
+    """The result of a step.
+
+    `loss` is the weighted mean over its units in unit order, or NaN if the script did not report
+    it.
+
+    `status` is "skipped" if the weights were not updated, after a scaler overflow or because of the
+    anomaly in `reason`.
+    """
+
+    loss: float
+    loss_bits: str
+    status: Literal["applied", "skipped"]
+    num_samples: int
+    units: tuple[str, ...]
+    reason: str = ""
+
+
+@dataclass
+class Counters:
+    """A run's counters and the history that its anomaly rules keep.
+
+    They are part of the state root.
+    """
+
+    step: int = 0
+    samples: int = 0
+    applied: int = 0
+    skipped: int = 0
+    watch: Watch = field(default_factory=Watch)
+    # [step, units after it] under `batch_scaling`.
+    resizes: list[list[int]] = field(default_factory=list)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the fields by name."""
+        counted: dict[str, Any] = {
+            "step": self.step,
+            "samples": self.samples,
+            "applied": self.applied,
+            "skipped": self.skipped,
+        }
+        # A resumed step keeps its state root.
+        if resizes := [resize for resize in self.resizes if resize[0] < self.step]:
+            counted["resizes"] = resizes
+        kept = self.watch.as_dict()
+        return counted | {"watch": kept} if kept else counted
+
+    @classmethod
+    def restored(cls, kept: dict[str, Any]) -> Counters:
+        """Rebuild the object from the result of `as_dict`."""
+        return cls(**kept | {"watch": Watch.restored(kept.get("watch", {}))})

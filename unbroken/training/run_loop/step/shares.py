@@ -1,0 +1,122 @@
+"""Who holds which partial sums of an unsharded gradient, and the hops in which they meet.
+
+A flat all-to-all would send every rank's gradient over the network. So the ranks of a host first
+merge their sums, each on its own slice, and only the merged slices cross the network. The hops
+decide where each addition of the tree happens, and affect no bits (I14).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from itertools import chain
+
+import numpy as np
+from numpy.typing import NDArray
+
+from unbroken.core.order.schedule import Stage, stages_of
+from unbroken.core.order.tree import Node, cover, join, span
+from unbroken.core.order.units import blocks
+from unbroken.training.run_loop.step.partial import NO_SHIFT
+from unbroken.training.run_loop.step.row_sum import Indices, RowSum
+
+
+class Hop:
+    """One stage of the exchange, as one rank sees it.
+
+    All members send their first node in one turn, then their second, and so on.
+
+    Attributes:
+        sends: By turn and member: whether the member has a node to send.
+        nodes: The nodes in the order in which they arrive.
+    """
+
+    def __init__(
+        self, stage: Stage, rank: int, covers: Sequence[Sequence[Node]], num_units: int
+    ) -> None:
+        self.stage = stage
+        firsts = (member - member % stage.stride for member in stage.members(rank))
+        sent = [join(chain(*covers[first : first + stage.stride]), num_units) for first in firsts]
+        self.sends = _sends(sent)
+        self.nodes = [sent[member][turn] for turn, member in np.argwhere(self.sends)]
+        self.row_sum = RowSum(self.nodes, num_units)
+
+
+class Shares:
+    """The units of each rank, and the tree nodes that cover them.
+
+    Args:
+        interleave: See `blocks`.
+        dealt: The units of each rank, instead of the regular blocks.
+        rank: The rank whose hops are wanted.
+        per_host: How many consecutive ranks share a host. With 0, all ranks meet in one hop.
+    """
+
+    def __init__(
+        self,
+        num_units: int,
+        world_size: int,
+        interleave: int = 1,
+        dealt: Sequence[Sequence[int]] = (),
+        *,
+        rank: int = 0,
+        per_host: int = 0,
+    ) -> None:
+        self.num_units = num_units
+        self.world_size = world_size
+        self.blocks = dealt or blocks(num_units, world_size, interleave)
+        self.covers = [_cover(block, num_units) for block in self.blocks]
+        self.most_units = max(map(len, self.blocks))
+        self.most_nodes = max(map(len, self.covers))
+        self.stages = stages_of(world_size, per_host or world_size)
+        self._rank = rank
+
+    @cached_property
+    def hops(self) -> list[Hop]:
+        """This rank's hops, nearest first."""
+        return [Hop(stage, self._rank, self.covers, self.num_units) for stage in self.stages]
+
+    @cached_property
+    def most_held(self) -> int:
+        """The most partial sums that a rank holds while it computes a further unit."""
+        return max(
+            i + (len(span(node, self.num_units)) - 1).bit_length()
+            for nodes in self.covers
+            for i, node in enumerate(nodes)
+        )
+
+    def hop_shifts(self, table: Indices) -> list[Indices]:
+        """Return the shift of each node of each hop.
+
+        `table` has the shifts of the `covers`, by turn and rank.
+        """
+        sends, first_units = self._first_units
+        by_unit = np.full(self.num_units, NO_SHIFT)
+        by_unit[first_units] = table[sends]
+        spans = ([span(node, self.num_units) for node in hop.nodes] for hop in self.hops)
+        return [
+            np.array([by_unit[units.start : units.stop].max() for units in found], np.int64)
+            for found in spans
+        ]
+
+    @cached_property
+    def _first_units(self) -> tuple[NDArray[np.bool_], Indices]:
+        sends = _sends(self.covers)
+        return sends, np.array(
+            [
+                span(self.covers[rank][turn], self.num_units).start
+                for turn, rank in np.argwhere(sends)
+            ]
+        )
+
+
+def _sends(nodes: Sequence[Sequence[Node]]) -> NDArray[np.bool_]:
+    return np.arange(max(map(len, nodes)))[:, None] < [len(own) for own in nodes]
+
+
+def _cover(units: Sequence[int], num_units: int) -> list[Node]:
+    return (
+        cover(units, num_units)
+        if units and isinstance(units, range)
+        else join((Node(0, unit) for unit in units), num_units)
+    )

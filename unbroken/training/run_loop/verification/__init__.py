@@ -1,0 +1,1 @@
+"""`verify` under `Run`: compute units a second time, and compare their gradients."""

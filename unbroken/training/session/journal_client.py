@@ -1,0 +1,201 @@
+"""Send rank 0's journal records to the agent: steps, snapshots and recovery timings.
+
+A send takes about 30 us and awaits no reply.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+
+from unbroken.agent.client import AgentClient, AgentLost
+from unbroken.core.codec import metrics
+from unbroken.core.codec.metrics import Value
+from unbroken.core.errors import SaveWarning, StepLost
+from unbroken.core.events import CAPTURED, CAUGHT_UP, CONTINUED, METRICS, START, Captured
+from unbroken.core.limits import MAX_MESSAGE_BYTES, MAX_REASON_CHARS
+from unbroken.core.messages import Journal, Plan
+from unbroken.core.order.ledger import fold_digests
+from unbroken.core.records import EventRecord, Record, StepRecord
+from unbroken.training.progress import Applied
+from unbroken.training.snapshots.snapshotter import Taken
+
+RECORDS_BYTES = MAX_MESSAGE_BYTES - 1024
+"""Limit on the records in one message. A step takes about 150 bytes, plus 35 per listed unit."""
+
+MAX_FACT_CHARS = 4000
+"""Limit on user text in an event, such as an error, so that the message fits."""
+
+MAX_UNCOVERED = 1 << 16
+"""Limit on the uncommitted steps kept for a replacement agent's journal.
+
+Beyond it, the run cannot continue in place.
+"""
+
+
+class JournalClient:
+    """Writes one generation's journal. On ranks other than 0, every call does nothing.
+
+    Attributes:
+        keeps_backlog: Keep the records that no checkpoint covers, for `continued`. Set it on any
+            rank that may become rank 0.
+        is_muted: Only keep records, because the ranks have regrouped and have no generation yet.
+    """
+
+    def __init__(self, link: AgentClient, plan: Plan, rank: int, world_size: int) -> None:
+        self._link = link
+        self._plan = plan
+        self._rank = rank
+        self.keeps_backlog = rank == 0
+        self.is_muted = False
+        self._world_size = world_size
+        self._aligned_s = 0.0
+        self._compensated_s = 0.0
+        self._uncovered: deque[StepRecord] = deque(maxlen=MAX_UNCOVERED)
+        self._uncovered_metrics: deque[EventRecord] = deque(maxlen=MAX_UNCOVERED)
+
+    @property
+    def backlog(self) -> list[StepRecord | EventRecord]:
+        """The records that no checkpoint is known to cover."""
+        return [*self._uncovered, *self._uncovered_metrics]
+
+    def inherit(self, backlog: Sequence[StepRecord | EventRecord]) -> None:
+        """Take over the `backlog` of another client."""
+        self._uncovered.extend(record for record in backlog if isinstance(record, StepRecord))
+        self._uncovered_metrics.extend(
+            record for record in backlog if isinstance(record, EventRecord)
+        )
+
+    def continued(self, link: AgentClient, plan: Plan) -> JournalClient:
+        """The journal of the next generation, after the agent has died: it starts with the steps
+        that no checkpoint covers.
+
+        StepLost when steps between the newest checkpoint and those kept here are missing (a
+        checkpoint was damaged meanwhile).
+        """
+        kept = [record for record in self._uncovered if record.step > plan.step]
+        if kept and kept[0].step != plan.step + 1:
+            raise StepLost(
+                f"the agent died, and steps {plan.step + 1} to {kept[0].step - 1} are in no "
+                "checkpoint that can be read"
+            )
+        journal = JournalClient(link, plan, self._rank, self._world_size)
+        journal.keeps_backlog = self.keeps_backlog
+        journal._aligned_s = journal._compensated_s = self._aligned_s
+        clock = [
+            msgspec.structs.replace(r, clock=((plan.generation, r.step, self._world_size),))
+            for r in kept
+        ]
+        journal._uncovered.extend(clock)
+        metrics = [
+            event for event in self._uncovered_metrics if event.step > plan.point.last_boundary
+        ]
+        journal._uncovered_metrics.extend(metrics)
+        records: list[StepRecord | EventRecord] = [*clock, *metrics]
+        # A step stays before its metrics.
+        in_order = sorted(records, key=lambda record: record.step)
+        journal.write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)
+        return journal
+
+    def start(self, moments: dict[str, float], **facts: float | str | None) -> None:
+        """Record the start-up phases.
+
+        `moments` has the monotonic time at which each ended on the slowest rank.
+        """
+        self._aligned_s = self._compensated_s = moments["align"]
+        self.write(
+            START.record(self._plan.step, {"source": self._plan.source, **facts}, at=moments)
+        )
+
+    def step(self, step: int, attempt: int, applied: Applied, now_s: float) -> None:
+        """Record a step that all ranks applied.
+
+        After a failure, also record when the lost step has been recomputed.
+        """
+        record = StepRecord(
+            step=step,
+            attempt=attempt,
+            units=fold_digests(applied.units),
+            num_samples=applied.num_samples,
+            loss=applied.loss_bits,
+            clock=((self._plan.generation, step, self._world_size),),
+            status=applied.status,
+            reason=applied.reason[:MAX_REASON_CHARS] or msgspec.UNSET,
+            time_s=now_s,
+        )
+        covered = self._link.committed.step if self._link.committed is not None else -1
+        for kept in (self._uncovered, self._uncovered_metrics):
+            while kept and kept[0].step <= covered:
+                kept.popleft()
+        if self.keeps_backlog:
+            self._uncovered.append(record)
+        self.write(record, *self._caught_up(step, now_s))
+
+    def metrics(self, step: int, values: Mapping[str, Value]) -> None:
+        """Record the loop's metrics for a step. Call before that step's snapshot."""
+        self.record(METRICS.record(step, metrics.encode(values)))
+
+    def record(self, event: EventRecord) -> None:
+        """Journal an event that belongs to its step, and is repeated with it in a `continued`
+        journal.
+        """
+        if self.keeps_backlog:
+            self._uncovered_metrics.append(event)
+        self.write(event)
+
+    def captured(self, taken: Taken) -> None:
+        """Record a snapshot's copy time and the time that training stalled."""
+        numbers: Captured = {
+            "capture_s": taken.capture_s,
+            "stall_s": taken.stall_s,
+            "size_bytes": taken.size_bytes,
+        }
+        self.write(CAPTURED.record(taken.step, numbers))
+
+    def event(self, event: EventRecord) -> None:
+        """Journal an event whose facts are texts. Long ones are cut."""
+        texts = {key: text[:MAX_FACT_CHARS] for key, text in event.facts.items()}
+        self.write(msgspec.structs.replace(event, facts=texts))
+
+    def write(self, *records: Record) -> None:
+        """Send records; without an agent, one warning."""
+        if self._rank != 0 or self.is_muted or self._link.lost is not None:
+            return
+        try:
+            for part in _parts(records):
+                self._link.send(Journal(generation=self._plan.generation, records=part))
+        except AgentLost as error:
+            warnings.warn(
+                f"{error}; training continues, another agent is started at the next boundary",
+                SaveWarning,
+                stacklevel=3,
+            )
+
+    def _caught_up(self, step: int, now_s: float) -> list[EventRecord]:
+        """The step after the newest one in the old journal was in flight when the failure came."""
+        lost = self._plan.last_step + 1
+        if self._plan.generation == 0 or step > lost:
+            return []
+        if step < lost:
+            self._compensated_s = now_s
+            return []
+        at = {"compensate": self._compensated_s, "first_step": now_s}
+        return [CAUGHT_UP.record(step, {"lost_step": lost}, at=at)]
+
+
+def _parts(records: tuple[Record, ...]) -> Iterator[tuple[Record, ...]]:
+    """Split records into batches that fit in one message."""
+    part: list[Record] = []
+    size_bytes = 0
+    for record in records:
+        record_bytes = len(msgspec.json.encode(record)) + 1 if len(records) > 1 else 0
+        if part and size_bytes + record_bytes > RECORDS_BYTES:
+            yield tuple(part)
+            part, size_bytes = [], 0
+        part.append(record)
+        size_bytes += record_bytes
+    if part:
+        yield tuple(part)

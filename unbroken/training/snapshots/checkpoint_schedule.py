@@ -1,0 +1,86 @@
+"""Decide when a snapshot is due."""
+
+from __future__ import annotations
+
+from unbroken.core.intervals import Interval
+from unbroken.core.ports import Clock
+from unbroken.worker.preempt import EVALUATION_S
+
+
+class CheckpointSchedule:
+    """Decides when a snapshot is due.
+
+    A due snapshot waits for a free slot, so that `lose_at_most` holds. If that wait times out,
+    storage is too slow: the user is warned, and snapshots are taken as soon as a slot is free,
+    without waiting, until one is on time again.
+
+    Attributes:
+        due: Take a snapshot at the coming boundary.
+        saved_s: When the newest one was taken.
+        is_behind: Storage does not keep up.
+        is_overdue: A snapshot has been postponed.
+    """
+
+    def __init__(self, interval: Interval, clock: Clock, step: int) -> None:
+        self.interval = interval
+        self.is_behind = self.is_overdue = False
+        self._clock = clock
+        self.saved_s = self._done_s = clock.monotonic()
+        self._step_s = 0.0
+        self.due = interval.due(step + 1, 0.0, 0.0)
+
+    def step_done(self) -> None:
+        """Record an applied step, and track the longest recent step time."""
+        now = self._clock.monotonic()
+        self._step_s = max(now - self._done_s, 0.9 * self._step_s)
+        self._done_s = now
+
+    def saved(self) -> None:
+        """Record that a snapshot was taken."""
+        self.saved_s = self._clock.monotonic()
+        self.is_behind = self.is_overdue
+        self.is_overdue = False
+
+    def missed(self) -> None:
+        """Record that a due snapshot found no free slot in time."""
+        self.is_behind = self.is_overdue = True
+
+    def catch_up(self, due: bool, has_room: bool) -> bool:
+        """Decide on the next snapshot while `is_behind`: postpone a due one until there is room for
+        it.
+        """
+        self.is_overdue |= due and not has_room
+        return has_room and (due or self.is_overdue) and not self.due
+
+    def due_after(self, step: int) -> bool:
+        """Return True if a snapshot will be due at the boundary of `step`, two steps after the last
+        applied one.
+        """
+        now_s = self._clock.monotonic()
+        # The coming boundary's snapshot has not been taken yet.
+        saved_s = now_s + self._step_s if self.due else self.saved_s
+        return self.interval.due(step, now_s + 2 * self._step_s - saved_s, self._step_s)
+
+
+class LongEvaluations:
+    """Predicts the next long evaluation.
+
+    A stop request may cut it short, and a snapshot before it limits the loss to one step.
+    """
+
+    def __init__(self) -> None:
+        self._before: list[int] = []
+
+    def took(self, seconds: float, boundary: int) -> None:
+        """Record an evaluation that followed the boundary of step `boundary`.
+
+        Short ones are ignored, because they are never cut.
+        """
+        if seconds >= EVALUATION_S and boundary not in self._before:
+            self._before = [*self._before[-1:], boundary]
+
+    def expected_after(self, boundary: int) -> bool:
+        """Return True if the spacing of the last two evaluations predicts one after
+        this boundary.
+        """
+        return len(self._before) == 2 and boundary == 2 * self._before[1] - self._before[0]

@@ -1,0 +1,215 @@
+"""Decide when to take a snapshot that stays in memory.
+
+Each rank measures what its own snapshots cost, and sends one flag with each step while it cannot
+afford the next. A snapshot is taken at the first boundary at which no rank has sent it. All ranks
+thus choose the same boundaries, at the pace of the slowest.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from collections.abc import Sequence
+from typing import Literal
+
+from unbroken.core.ports import Clock
+from unbroken.training.snapshots.slowdown import Slowdown
+
+BUDGET = 0.01
+"""The share of the training time that automatic snapshots may cost, together with the work at every
+step.
+"""
+
+RESERVED = 0.005
+"""The share that snapshots keep whatever that work costs, if no replica can stand in for a killed
+rank.
+"""
+
+EARLY_BUDGET = 0.0025
+"""The further share for the snapshots before evaluations and saves."""
+
+FIRST_AFTER_S = 2.0
+"""The training time before the first one, whose cost is not known yet."""
+
+FIRST_TRAILING_S = 0.01
+"""The assumed cost of the first snapshot that is copied behind a step."""
+
+GAP_PER_NODE_S = 0.01
+"""The coordinator hears of each snapshot from every node.
+
+The time between two grows with the nodes, which bounds its load.
+"""
+
+COST_LIFETIME_S = 60.0
+"""After a gap of this length, only the last cost of a trailing snapshot is kept, so that a single
+cheap one ends the pause.
+"""
+
+_NUM_COSTS = 5
+
+
+def is_affordable(
+    costs_s: Sequence[float], trained_s: float, num_nodes: int = 1, spent_s: float = 0.0
+) -> bool:
+    """Return True if the training time since the last snapshot pays for another.
+
+    Args:
+        costs_s: The training time that each of the recent snapshots has cost. Their median counts,
+            so that one outlier causes no long gap.
+        trained_s: The time since the last snapshot ended.
+        num_nodes: The size of the job.
+        spent_s: What other protection has taken from the budget in that time.
+    """
+    needed_s = (statistics.median_low(costs_s) + spent_s) / BUDGET if costs_s else FIRST_AFTER_S
+    return trained_s >= max(needed_s, GAP_PER_NODE_S * (num_nodes - 1))
+
+
+class MemorySchedule:
+    """One rank's account of its snapshots, including those for checkpoints.
+
+    Args:
+        every: The option `snapshot_every`. None chooses the boundaries automatically.
+        clock: The source of the training time.
+        num_nodes: The size of the job.
+        cores: The number of cores that share the background work.
+        has_replicas: Other ranks hold this rank's state.
+        on_accelerator: Trailing snapshots also take time on a device; see `Slowdown`.
+    """
+
+    def __init__(
+        self,
+        every: int | Literal["off"] | None,
+        clock: Clock,
+        *,
+        num_nodes: int = 1,
+        cores: float = 1.0,
+        has_replicas: bool = True,
+        on_accelerator: bool = False,
+    ) -> None:
+        self._every = every
+        self._clock = clock
+        self._num_nodes = num_nodes
+        self._cores = cores
+        self._costs_s: dict[bool, deque[float]] = {
+            trails: deque(maxlen=_NUM_COSTS) for trails in (False, True)
+        }
+        self._has_trailed = False  # the last snapshot did
+        self._ended_s = clock.monotonic()
+        self._has_failed = False
+        self._early_due_s = self._ended_s
+        self._trailed_s = self._boundary_s = self._ended_s
+        self._slowdown = Slowdown()
+        self._on_accelerator = on_accelerator
+        self._step_kind: Literal["plain", "trailed", "other"] = "other"
+        self._spent_s = 0.0
+        self._max_spent_share = BUDGET if has_replicas else BUDGET - RESERVED
+
+    def charge(self, seconds: float) -> None:
+        """Take other protection's time out of the budget.
+
+        No debt builds up, so snapshots return soon after that work has stopped.
+        """
+        self._spent_s = min(
+            self._spent_s + seconds,
+            self._max_spent_share * (self._clock.monotonic() - self._ended_s),
+        )
+
+    def can_afford(self, *, trails: bool = False) -> bool:
+        """Return True if this rank is ready for an automatic snapshot at the coming boundary, which
+        `trails` the next step or not.
+        """
+        if self._every is not None or self._has_failed:
+            return False
+        if self._step_kind == "trailed" and self._slowdown.needs_plain_step:
+            return False
+        now_s = self._clock.monotonic()
+        costs_s = self._expected_costs_s(trails)
+        trained_s = now_s - self._ended_s
+        # Each checkpoint restarts that time. A cost that no interval pays for would otherwise never
+        # be measured again.
+        if trails and now_s - self._trailed_s >= COST_LIFETIME_S:
+            trained_s = now_s - self._trailed_s
+        return is_affordable(costs_s, trained_s, self._num_nodes, self._spent_s)
+
+    def describe_cost(self, *, trails: bool) -> str:
+        """Say why `can_afford` is False."""
+        cost_s = statistics.median_low(self._expected_costs_s(trails) or [0.0])
+        if GAP_PER_NODE_S * (self._num_nodes - 1) > cost_s / BUDGET:
+            return (
+                f"{self._num_nodes} nodes take at most one every "
+                f"{GAP_PER_NODE_S * (self._num_nodes - 1):.2g} s"
+            )
+        return (
+            f"one costs {cost_s:.2f} s, and they may take {BUDGET:.0%} of the training time "
+            "unless snapshot_every is set"
+        )
+
+    def _expected_costs_s(self, trails: bool) -> Sequence[float]:
+        if not trails:
+            return self._costs_s[False]
+        return [
+            max(cost_s, self._slowdown.seconds)
+            for cost_s in self._costs_s[True] or [FIRST_TRAILING_S]
+        ]
+
+    def can_afford_early(self) -> bool:
+        """Return True if this rank is ready for a snapshot before the evaluation or save of the
+        coming step.
+        """
+        if self._every is not None:
+            return self._every != "off"
+        return not self._has_failed and self._clock.monotonic() >= self._early_due_s
+
+    def took_early(self, cost_s: float) -> None:
+        """Record such a snapshot. It does not delay the others."""
+        self._early_due_s = self._clock.monotonic() + max(
+            cost_s / EARLY_BUDGET, GAP_PER_NODE_S * (self._num_nodes - 1)
+        )
+
+    def is_due(self, step: int, *, is_deferred: bool) -> bool:
+        """Return True to take a snapshot at the boundary of `step`.
+
+        `is_deferred` tells whether any rank could not afford one.
+        """
+        now_s = self._clock.monotonic()
+        if self._on_accelerator and self._step_kind != "other":
+            self._slowdown.add(now_s - self._boundary_s, was_trailed=self._step_kind == "trailed")
+        self._boundary_s = now_s
+        self._step_kind = "plain"
+        if self._every is None:
+            return not is_deferred
+        return self._every != "off" and step % self._every == 0
+
+    def took(self, step: int, stall_s: float, *, trails: bool = False) -> None:
+        """Record a snapshot whose stall has just ended."""
+        self._ended_s = self._clock.monotonic()
+        self._has_failed = False
+        self._spent_s = 0.0
+        self._has_trailed = trails
+        self._step_kind = "trailed" if trails else "other"
+        # The first trailing snapshot also lays out the state, so its cost alone must not delay the
+        # second.
+        if trails and not self._costs_s[trails]:
+            self._costs_s[trails].append(0.0)
+        elif trails and self._ended_s - self._trailed_s >= COST_LIFETIME_S:
+            self._costs_s[trails] = deque([self._costs_s[trails][-1]], _NUM_COSTS)
+        if trails:
+            self._trailed_s = self._ended_s
+        # The initial state has no optimizer state, so it tells little about later ones.
+        if step > 0:
+            self._costs_s[trails].append(stall_s)
+
+    def failed(self) -> None:
+        """Pause automatic snapshots until a checkpoint's has succeeded.
+
+        It meets the same cause, and reports it.
+        """
+        self._has_failed = True
+
+    def add_hidden(self, delay_s: float, cpu_s: float) -> None:
+        """Add to the cost of the last snapshot: a later delay of training, and CPU time in the
+        background.
+        """
+        if costs_s := self._costs_s[self._has_trailed]:
+            # Snapshots trail only while cores are free.
+            costs_s[-1] += delay_s if self._has_trailed else delay_s + cpu_s / self._cores

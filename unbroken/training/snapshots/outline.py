@@ -1,0 +1,248 @@
+"""The part of a rank's state that stays the same from boundary to boundary.
+
+Walking a large model takes far more than a step record may cost, and is a large part of a memory
+snapshot's stall. The walk is therefore repeated only when a cheap marker has changed. A checkpoint
+makes its own, unless it promotes a memory snapshot or a rescue.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from itertools import chain, filterfalse
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import torch
+
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.records import Piece
+from unbroken.state import environment, module_hooks, sharded, tensors, wrappers, zero3
+from unbroken.state.flatten import Item
+from unbroken.state.optimizer_pieces import OptimizerPieces
+from unbroken.state.optimizer_state import NAME_LISTS
+from unbroken.state.training_state import group_items
+from unbroken.training.differences.groups import Member
+from unbroken.training.progress import Counters
+from unbroken.training.session.context import RunContext
+
+VERSION = attrgetter("_version")
+"""Code that runs for each tensor at each step uses `map`, which takes a third of the time of a
+comprehension.
+"""
+
+_FORM = attrgetter("requires_grad", "shape", "dtype")
+_TRAINING = attrgetter("training")
+_LOCAL_TENSOR = attrgetter("_local_tensor")
+_PARTITION = attrgetter("ds_tensor")
+_CONTAINERS = (dict, list, tuple)
+_ENDS_OF_NAME_LISTS = tuple(f"/{name}" for name in NAME_LISTS)
+
+
+class Values(NamedTuple):
+    """The tensors in the optimizers' state, and the text of its other values."""
+
+    tensors: list[torch.Tensor]
+    others: list[str]
+
+
+class Outline:
+    """One walk of the state, made at a boundary.
+
+    Together, its four lists are the pieces of a snapshot.
+
+    Attributes:
+        fixed: The pieces that are no tensors and rarely change, such as names, modes and the
+            environment.
+        model_tensors: The parameters and buffers.
+        layout: A digest of the names and positions of the model's and the optimizers' tensors.
+        classify: See `Differences.classifier`.
+    """
+
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        state = context.state
+        self._optimizers = state.optimizer_views()
+        self._arrange = state.arrangement(self._optimizers)
+        self._optimizer_pieces = OptimizerPieces(
+            self._optimizers, self._arrange, extended=state.models.extended
+        )
+        model = self._arrange(state.models.items())
+        self.model_tensors = [item for item in model if not isinstance(item.data, bytes)]
+        self.fixed = [
+            *(item for item in model if isinstance(item.data, bytes)),
+            *self._name_lists(),
+            *context.facts(),
+        ]
+        pieces = (item.piece for item in (*self.model_tensors, *self.optimizer_state()))
+        self.layout = text_digest(
+            *(f"{piece.pointer}{piece.dtype}{piece.shape}{piece.offsets}" for piece in pieces)
+        )
+        self.classify = context.differences.classifier()
+        self._classified: list[Piece] = []
+        self._members: dict[str, Member] = {}
+
+        # No marker shows what get_extra_state() or a custom state_dict() would return, except in
+        # the layers of bitsandbytes.
+        kinds = {item.piece.kind for item in model}
+        self._quantized = state.models.quantized_layers() if "module_state" in kinds else []
+        self._has_module_code = "cache" in kinds or (
+            "module_state" in kinds and not self._quantized
+        )
+        self._modules = [module for one in state.parts.models.values() for module in one.modules()]
+        self._registries = [
+            registry
+            for one in self._modules
+            for registry in (one._parameters, one._buffers, one._modules)
+        ]
+        # Kept alive, so that no other object gets one of their ids.
+        self._entries = self._registered()
+        self._tensors = [entry for entry in self._entries if isinstance(entry, torch.Tensor)]
+        self._tied = [item.tied for item in model if item.tied]
+        self._distributed = list(filter(sharded.is_distributed, self._tensors))
+        self._partitioned = list(filter(zero3.is_partitioned, self._tensors))
+        self._subclassed = [
+            tensor for tensor in self._tensors if not tensors.is_plain(sharded.local(tensor))
+        ]
+        self._marker = self._read_marker(self.optimizer_values())
+
+    def is_current(self, values: Values) -> bool:
+        """Return True if another walk would give the same lists."""
+        return not self._has_module_code and self._read_marker(values) == self._marker
+
+    def snapshot(self, moving: list[Item]) -> list[Item]:
+        """Return all pieces as a snapshot holds them, in another order than a walk's.
+
+        The outline must be current.
+
+        Given the result of `moving` at a boundary, this is safe in another thread until the next
+        update.
+        """
+        lasting = [*self.model_tensors, *self.optimizer_state(), *self.fixed]
+        if (pieces := [item.piece for item in lasting]) != self._classified:
+            self._members = self.classify(lasting)
+            self._classified = pieces
+        return self._context.differences.as_stored(
+            [*lasting, *moving], members=self._members | self.classify(moving)
+        )
+
+    def moving(self, counters: Counters) -> list[Item]:
+        """Return the pieces that must be read at each boundary: random state, data position,
+        options, schedulers and extras.
+        """
+        options = [
+            item for item in self._options() if not item.piece.pointer.endswith(_ENDS_OF_NAME_LISTS)
+        ]
+        return self._arrange([*options, *self._context.loop_pieces(counters)])
+
+    def optimizer_state(self) -> list[Item]:
+        """Return the optimizers' state.
+
+        This reads no module, so it is safe while another thread is inside a forward pass.
+        """
+        return self._optimizer_pieces.items()
+
+    def optimizer_values(self) -> Values:
+        """Return what the optimizers hold. It is much cheaper than `optimizer_state`."""
+        values = list(
+            chain.from_iterable(
+                state.values() for view in self._optimizers.values() for state in view.live_states()
+            )
+        )
+        while (kinds := set(map(type, values))) and any(
+            issubclass(kind, _CONTAINERS) for kind in kinds
+        ):
+            values = list(
+                chain.from_iterable(map(dict.values if kinds == {dict} else _children, values))
+            )
+        if all(issubclass(kind, torch.Tensor) for kind in kinds):
+            return Values(values, [])
+        is_tensor = torch.is_tensor
+        return Values(
+            list(filter(is_tensor, values)), list(map(repr, filterfalse(is_tensor, values)))
+        )
+
+    def writes(self, values: Values) -> list[Any]:
+        """Return a marker that changes with an in-place write to the optimizers' state or to a
+        DTensor.
+
+        A write to a DTensor does not advance the version of its local tensor.
+        """
+        with self._directly():
+            return [
+                list(map(id, values.tensors)),
+                list(map(VERSION, chain(values.tensors, self._distributed))),
+                values.others,
+            ]
+
+    def _directly(self) -> contextlib.AbstractContextManager[Any]:
+        """Skip torch's search for a `__torch_function__`, which DTensor lacks.
+
+        That is a third of the time to read one's attribute.
+        """
+        if self._distributed and not self._subclassed:
+            return torch._C.DisableTorchFunctionSubclass()
+        return contextlib.nullcontext()
+
+    def _options(self) -> list[Item]:
+        return group_items({key: view.options() for key, view in self._optimizers.items()})
+
+    def _name_lists(self) -> list[Item]:
+        """Return the pieces of the parameter groups that `_options` leaves out."""
+        lists = tuple(
+            f"{item.piece.pointer}/"
+            for item in self._options()
+            if item.piece.pointer.endswith(_ENDS_OF_NAME_LISTS)
+        )
+        groups = group_items({key: view.groups() for key, view in self._optimizers.items()})
+        return self._arrange(
+            [item for item in groups if f"{item.piece.pointer}/".startswith(lists)]
+        )
+
+    def _registered(self) -> list[Any]:
+        return [member for registry in self._registries if registry for member in registry.values()]
+
+    def _read_marker(self, values: Values) -> list[Any]:
+        state = self._context.state
+        groups = [group for view in self._optimizers.values() for group in view.live_groups()]
+        with self._directly():
+            # Keeping the tuples would start a garbage collection.
+            forms = list(map(hash, map(_FORM, self._tensors)))
+        return [
+            list(map(id, self._registered())),
+            list(map(_TRAINING, self._modules)),
+            forms,
+            list(map(id, map(_LOCAL_TENSOR, self._distributed))),
+            list(map(torch.Tensor.data_ptr, map(_PARTITION, self._partitioned))),
+            [
+                id(leaf)
+                for one in self._subclassed
+                for leaf in wrappers.leaves(sharded.local(zero3.shard_of(one))).values()
+            ],
+            [one.data_ptr() == other.data_ptr() for one, other in self._tied],
+            list(map(module_hooks.constants_marker, self._quantized)),
+            len(state.models.first_ranks_buffers),
+            len(state.models.summed),
+            [list(map(id, group["params"])) for group in groups],
+            len(values.tensors),
+            _strides(values.tensors),
+            state.models.changed_options(),
+            environment.kernel_settings(self._context.device),
+        ]
+
+
+def _strides(values: list[torch.Tensor]) -> list[tuple[int, ...]]:
+    """Return the strides that `OptimizerState.strides` records."""
+    plain = [one for one in values if type(one) is torch.Tensor]
+    with contextlib.suppress(RuntimeError):  # a sparse tensor
+        if all(map(torch.Tensor.is_contiguous, plain)):
+            return []
+    return [
+        one.stride() for one in plain if one.layout is torch.strided and not one.is_contiguous()
+    ]
+
+
+def _children(value: Any) -> Iterable[Any]:
+    if isinstance(value, dict):
+        return value.values()
+    return value if isinstance(value, _CONTAINERS) else (value,)

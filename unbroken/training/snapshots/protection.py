@@ -1,0 +1,96 @@
+"""Tell the user at once when snapshots are being rejected, and stop the run if it was asked to
+(I21).
+
+A worker logs the problem and reports it to the agent. The agent journals it and shows it to
+`status`, the dashboard, the health monitor and the launcher, until a later checkpoint is committed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from msgspec.structs import asdict
+
+from unbroken.agent.client import AgentLost
+from unbroken.core.errors import GaveUp
+from unbroken.core.events import UNPROTECTED
+from unbroken.core.log import logger
+from unbroken.core.messages import Failed, Note
+from unbroken.core.unprotected import STORAGE, Unprotected
+from unbroken.training.session.context import RunContext
+
+MAX_REASON_CHARS = 1000
+
+UNSTORABLE = "Nothing is saved until that value is replaced or left out"
+NO_MEMORY = "Check the job's memory limit and the free space of the run folder"
+DIVERGED = "Make sure that all ranks reduce their gradients and apply the same update"
+
+
+class Protection:
+    """Watches the outcomes of one rank's snapshots. Uses no collectives.
+
+    Args:
+        context: The run's connections and options.
+        base_step: The step that this generation began with.
+    """
+
+    def __init__(self, context: RunContext, base_step: int) -> None:
+        self._context = context
+        self._base_step = base_step
+        self._problem: Unprotected | None = None
+        self._newest_failure: Failed | None = next(reversed(context.link.failures), None)
+        self._unconfirmed: tuple[Failed, int] | None = None
+        """A failure that the agent has reported, and the step at which this rank heard of it."""
+
+    def reject(self, step: int, reason: str, remedy: str) -> None:
+        """Report that the state of `step` cannot be saved."""
+        link, is_new = self._context.link, self._problem is None
+        since = self._base_step if link.committed is None else link.committed.step
+        self._problem = Unprotected(
+            since=since, step=step, reason=reason[:MAX_REASON_CHARS].rstrip("."), remedy=remedy
+        )
+        if is_new or self._context.exchange.rank == 0:
+            logger.warning(f"WARNING: {self._problem}")
+        if link.lost is None:
+            # The log has it, and the next snapshot tries a new agent.
+            with contextlib.suppress(AgentLost):
+                link.send(Note(name=UNPROTECTED.name, at={}, facts=asdict(self._problem)))
+
+    def review(self, step: int, *, last: bool) -> None:
+        """Take in the agent's news at the boundary of `step`."""
+        if self._context.exchange.rank == 0:  # all ranks hear the same from the agent
+            self._review_failures(step, last=last)
+        committed = self._context.link.committed
+        if (
+            self._problem is not None
+            and committed is not None
+            and committed.step >= self._problem.step
+        ):
+            self._problem = None
+            if self._context.exchange.rank == 0:
+                logger.info(f"protected again: step {committed.step} is committed")
+
+    def stop_if_asked(self) -> None:
+        """Raise GaveUp if the run is not protected and must not continue so."""
+        if self._problem is not None and self._context.config.if_unprotected == "stop":
+            raise GaveUp(str(self._problem))
+
+    def _review_failures(self, step: int, *, last: bool) -> None:
+        link = self._context.link
+        newest = next(reversed(link.failures), None)
+        if self._unconfirmed is None and newest is not None and newest != self._newest_failure:
+            self._newest_failure = newest
+            self._unconfirmed = (newest, step)
+        if self._unconfirmed is None:
+            return
+
+        # A save also fails when a rank dies or its memory is corrupt. The job then recovers instead
+        # of finishing another step.
+        failure, heard_at = self._unconfirmed
+        if step == heard_at and not last:
+            return
+        self._unconfirmed = None
+        # Retaken, or followed by a commit.
+        is_settled = failure not in link.failures or link.has_committed(failure.step, False)
+        if not (failure.poisoned or failure.fenced or failure.abandoned or is_settled):
+            self.reject(failure.step, failure.text, DIVERGED if failure.diverged else STORAGE)
