@@ -32,7 +32,7 @@ from tests.rigs.forked_ranks import Jobs
 from unbroken.core.patches import Patch
 from unbroken.training.own_loops import step_report
 from unbroken.training.own_loops.gradient_norm import GradientNorm
-from unbroken.training.own_loops.own_loop import OwnLoop
+from unbroken.training.own_loops.step_checks import StepChecks
 
 ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
 DEVICES = [
@@ -152,7 +152,7 @@ def cost() -> dict[str, float]:
         return call
 
     parts = [
-        (OwnLoop, "_judge"),
+        (StepChecks, "judge"),
         (step_report, "_read_alone"),
         *((GradientNorm, name) for name in ("_stepped", "_add", "take")),
     ]

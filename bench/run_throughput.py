@@ -109,7 +109,7 @@ def ours(folder: Path, depth: int, **intervals: Any) -> Iterator[dict[str, float
         if run.completed % EVERY == OFFSET:
             took = time.perf_counter() - began
             before_settle = time.perf_counter()
-            while run._session.context.phase() != "idle":
+            while run._session.context.connections.agent_phase() != "idle":
                 time.sleep(0.01)
             yield {"seconds": took, "backlog_s": time.perf_counter() - before_settle}
             began = time.perf_counter()

@@ -1,4 +1,4 @@
-"""Snapshots of tensors on an accelerator: fingerprints, pinned slots, and copies that overlap the
+"""Snapshotter of tensors on an accelerator: fingerprints, pinned slots, and copies that overlap the
 next step.
 """
 
@@ -20,6 +20,7 @@ import unbroken
 from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs import trailed_job
 from tests.rigs.agent_end import WAIT_S, AgentEnd
+from tests.rigs.snapshotters import snapshotter
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock
@@ -28,7 +29,6 @@ from unbroken.snapshot.capture.copying import Capture, Replicas, fingerprints
 from unbroken.snapshot.capture.sampling import Sampler
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.state.tree import flatten, rebuild
-from unbroken.training.snapshots.snapshotter import Snapshots
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -44,7 +44,7 @@ class Worker:
 
     def __init__(self, device: torch.device) -> None:
         self.agent, self.go = AgentEnd(), threading.Event()
-        self.snapshots = Snapshots(self.agent.link, SystemClock(), 0, 1, 0)
+        self.snapshots = snapshotter(self.agent.link, SystemClock(), 0, 1, 0)
         self.weight, self.buffer = (
             nn.Parameter(torch.ones(70_001, device=device)),
             torch.ones(9000, device=device),
@@ -147,8 +147,8 @@ def test_slots_are_pinned_before_their_snapshots_and_not_by_the_training_thread(
 ) -> None:
     worker = Worker(device)
     with closing(worker.agent), closing(worker.snapshots):
-        worker.snapshots.reserve(1 << 20, wait=False)
-        worker.snapshots.pin_for(worker.items)
+        worker.snapshots.slots.reserve(1 << 20, wait=False)
+        worker.snapshots.slots.pin_for(worker.items)
         wait_until(lambda: len(registrations.threads) == 2, "both slots are pinned")
         for step in range(3):
             worker.take(step, overlap=False)
@@ -235,7 +235,7 @@ def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not
             job.weight.data.zero_()
             torch.accelerator.current_stream(device).synchronize()
             job.release()
-            job.run._loop._session.checkpointer.memory.before_update()
+            job.run._loop.session.checkpointer.snapshots.before_update()
             job.weight.data.copy_(kept)
 
     trailed_job.train(tmp_path / "run", fail_in=6, before=swap, device=device)
@@ -279,7 +279,7 @@ def test_no_automatic_snapshot_waits_for_its_slot_to_be_pinned(device, tmp_path,
     def after(job, step):
         if step == 3:
             go.set()
-            pages = job.run._loop._session.checkpointer._snapshots._pages.values()
+            pages = job.run._loop.session.checkpointer.snapshots.slots.pages.values()
             wait_until(lambda: not any(one.is_queued for one in pages), "all slots are pinned")
 
     monkeypatch.setattr("unbroken.snapshot.capture.pinning.pin", pin_the_first_slot_only)

@@ -54,7 +54,7 @@ IN_OTHER_TESTS = {
         "tests/crash/test_remove_kill.py",
     ),
     **dict.fromkeys(
-        ("trail.begin", "trail.copied"), "tests/unit/training/session/test_memory_snapshots.py"
+        ("trail.begin", "trail.copied"), "tests/unit/training/snapshots/test_memory_snapshots.py"
     ),
     "prune.opened": "tests/crash/test_prune_kill.py",
     **dict.fromkeys(

@@ -12,7 +12,7 @@ from unbroken.core.records import CommitEntry
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item
 from unbroken.store.repository import Part
-from unbroken.training.session.context import fact_items
+from unbroken.training.live_state import fact_items
 
 
 def items_of(stack: TrainingState, step: int, rank: int = 0) -> list[Item]:

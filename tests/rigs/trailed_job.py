@@ -105,8 +105,8 @@ def settle(job, step):
     a slot.
     """
     snapshots, link = (
-        job.run._loop._session.checkpointer._snapshots,
-        job.run._loop._session.context.link,
+        job.run._loop.session.checkpointer.snapshots,
+        job.run._loop.session.context.connections.link,
     )
     snapshots.settle()
     wait_until(lambda: link.poll() or snapshots.has_spare_slot(), f"the agent holds step {step}", 5)

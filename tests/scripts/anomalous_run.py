@@ -159,7 +159,9 @@ def update(run: unbroken.Run, batch: Any, case: Case) -> bool:
 def is_idle(run: unbroken.Run) -> bool:
     try:
         return (
-            status(run._session.context.directory, run._session.context.config.lineage).phase
+            status(
+                run._session.context.settings.directory, run._session.context.config.lineage
+            ).phase
             == "idle"
         )
     except ConnectionError:  # the test has killed it

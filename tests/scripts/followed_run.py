@@ -43,8 +43,8 @@ def train(directory: Path, steps: int, *, poison_at: int = 0, **options: Any) ->
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
     own_loop = follow(directory, model, wrapped=(wrapped,), **options)
     (optimizer,), (scheduler,) = (
-        own_loop._state.parts.optimizers.values(),
-        own_loop._state.parts.schedulers.values(),
+        own_loop.state.parts.optimizers.values(),
+        own_loop.state.parts.schedulers.values(),
     )
     features, labels = samples().tensors
     own_loop.enter()

@@ -18,17 +18,18 @@ from unbroken.core.attachment import attachment_in_force
 SHARED = [
     *(
         f"training.own_loop:OwnLoop.{name}"
-        for name in ("_step", "_record", "_applied", "_require_sound", "_require_open")
+        for name in ("_step", "_record", "_applied", "_require_open")
     ),
     *(
         f"training.session.checkpointer:Checkpointer.{name}"
-        for name in ("flags", "stepped", "_boundary", "close")
+        for name in ("flags", "stepped", "_act", "_saves_with_new_agent")
     ),
+    "training.own_loops.step_checks:StepChecks.after_step",
     "training.own_loops.rank_step:RankStep.report",
-    "training.session.ending:Ending.replace_lost_agent",
-    "training.session.saver:Saver.pieces",
-    "training.session.saver:Saver.drops_incomplete_snapshot",
-    "training.snapshots.snapshotter:Snapshots.take",
+    "training.session.ending:Ending.close",
+    "training.live_state:LiveState.stored_pieces",
+    "training.session.persistence:Persistence.drops_incomplete_snapshot",
+    "training.snapshots.snapshotter:Snapshotter.take",
     "training.session.reporter:Reporter.send",
     "training.integrity.monitor:IntegrityMonitor.inspect",
     "agent.heartbeat:Heartbeat.begin",

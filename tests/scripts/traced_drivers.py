@@ -51,11 +51,13 @@ class Trace(contextlib.ExitStack):
             self._watch(Exchange, name, lambda *_, name=name: self._collective(name))
 
     def begin_step(self, session):
-        link, snapshots = session.context.link, session.checkpointer._snapshots
+        link, snapshots = session.context.connections.link, session.checkpointer.snapshots
         snapshots.settle()
-        wait_until(lambda: session.context.phase() == "idle", "the agent is idle", 10)
+        wait_until(
+            lambda: session.context.connections.agent_phase() == "idle", "the agent is idle", 10
+        )
         wait_until(lambda: link.poll() or snapshots.has_spare_slot(), "a slot is free", 10)
-        step = session.counters.step + 1
+        step = self._step = session.counters.step + 1
         self.mark(f"step {step}")
         self._now_s += 1
         if step in self._faults:
@@ -65,6 +67,11 @@ class Trace(contextlib.ExitStack):
             if session.exchange.rank == session.exchange.world_size - 1:
                 signal.raise_signal(signal.SIGTERM)
         return step
+
+    def wait_for_commit(self, folder):
+        """The restore of a rescued step has more collectives until that step is durable."""
+        step = self._step - 1
+        wait_until(lambda: unbroken.open(folder).steps()[-1].step >= step, "a commit", 10)
 
     def mark(self, title):
         for kind, events in sorted(self._events.items()):
@@ -133,7 +140,7 @@ def under_follow(folder, model, optimizer, trace):
     run = unbroken.follow(folder, model=model, optimizer=optimizer, variables="-trace", **OPTIONS)
     with contextlib.closing(run):
         for _ in run.steps(STEPS):
-            step = trace.begin_step(run._loop._session)
+            step = trace.begin_step(run._loop.session)
             run.step(_update(model, optimizer, step))
             _log_and_save(run, step)
 
@@ -148,7 +155,7 @@ def under_adapter(folder, model, optimizer, trace):
         adapter.start_epoch()
         while adapter.own_loop.completed < STEPS:
             adapter.before_fetch()
-            step = trace.begin_step(adapter.own_loop._session)
+            step = trace.begin_step(adapter.own_loop.session)
             adapter.begin_batch(ROWS[step])
             adapter.end_batch(_update(model, optimizer, step))
             adapter.end_step()
@@ -172,6 +179,7 @@ def trace_of(driver, folder):
             with contextlib.suppress(Crash, SystemExit):
                 DRIVERS[driver](folder, model, torch.optim.AdamW(model.parameters()), trace)
                 break
+            trace.wait_for_commit(folder)
         trace.mark("end")
     return "\n".join(trace.lines) + "\n"
 

@@ -12,7 +12,7 @@ from unbroken.agent.client import ask_agent
 from unbroken.core.errors import SaveFailed
 from unbroken.core.ports import SystemClock
 from unbroken.snapshot import allocator
-from unbroken.training.snapshots import snapshotter as snapshots
+from unbroken.training.snapshots import slot_pool
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -58,12 +58,12 @@ def test_a_restart_after_a_lack_of_memory_has_no_slot_in_memory_and_the_same_bit
 
 
 def test_slots_move_to_disk_before_the_memory_has_run_out(directory, monkeypatch):
-    monkeypatch.setattr(snapshots, "_MEMORY_CHECK_S", 0.0)
+    monkeypatch.setattr(slot_pool, "_MEMORY_CHECK_S", 0.0)
     seen = {}
     for step in steps(open_run(directory, model=torch.nn.Linear(4, 2), total_steps=5)):
         seen[step] = facts(directory)
         if step == 2:
-            monkeypatch.setattr(snapshots, "available_memory_bytes", lambda: 1000)
+            monkeypatch.setattr(slot_pool, "available_memory_bytes", lambda: 1000)
     assert seen[2]["slots_bytes"] > seen[5]["slots_bytes"] == 0
     assert "staged on disk" in seen[5]["shortages"][0]
     assert commits(directory)[-1].step == 5

@@ -678,7 +678,7 @@ class Adapter:
         self.load_rank_state(loop.rank_state)
         self.resume_order.evaluation.restore(loop.rank_state)
         self.resume_order.restore_generators()  # a loader may draw a seed when it gets its state
-        if loop.completed and loop.has_stages and setup.stages is None:
+        if loop.completed and loop.state.has_stages and setup.stages is None:
             for stage in _by_key(setup.model, "model").values():
                 undo_shape_inference(stage, loop.streams)
         if setup.has_start_hooks:

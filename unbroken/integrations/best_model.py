@@ -12,6 +12,7 @@ import shutil
 from typing import Any
 
 from unbroken.core.log import logger
+from unbroken.training.own_loops.best_weights import BestWeights
 from unbroken.training.own_loops.own_loop import OwnLoop
 
 
@@ -24,7 +25,7 @@ def restore_for_trainer(trainer: Any, loop: OwnLoop) -> bool:
     state = trainer.state
     if args.metric_for_best_model is None or loop.safeguard.is_off:
         return False
-    best = loop.best_weights()
+    best = BestWeights(loop.session)
     name = best.first_named(os.path.basename(state.best_model_checkpoint or ""))
     number = name.rpartition("-")[2]
     if not number.isdecimal():
@@ -57,7 +58,7 @@ def restore_for_lightning(trainer: Any, loop: OwnLoop, averages: Any) -> None:
     """
     if loop.safeguard.is_off:
         return
-    best = loop.best_weights()
+    best = BestWeights(loop.session)
     for callback in trainer.checkpoint_callbacks:
         if not getattr(callback, "monitor", None):
             continue
@@ -86,7 +87,7 @@ def _can_restore(loop: OwnLoop, step: int | None, path: str, *, reports: bool) -
     """The last step is needed too: its weights are read again afterwards, so that no copy of them
     takes memory.
     """
-    is_stored = {step, loop.completed} <= set(loop.best_weights().stored_steps())
+    is_stored = {step, loop.completed} <= set(BestWeights(loop.session).stored_steps())
     if reports and is_stored:
         logger.info(
             f"The best checkpoint {path} is missing. Its weights are written again from the run's "

@@ -204,7 +204,7 @@ class FollowedRun(Controls):
 
         self._adapter = self._open(directory, parts, options)
         self._loop = self._adapter.own_loop
-        parts = self._loop.parts
+        parts = self._loop.state.parts
         self._evaluation = self._adapter.resume_order.evaluation
         # Before another batch split can round it down to 0.
         self._resumes_mid_epoch = self._position.done > 0
@@ -254,7 +254,9 @@ class FollowedRun(Controls):
 
     def _warn_of_missing_wrapper(self, parts: Parts) -> None:
         has_peers = dist.is_initialized() and dist.get_world_size() > 1
-        has_reducer = self._loop.is_sharded or parts.engines or ddp_wrappers(parts.models)
+        has_reducer = (
+            self._loop.state.training.is_sharded or parts.engines or ddp_wrappers(parts.models)
+        )
         if has_peers and self._is_first_rank and not has_reducer:
             logger.warning(
                 "WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, "
@@ -277,9 +279,9 @@ class FollowedRun(Controls):
 
     def _watch_updates(self, parts: Parts) -> None:
         loop = self._loop
-        self._updates.watch(parts.optimizers.values(), loop.on_any_shard)
+        self._updates.watch(parts.optimizers.values(), loop.checks.on_any_shard)
         # Such a run counts only `optimizer.step()` as an update.
-        if loop.version == 1 and loop.completed:
+        if loop.state.version == 1 and loop.completed:
             self._updates.interval = None
         else:
             self._updates.interval = loop.rank_state.get("update_interval", 1)
@@ -439,7 +441,7 @@ class FollowedRun(Controls):
             updated = not self._updates.has_hooks or self._updates.has_updated()
         if not updated:
             if self._overflows.is_lasting(self._iterations, self._updates.interval):
-                self._loop.keeps_overflowing(self._losses)
+                self._loop.checks.keeps_overflowing(self._losses)
             return False
         self._overflows.updated()
         mean_loss = sum(self._losses) / len(self._losses) if self._losses else None
@@ -522,7 +524,7 @@ class FollowedRun(Controls):
         """Look for the end of a stream, so that an epoch's last step is saved after the code at its
         end. Older runs save it before.
         """
-        return self._loop.version == 1 or self._loop.has_data(
+        return self._loop.state.version == 1 or self._loop.has_data(
             lambda: loader.look_ahead(batches, self._loop.streams)
         )
 
@@ -559,7 +561,7 @@ class FollowedRun(Controls):
         self._iterations += 1
         self._was_denied = False
         if self._iterations % MAX_ITERATIONS == 0:
-            self._loop.report_unprotected(
+            self._loop.checks.report_unprotected(
                 f"no update of the weights was seen in {self._iterations} iterations", NO_UPDATE
             )
         self._updates.begin_iteration(is_declared=self._is_declared)
@@ -579,7 +581,9 @@ class FollowedRun(Controls):
         # A restart compares a stream's batch as it was fetched.
         is_compared = self._loader is not None and bool(self._loader.inexact)
         can_wait = (
-            self._loop.version > 1 and self._loop.streams.device.type != "cpu" and not is_compared
+            self._loop.state.version > 1
+            and self._loop.streams.device.type != "cpu"
+            and not is_compared
         )
         if can_wait:
             return ""

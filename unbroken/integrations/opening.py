@@ -19,9 +19,9 @@ from unbroken.core.failures import FINAL_EXIT_CODES
 from unbroken.core.optional_part import OptionalPart, warn_of
 from unbroken.core.trial import trial_in_force
 from unbroken.integrations.existing_run import start_record
+from unbroken.training.collectives.turned_off import STORE_WAIT_S
 from unbroken.training.config import Options, configure
 from unbroken.training.internal_faults import is_own_fault
-from unbroken.training.own_loops.safeguard import STORE_WAIT_S
 from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.trainings import has_run, has_trained
 from unbroken.worker.exits import uncatchable

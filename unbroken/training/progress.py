@@ -42,6 +42,15 @@ class Counters:
     # [step, units after it] under `batch_scaling`.
     resizes: list[list[int]] = field(default_factory=list)
 
+    def advance(self, applied: Applied) -> None:
+        """Count a step."""
+        self.step += 1
+        self.samples += applied.num_samples
+        if applied.status == "applied":
+            self.applied += 1
+        else:
+            self.skipped += 1
+
     def as_dict(self) -> dict[str, Any]:
         """Return the fields by name."""
         counted: dict[str, Any] = {

@@ -26,7 +26,7 @@ from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval
 from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.progress import Counters
 from unbroken.training.recovery.attempts import attempt
-from unbroken.training.session.context import RunContext
+from unbroken.training.settings import RunSettings
 from unbroken.training.timing import Timings
 
 PERIOD_S = 30.0
@@ -65,16 +65,21 @@ class Steering:
     """
 
     def __init__(
-        self, context: RunContext, plan: Plan, counters: Counters, timings: Timings
+        self,
+        settings: RunSettings,
+        plan: Plan,
+        counters: Counters,
+        timings: Timings,
+        began_s: float,
     ) -> None:
         self.verify_ppm = self.distrusted = 0
-        self._context = context
+        self._settings = settings
         self._counters = counters
         self._timings = timings
         self._run_id = plan.run_id
-        self._local = local_folder(absolute(context.directory), plan.run_id)
-        self._path = job_directory(self._local, context.config.lineage) / HISTORY_FILE
-        self._recovery_s = context.clock.monotonic() - context.moments["process"]
+        self._local = local_folder(absolute(settings.directory), plan.run_id)
+        self._path = job_directory(self._local, settings.config.lineage) / HISTORY_FILE
+        self._recovery_s = settings.clock.monotonic() - began_s
         self._decisions: deque[tuple[Decision, bool]] = deque()
         self._closing = threading.Event()
         self._has_warned = False
@@ -89,7 +94,7 @@ class Steering:
             return None
         decision, is_new = self._decisions.popleft()
         self.verify_ppm = round(
-            min(1.0, (self._context.config.verify or 0) * decision.budget_factor) * 1e6
+            min(1.0, (self._settings.config.verify or 0) * decision.budget_factor) * 1e6
         )
         self.distrusted = self.distrusted or decision.distrusted * is_new
         return decision, is_new
@@ -107,7 +112,7 @@ class Steering:
             # The next start may fail before any snapshot.
             if len(history.stalls_s) < min(len(self._timings.stalls_s), _FIRST_STALLS):
                 history = self._store(replace(history, stalls_s=tuple(self._timings.stalls_s)))
-            now_s = unix_time(self._context.clock)
+            now_s = unix_time(self._settings.clock)
             has_failed = bool(history.failures_s) and history.failures_s[-1] > history.consulted_s
             if abs(now_s - history.consulted_s) < (MIN_GAP_S if has_failed else PERIOD_S) or not (
                 situation := self._observe(now_s, history)
@@ -124,7 +129,7 @@ class Steering:
 
     def _load(self) -> _History:
         """Read the history, and count this start as a failure if the launcher has made it."""
-        now_s, history = unix_time(self._context.clock), read_json(self._path, _History)
+        now_s, history = unix_time(self._settings.clock), read_json(self._path, _History)
         if history is None or history.run_id != self._run_id:
             history = _History(
                 run_id=self._run_id, started_s=now_s, consulted_s=now_s - PERIOD_S + MIN_GAP_S
@@ -146,7 +151,7 @@ class Steering:
         return history
 
     def _observe(self, now_s: float, history: _History) -> Situation | None:
-        config, step = self._context.config, self._counters.step
+        config, step = self._settings.config, self._counters.step
         if (seen := self._timings.observed(step, len(history.failures_s), min_stalls=1)) is None:
             return None
         given = config.interval
@@ -164,7 +169,7 @@ class Steering:
         )
 
     def _consult(self, situation: Situation, previous: Decision | None) -> Decision | None:
-        directory, lineage = absolute(self._context.directory), self._context.config.lineage
+        directory, lineage = absolute(self._settings.directory), self._settings.config.lineage
         request = Request(
             directory=directory,
             local_directory=self._local,

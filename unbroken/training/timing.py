@@ -13,13 +13,15 @@ from typing import Any
 
 from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.core.os import process_age_s
-from unbroken.core.ports import environment
+from unbroken.core.ports import Clock, environment
 from unbroken.core.scheduler_job import job_facts
+from unbroken.data.loader import Source
 from unbroken.planner.tuning import Observed
+from unbroken.training.connections import Connections
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.recovery.recorded_launch import has_compared_inputs
-from unbroken.training.session.context import RunContext
+from unbroken.training.settings import RunSettings
 from unbroken.worker.standby.parking import was_standby
 
 MIN_PAUSE_S = 0.05
@@ -27,7 +29,9 @@ _MIN_STALLS = 3
 _starts = itertools.count()
 
 
-def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> dict[str, Any]:
+def start_facts(
+    settings: RunSettings, source: Source, origin: dict[str, Any] | None = None
+) -> dict[str, Any]:
     """Return the fields of the journal's `start` event that `unbroken report` and `unbroken status`
     need.
 
@@ -37,7 +41,7 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
     facts: dict[str, Any] = {
         "attempt": attempt(),
         "nodes": _nodes(),
-        "total_steps": _planned_steps(context),
+        "total_steps": _planned_steps(settings, source),
         **job_facts(),
     }
     if has_compared_inputs():
@@ -47,45 +51,47 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an
     # import, its count is not known here.
     is_imported = bool(origin and origin["root"])
-    if isinstance(context.source, ExternalSource) and context.source.max_steps and not is_imported:
+    if isinstance(source, ExternalSource) and source.max_steps and not is_imported:
         first = (origin or {}).get("step") or 0
-        facts |= {"total_steps": context.source.max_steps - first, "may_end_early": True}
+        facts |= {"total_steps": source.max_steps - first, "may_end_early": True}
     # Otherwise the process was not started for this run.
     if next(_starts) == 0 and not hasattr(sys, "ps1"):
         launcher = environment("UNBROKEN_LAUNCHER_PID")
-        facts["launched_s"] = context.clock.monotonic() - process_age_s(
+        facts["launched_s"] = settings.clock.monotonic() - process_age_s(
             int(launcher) if launcher.isdecimal() else os.getpid()
         )
     return facts
 
 
-def total_steps(context: RunContext) -> int | None:
+def total_steps(settings: RunSettings, source: Source) -> int | None:
     """Return the most steps that the run will have, if that is known."""
-    return (
-        context.source.max_steps if isinstance(context.source, ExternalSource) else None
-    ) or _planned_steps(context)
+    return (source.max_steps if isinstance(source, ExternalSource) else None) or _planned_steps(
+        settings, source
+    )
 
 
-def _planned_steps(context: RunContext) -> int | None:
+def _planned_steps(settings: RunSettings, source: Source) -> int | None:
     ends = (
-        context.config.total_steps,
-        context.source.num_steps() if hasattr(context.source, "num_steps") else None,
+        settings.config.total_steps,
+        source.num_steps() if hasattr(source, "num_steps") else None,
     )
     return min(filter(None, ends), default=None)
 
 
-def latest_moments(context: RunContext) -> dict[str, float]:
+def latest_moments(
+    own: dict[str, float], connections: Connections, clock: Clock
+) -> dict[str, float]:
     """Return when each start-up phase ended on the slowest rank. Call on all ranks."""
     offset_s = 0.0
-    if context.exchange.world_size > 1 and context.nodes.followers:
+    if connections.exchange.world_size > 1 and connections.nodes.followers:
         # each host has its own monotonic clock: convert to rank 0's, as read right after a barrier
-        context.exchange.share(None, None)
-        now_s = context.clock.monotonic()
-        offset_s = context.exchange.share(now_s, float)[0] - now_s
-    by_rank = context.exchange.share(
-        {name: at_s + offset_s for name, at_s in context.moments.items()}, dict[str, float]
+        connections.exchange.share(None, None)
+        now_s = clock.monotonic()
+        offset_s = connections.exchange.share(now_s, float)[0] - now_s
+    by_rank = connections.exchange.share(
+        {name: at_s + offset_s for name, at_s in own.items()}, dict[str, float]
     )
-    return {name: max(moments[name] for moments in by_rank) for name in context.moments}
+    return {name: max(moments[name] for moments in by_rank) for name in own}
 
 
 class EvaluationTimer:

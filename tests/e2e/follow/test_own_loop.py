@@ -165,7 +165,7 @@ def test_a_state_that_becomes_non_finite_ends_the_run_and_is_never_a_checkpoint(
         (run,) = [
             one
             for one in session._open_sessions.values()
-            if one.context.directory == str(tmp_path / "run")
+            if one.context.settings.directory == str(tmp_path / "run")
         ]
         run.close()  # waits until what was saved before is durable
     assert run.counters.step < 5000, "long before the last step"
@@ -215,6 +215,6 @@ def test_an_interrupt_waits_for_the_snapshot(
     monkeypatch.setattr(AgentClient, "expect", interrupted)
     with pytest.raises(KeyboardInterrupt):
         loop.enter() if call == "boundary" else loop.save_now()
-    assert loop._session.checkpointer._saver.saved_step == 0
+    assert loop.session.checkpointer.snapshots.saved_step == 0
     loop.close()
     assert newest(tmp_path / "run") == 0

@@ -240,7 +240,7 @@ def test_I8_the_step_at_which_a_loop_was_left_is_kept_while_the_disk_is_slow(
             break
         run.save(wait=True)
     # The agent keeps the newest.
-    (free,) = (slot for slot in run._session.checkpointer._snapshots._slots if not slot.held)
+    (free,) = (slot for slot in run._session.checkpointer.snapshots.slots._slots if not slot.held)
     assert free.hold(0, free.step)
     threading.Timer(2.0, free.release).start()
     again = open_run(tmp_path / "run", total_steps=8)
@@ -263,5 +263,5 @@ def test_an_interrupt_waits_for_the_first_snapshot(
     monkeypatch.setattr(AgentClient, "expect", interrupted)
     with pytest.raises(KeyboardInterrupt):
         next(iter(run))
-    assert run._session.checkpointer._saver.saved_step == 0
+    assert run._session.checkpointer.snapshots.saved_step == 0
     run.close()

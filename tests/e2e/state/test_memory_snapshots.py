@@ -97,7 +97,7 @@ def test_automatic_snapshots_continue_while_a_checkpoint_is_written(
 ):
     monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: True)
     run = open_run(directory, lose_at_most="1h", total_steps=100)
-    link = run._session.context.link
+    link = run._session.context.connections.link
     for batch in run:
         wait_until(
             lambda: link.ask(Status(), StatusReply)[0].facts["last_ready"] == run.completed,
@@ -145,7 +145,7 @@ def test_automatic_snapshots_of_a_followed_loop_replace_no_checkpoint(directory,
     run = unbroken.follow(
         directory, model=model, optimizer=optimizer, lose_at_most="4 steps", keep=10
     )
-    link = run._loop._session.context.link
+    link = run._loop.session.context.connections.link
     for step in run.steps(10):
         if step % 4 == 3:
             link.wait_for_step(step - 3, 60)

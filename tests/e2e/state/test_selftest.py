@@ -25,7 +25,7 @@ def load_and_break(self, module):
 
         def forget_the_moments(context, generation, memory):
             announce(context, generation, memory)
-            for optimizer in context.state.parts.optimizers.values():
+            for optimizer in context.live.state.parts.optimizers.values():
                 for state in optimizer.state.values():
                     state["exp_avg"].zero_()
 

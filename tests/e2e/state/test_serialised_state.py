@@ -12,7 +12,7 @@ from torch import nn
 
 import unbroken
 from unbroken.core.errors import CheckFailed
-from unbroken.training.own_loops.own_loop import OwnLoop
+from unbroken.training.own_loops.loop_state import LoopState
 
 _calls = itertools.count()
 
@@ -71,7 +71,7 @@ def test_a_resume_ends_in_the_bits_of_plain_pytorch(tmp_path, format):
 
 def test_load_code_that_changes_plain_values_is_still_found(tmp_path, monkeypatch):
     # Discovery would put the exact value back.
-    monkeypatch.setattr(OwnLoop, "_track_held", lambda *_: None)
+    monkeypatch.setattr(LoopState, "_track_held", lambda *_: None)
     train(tmp_path, "lossy", 2)
     with pytest.raises(CheckFailed, match="changed its state while being loaded"):
         train(tmp_path, "lossy", 4)

@@ -24,7 +24,7 @@ def test_the_closed_record_is_kept_when_the_stop_comes_between_two_turns(tmp_pat
 
     def end_while_held(steps):
         holds.append(True)
-        steps._context.link.send(Status())  # ends the agent's wait
+        steps._context.connections.link.send(Status())  # ends the agent's wait
         assert is_held.wait(30)
         journal_end(steps)
         may_go_on.set()

@@ -104,7 +104,7 @@ def test_I3_corrupt_memory_falls_back_to_the_folder(tmp_path: Path, also_on_disk
     save(tmp_path, 1, 2)
     slot = next(
         slot
-        for slot in dcp_session.session_of(tmp_path, "main")._snapshots._slots
+        for slot in dcp_session.session_of(tmp_path, "main")._snapshots.slots._slots
         if slot.step == 2
     )
     slot.memory[bytes(slot.memory).index(state(2)["w"].numpy().tobytes())] ^= 1

@@ -17,7 +17,7 @@ from unbroken.training.session import session
 from unbroken.web.concerns import concerns_of
 from unbroken.web.watcher import Options, Watcher
 
-CAPTURE = "unbroken.training.snapshots.snapshotter:Snapshots.take"
+CAPTURE = "unbroken.training.snapshots.snapshotter:Snapshotter.take"
 HOOK = "unbroken.training.own_loops.own_loop:OwnLoop._record"
 
 UNPROTECTING = [

@@ -66,7 +66,8 @@ from unbroken.training.recovery.attempts import tell_launcher
 from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.sources import InMemory, open_reader
-from unbroken.training.snapshots.snapshotter import Snapshots
+from unbroken.training.snapshots.slot_pool import SlotPool
+from unbroken.training.snapshots.snapshotter import Snapshotter
 
 T = TypeVar("T")
 
@@ -102,7 +103,7 @@ class DcpSession:
         peer_mb_per_s = gather(RUN, {}, read_file(find_file()))["peer_mb_per_s"].value
         self._rules = Rules(allow_nonfinite=True, peer_bytes_per_s=peer_bytes_per_s(peer_mb_per_s))
         self._generation = -1
-        self._snapshots: Snapshots | None = None  # set while a generation is open
+        self._snapshots: Snapshotter | None = None  # set while a generation is open
         self._step: int | None = None  # the step that was last loaded or saved
         # (step, milestone) of the last snapshot sent on this link.
         self._unconfirmed: tuple[int, bool] | None = None
@@ -337,14 +338,10 @@ class DcpSession:
         exchange = self._exchange
         self._generation = plan.generation
         self._step = base
-        self._snapshots = Snapshots(
-            self._link,
-            self._clock,
-            exchange.rank,
-            exchange.world_size,
-            plan.generation,
-            directory=self._directory,
+        slots = SlotPool(
+            self._link, self._clock, exchange.rank, plan.generation, directory=self._directory
         )
+        self._snapshots = Snapshotter(slots, self._clock, exchange.world_size)
         return bool(replaces_milestone)
 
     def _take(self, items: list[Item], step: int, milestone: bool) -> None:

@@ -91,7 +91,7 @@ class LegacyLoop(TrainerLoop):
         # 4.46 reduces gradients only at the last batch of a group, so its replicas differ from now
         # on.
         if is_unreduced:
-            self.own_loop.expect_differences()
+            self.own_loop.checks.expect_differences()
         self._is_accumulating = False
         super().stepped()
 

@@ -157,7 +157,7 @@ class TrainerLoop(Adapter):
         return has_user_hooks(self.trainer.callback_handler.callbacks, _START_HOOKS)
 
     def _opened(self) -> None:
-        if (spec := self.own_loop.start_from) is not None:
+        if (spec := self.own_loop.state.start_from) is not None:
             self._adopted = trainer_state(spec.source, spec.step)
         if self._adopted:
             self.expect_rewind()

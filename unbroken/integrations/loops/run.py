@@ -138,7 +138,7 @@ class LoopRun(Adapter):
         self._evidence = Evidence(known)
         self._levels = [root]
         self._num_unfollowed = 0
-        """The running loops inside the innermost level that are no levels."""
+        """The number of running nested loops that are not tracked."""
         self._resuming: Resume | None = None
         self._live: Names | None = None
         """The variables of the innermost frame that a snapshot needs.
@@ -443,21 +443,23 @@ class LoopRun(Adapter):
         if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
         loop = self.own_loop
+        plan = loop.session.generation.plan
+        bad_steps = loop.session.context.bad_steps
         step = loop.completed + 1
         # After one whole epoch, all code has probably met the restored values.
-        is_on_trial = self.is_resumed and loop.plan.step > 0 and self._num_epochs < 2
+        is_on_trial = self.is_resumed and plan.step > 0 and self._num_epochs < 2
         with OptionalPart("the search for the cause of this error").guard():
             is_doubted = is_on_trial and may_be_from_restore(
                 error,
-                has_passed_before=self._resuming is not None or step <= loop.plan.last_step,
-                has_stepped=loop.completed > loop.plan.step,
-                is_computing=bool(loop.bad_steps.computing),
+                has_passed_before=self._resuming is not None or step <= plan.last_step,
+                has_stepped=loop.completed > plan.step,
+                is_computing=bool(bad_steps.computing),
             )
-            if is_doubted and not loop.bad_steps.was_raised(step, error):
-                loop.bad_steps.computing = 0
+            if is_doubted and not bad_steps.was_raised(step, error):
+                bad_steps.computing = 0
                 tell(Doubted(step, way_out()))
             else:
-                loop.bad_steps.raised(step, error)
+                bad_steps.raised(step, error)
 
     # -- saving ------------------------------------------------------------------------------------
 

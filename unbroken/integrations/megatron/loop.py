@@ -30,9 +30,9 @@ from unbroken.state.discovery.origins import assigned_in
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
 from unbroken.training.config import Options, configure
+from unbroken.training.live_state import device_of
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.own_loops.safeguard import guarded
-from unbroken.training.session.context import device_of
 from unbroken.worker.attach.trainings import has_run
 
 UNPROTECTED = (

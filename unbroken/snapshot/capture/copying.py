@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -22,11 +22,10 @@ from xxhash import xxh3_128, xxh3_128_digest
 
 from unbroken.core.alignment import places
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.ports import failpoint
 from unbroken.core.records import STAGED_ONCE, Piece, Placed, SlotIndex
 from unbroken.snapshot.capture.device_copy import DeviceCopy
 from unbroken.snapshot.capture.reserve import ReservedCopy, copier
-from unbroken.snapshot.slots import Hashes, Slot, checksum, slot_bytes
+from unbroken.snapshot.slots import Hashes, checksum, slot_bytes
 from unbroken.state.flatten import Item, view
 from unbroken.state.tensors import borrowed_bytes
 
@@ -275,51 +274,6 @@ def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:
     Large tensors are read where they are, without a copy.
     """
     return Capture(items, {}).wait()
-
-
-def begin_slot(slot: Slot, index: SlotIndex, depends_on: int = 0) -> dict[Piece, memoryview]:
-    """Mark the slot WRITING and return the memory of each piece that it stores."""
-    data = slot.begin(index, depends_on)
-    return {
-        placed.piece: data[placed.offset : placed.offset + placed.size_bytes]
-        for placed in index.pieces
-        if placed.is_stored
-    }
-
-
-def finish_slot(slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes]) -> None:
-    """Store the hashes and mark the slot READY (I4)."""
-    failpoint("capture.copied")
-    slot.finish([hashes[placed.piece] for placed in index.pieces])
-
-
-def seal_slot(
-    slot: Slot, index: SlotIndex, checksums: Mapping[Piece, bytes], found: Mapping[Piece, bytes]
-) -> None:
-    """Like `finish_slot`, given the checksums and the fingerprints."""
-    failpoint("capture.copied")
-    # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
-    pairs = [(checksums[placed.piece], found[placed.piece]) for placed in index.pieces]
-    slot.finish(cast("list[Hashes]", pairs))
-
-
-def write_slot(
-    slot: Slot,
-    index: SlotIndex,
-    items: Sequence[Item],
-    known: Mapping[Piece, Hashes] | None = None,
-    depends_on: int = 0,
-) -> dict[Piece, Hashes]:
-    """Fill a slot and mark it READY, from any thread.
-
-    Returns all hashes. The pieces in `known` are in other slots, and are not read.
-    """
-    hashes = dict(known or {})
-    hashes |= Capture(
-        [item for item in items if item.piece not in hashes], begin_slot(slot, index, depends_on)
-    ).finish()
-    finish_slot(slot, index, hashes)
-    return hashes
 
 
 def _copy_small(tensor: torch.Tensor, target: memoryview | None) -> bytes:

@@ -14,16 +14,16 @@ import threading
 import time
 from collections.abc import Generator, Sequence
 from concurrent.futures import Future, wait
-from typing import NamedTuple
 
 import torch
 from xxhash import xxh3_128, xxh3_128_digest
 
 from unbroken.core.os import memory_file, yield_to_others
-from unbroken.core.records import Piece, SlotIndex
+from unbroken.core.records import Piece
 from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.capture.device_copy import beside_training, enter_side_thread
+from unbroken.snapshot.capture.slot_writer import SlotWriter, Target
 from unbroken.snapshot.slots import Slot
 from unbroken.state.flatten import Item, view
 from unbroken.state.tensors import copied_bytes
@@ -45,46 +45,10 @@ It yields True once it no longer needs the live tensors.
 """
 
 
-class Place(NamedTuple):
-    """Where a piece goes: a file and an offset in it, and the same bytes as mapped memory."""
-
-    fd: int
-    offset: int
-    memory: memoryview
-
-
-class Destination:
-    """The places of the pieces in a slot. Making one marks the slot WRITING."""
-
-    def __init__(self, slot: Slot, index: SlotIndex, depends_on: int) -> None:
-        self._data = slot.begin(index, depends_on)
-        self._placed = {one.piece: one for one in index.pieces if one.is_stored}
-        self._fd = slot.fd
-        self._offset = slot.data_offset
-
-    def memory(self, piece: Piece) -> memoryview | None:
-        """Return None for a piece that the slot does not store."""
-        placed = self._placed.get(piece)
-        return (
-            None
-            if placed is None
-            else self._data[placed.offset : placed.offset + placed.size_bytes]
-        )
-
-    def place(self, piece: Piece) -> Place | None:
-        """Like `memory`, with the position in the file."""
-        memory = self.memory(piece)
-        return (
-            None
-            if memory is None
-            else Place(self._fd, self._offset + self._placed[piece].offset, memory)
-        )
-
-
 class Reading:
     """One pass over live items.
 
-    Those that the destination stores are copied there, and all are fingerprinted.
+    Those that the slot stores are copied there, and all are fingerprinted.
 
     It keeps no Python container per host piece. Thousands of them in every step would cause a full
     garbage collection every few steps, which stops the training thread for tenths of a second.
@@ -95,12 +59,12 @@ class Reading:
     """
 
     def __init__(
-        self, items: Sequence[Item], destination: Destination | None, device: torch.device | None
+        self, items: Sequence[Item], writer: SlotWriter | None, device: torch.device | None
     ) -> None:
         self.fingerprints: dict[Piece, bytes] = {}
         self.python_s = 0.0
         self._items = items
-        self._destination = destination
+        self._writer = writer
         self._device = device
         self._on_host: dict[Piece, bytes] = {}
 
@@ -125,7 +89,7 @@ class Reading:
                 small.append(item)
 
         targets = {
-            item.piece: place.memory for item in on_device if (place := self._place(item.piece))
+            item.piece: target.memory for item in on_device if (target := self._target(item.piece))
         }
         with beside_training(self._device):
             self._capture = Capture(on_device, targets)
@@ -146,23 +110,20 @@ class Reading:
     def _read_small(self, items: Sequence[Item]) -> None:
         for item in items:
             value = item.data if isinstance(item.data, bytes) else copied_bytes(item.data)
-            if (
-                self._destination is not None
-                and (target := self._destination.memory(item.piece)) is not None
-            ):
+            if self._writer is not None and (target := self._writer.memory(item.piece)) is not None:
                 target[:] = value
             self._on_host[item.piece] = xxh3_128_digest(value)
 
     def _read_large(self, items: Sequence[Item]) -> Work:
-        only_hashed_bytes = sum(item.nbytes for item in items if self._place(item.piece) is None)
+        only_hashed_bytes = sum(item.nbytes for item in items if self._target(item.piece) is None)
         with contextlib.closing(_Scratch(only_hashed_bytes)) as scratch:
             for item in items:
                 self._on_host[item.piece] = yield from _copy(
-                    view(item), self._place(item.piece), scratch
+                    view(item), self._target(item.piece), scratch
                 )
 
-    def _place(self, piece: Piece) -> Place | None:
-        return None if self._destination is None else self._destination.place(piece)
+    def _target(self, piece: Piece) -> Target | None:
+        return None if self._writer is None else self._writer.target(piece)
 
 
 class _Scratch:
@@ -170,7 +131,7 @@ class _Scratch:
 
     def __init__(self, passing_bytes: int) -> None:
         self._slot = Slot(memory_file("unbroken-scratch", BLOCK_BYTES, fill=False), BLOCK_BYTES)
-        self.place = Place(self._slot.fd, 0, self._slot.memory)
+        self.target = Target(self._slot.fd, 0, self._slot.memory)
         if passing_bytes >= huge_pages.WORTHWHILE_BYTES:
             os.pwrite(self._slot.fd, b"\0", 0)  # a file without any page cannot be collapsed
             huge_pages.collapse(self._slot.fd, BLOCK_BYTES)
@@ -180,18 +141,18 @@ class _Scratch:
 
 
 def _copy(
-    source: memoryview, place: Place | None, scratch: _Scratch
+    source: memoryview, target: Target | None, scratch: _Scratch
 ) -> Generator[bool, None, bytes]:
     """Return the checksum of what was copied.
 
     The kernel reads the source, so freed memory gives an error and no segmentation fault.
     """
-    if place is not None and len(place.memory) != len(source):
+    if target is not None and len(target.memory) != len(source):
         raise ValueError("a tensor was resized before it was copied")
-    hasher, (fd, offset, memory) = xxh3_128(), place or scratch.place
+    hasher, (fd, offset, memory) = xxh3_128(), target or scratch.target
     done = 0
     while done < len(source):
-        start = done if place else 0
+        start = done if target else 0
         size = os.pwrite(fd, source[done : done + BLOCK_BYTES], offset + start)
         hasher.update(memory[start : start + size])
         done += size
@@ -199,7 +160,7 @@ def _copy(
     return hasher.digest()
 
 
-class Trailing:
+class TrailingThread:
     """Runs work in a thread.
 
     A thread that cannot wait for it does the rest itself, because the background thread may get no

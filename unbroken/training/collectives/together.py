@@ -5,7 +5,7 @@ failed rank.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import TypeVar
 
 from msgspec import Struct
@@ -67,6 +67,11 @@ def as_step_lost(what: str) -> Iterator[None]:
         yield
     except ExchangeFailed as error:
         raise StepLost(f"{what}: {error}") from error
+
+
+def as_connection_lost(when: str) -> AbstractContextManager[None]:
+    """Like `as_step_lost`. `when` begins the sentence, as in "after step 7,"."""
+    return as_step_lost(f"{when} the connection between the ranks is lost")
 
 
 def within_memory(

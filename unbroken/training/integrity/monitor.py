@@ -30,11 +30,13 @@ from unbroken.state.flatten import Item
 from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_step_lost, together
+from unbroken.training.connections import Connections
 from unbroken.training.integrity.digests import balanced_term, is_compared, parts_of
 from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
 from unbroken.training.integrity.suspicion import Suspicion
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
-from unbroken.training.session.context import RunContext
+from unbroken.training.settings import RunSettings
 from unbroken.worker.link import Fault, tell
 
 MAX_STRIKES = 3
@@ -79,27 +81,32 @@ class IntegrityMonitor:
 
     def __init__(
         self,
-        context: RunContext,
+        settings: RunSettings,
+        connections: Connections,
+        live: LiveState,
         plan: Plan,
         counters: Counters,
+        *,
         journal: Callable[[EventRecord], None],
     ) -> None:
         self.corruption: Corruption | None = None
         self.record = FaultRecord(run_id=plan.run_id)
-        self._context = context
-        self._exchange = context.exchange
+        self._settings = settings
+        self._connections = connections
+        self._live = live
+        self._exchange = connections.exchange
         self._counters = counters
         self._journal = journal
         self.folder = job_directory(
-            local_folder(absolute(context.directory), plan.run_id), context.config.lineage
+            local_folder(absolute(settings.directory), plan.run_id), settings.config.lineage
         )
         self._path = self.folder / RECORD_FILE
-        self._replicas = ReplicaComparison(context.exchange)
-        self._is_comparing = context.compares_replicas
-        self._differences = context.differences
+        self._replicas = ReplicaComparison(connections.exchange)
+        self._is_comparing = settings.compares_replicas(self._exchange.world_size)
+        self._differences = live.differences
         self._agreed_step = self._compared_step = plan.step
         self._checked_step = -1
-        self._awaits_first_step = context.is_followed
+        self._awaits_first_step = settings.is_followed
         self._wants_snapshot = False
         self._snapshot: tuple[int, Mapping[Piece, bytes]] = (-1, {})
         self._parts: tuple[object, list[list[Piece]]] = None, []
@@ -109,11 +116,11 @@ class IntegrityMonitor:
 
     def load(self) -> None:
         """Read the record of earlier generations. Call on all ranks."""
-        config = self._context.config
+        config = self._settings.config
         if (
             config.verify
             and config.reduce == "ring"
-            and not self._context.is_followed
+            and not self._settings.is_followed
             and self._exchange.rank == 0
         ):
             logger.warning(
@@ -233,7 +240,7 @@ class IntegrityMonitor:
 
     def device(self) -> str:
         """Return the name of this rank's device, which identifies it across restarts."""
-        device = self._context.device
+        device = self._settings.device
         if device.type == "cpu":
             return f"{own_node_name()} cpu of rank {self._exchange.rank}"
         properties = getattr(
@@ -269,7 +276,7 @@ class IntegrityMonitor:
                 f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run "
                 "from a later step"
             ) from error
-        link = self._context.link
+        link = self._connections.link
         link.failures = [failure for failure in link.failures if failure.step <= step]
         text = f"{corruption}. Rolled back to step {step}"
         if corruption.persistent and not corruption.ranks:
@@ -291,7 +298,7 @@ class IntegrityMonitor:
 
         Call on all ranks: if a user's `state_dict` raises on one, all get its error.
         """
-        items = together(self._exchange, lambda: self._context.pieces(self._counters))
+        items = together(self._exchange, lambda: self._live.pieces(self._counters))
         self._differences.watch(items)
         return [item for item in items if is_compared(item.piece)]
 
@@ -299,7 +306,7 @@ class IntegrityMonitor:
         if not self._differences.is_active:
             return
         try:
-            items = [*self._context.state.collect({}, {}, {}), *self._context.facts()]
+            items = [*self._live.state.collect({}, {}, {}), *self._live.facts()]
         except Exception:  # noqa: BLE001
             # The other ranks are waiting, and the next snapshot raises or reports it.
             items = None
@@ -339,7 +346,7 @@ class IntegrityMonitor:
         had_agreed = self._has_equal_weights()
         if self._differences.compare(found):
             self._wants_snapshot = True
-            self._context.link.retake(step)
+            self._connections.link.retake(step)
         if had_agreed and not self._has_equal_weights():
             outlook = (
                 "Each rank saves its own from now on. If they should be equal, pass their DDP "
@@ -367,7 +374,7 @@ class IntegrityMonitor:
         """
         if all("/optimizer/" in pointer for pointer in mismatch.pointers):
             return self._differences.distrust("optimizer")
-        return self._context.is_followed and self._differences.distrust("all")
+        return self._settings.is_followed and self._differences.distrust("all")
 
     def _examine(self, step: int, found: Mapping[Piece, bytes]) -> bool:
         mismatch = self._find_mismatch(found)
@@ -447,7 +454,7 @@ class IntegrityMonitor:
             remedy = "Drain the node and run the vendor's diagnostics."
             reason = str(corruption)[:MAX_MESSAGE_CHARS]
             finding = Finding(
-                str(self._context.device),
+                str(self._settings.device),
                 "failing" if corruption.persistent else "suspect",
                 "corruption",
                 reason,

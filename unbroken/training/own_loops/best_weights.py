@@ -16,31 +16,33 @@ from unbroken.store.logs.log import key_of
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.collectives.together import on_rank_0, together
-from unbroken.training.session.context import RunContext
+from unbroken.training.session.session import Session
 
 
 class BestWeights:
     """Call the methods on all ranks, after the last step is durable."""
 
-    def __init__(self, context: RunContext) -> None:
-        self._context = context
+    def __init__(self, session: Session) -> None:
+        self._settings = session.context.settings
+        self._connections = session.context.connections
+        self._live = session.context.live
 
     def first_named(self, name: str) -> str:
         """Return the name that the lowest rank has given, or "" if none has."""
-        return next(filter(None, self._context.exchange.share(name, str)), "")
+        return next(filter(None, self._connections.exchange.share(name, str)), "")
 
     def step_with(self, metric: str, score: float) -> int | None:
         """Return the first stored step that has logged this value, or None.
 
         Rank 0's arguments count.
         """
-        exchange = self._context.exchange
+        exchange = self._connections.exchange
         steps = on_rank_0(exchange, partial(self._steps_with, metric, score))
         return min(exchange.share(steps or [], list[int])[0], default=None)
 
     def stored_steps(self) -> list[int]:
         """Return the steps of the run's checkpoints."""
-        exchange = self._context.exchange
+        exchange = self._connections.exchange
         steps = on_rank_0(
             exchange, lambda: [commit.step for commit in self._repository().visible()]
         )
@@ -51,10 +53,10 @@ class BestWeights:
 
         Returns that step's extras, whose large tensors are read on demand.
         """
-        return together(self._context.exchange, partial(self._load, step))
+        return together(self._connections.exchange, partial(self._load, step))
 
     def _repository(self) -> Repository:
-        return Repository.open(tier_at(self._context.directory), self._context.config.lineage)
+        return Repository.open(tier_at(self._settings.directory), self._settings.config.lineage)
 
     def _steps_with(self, metric: str, score: float) -> list[int]:
         repository = self._repository()
@@ -67,7 +69,7 @@ class BestWeights:
     def _load(self, step: int) -> dict[str, Any]:
         stored = read_run(self._repository(), step, lazy=True)
         source = Foreign(
-            path=self._context.directory, format="unbroken", state=stored.state, step=step
+            path=self._settings.directory, format="unbroken", state=stored.state, step=step
         )
-        load_weights(self._context.state, source)
+        load_weights(self._live.state, source)
         return dict(stored.state["extras"])

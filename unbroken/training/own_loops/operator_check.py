@@ -23,30 +23,33 @@ class OperatorCheck:
 
     A checked step costs one more small collective.
 
-    Attributes:
-        share: The share of the steps that are checked. Steering may raise it.
+    Args:
         suspect_step: A step that is repeated because of a spike. Its devices get the known answers
             even without a share.
     """
 
-    def __init__(self, session: Session) -> None:
-        self.share = session.context.config.verify or 0.0
-        self.suspect_step = 0
+    def __init__(self, session: Session, suspect_step: int) -> None:
+        self._share = session.context.config.verify or 0.0
+        self._suspect_step = suspect_step
         self._context = session.context
         self._monitor = session.checkpointer.integrity
         self._suspicion = self._monitor.record.suspicion
         self._recomputation: Recomputation | None = None
         self._seen = {"mm": torch.float32}
 
+    def steer(self, verify_ppm: int) -> None:
+        """Check this share of the steps from now on, unless it is 0."""
+        self._share = verify_ppm / 1e6 or self._share
+
     def begin(self, step: int) -> None:
         """Start to recompute, if the step is due. Call before each of its forward passes."""
         if self._recomputation is None and self._is_due(step):
             ignored = (
                 self._suspicion.nondeterministic
-                if self.share
+                if self._share
                 else set(OPERATORS).difference(PRODUCTS)
             )
-            self._recomputation = Recomputation(self._context.device, ignored)
+            self._recomputation = Recomputation(self._context.settings.device, ignored)
 
     def stop(self) -> Recomputation | None:
         """Stop recomputing, and return what was found since `begin`."""
@@ -65,17 +68,17 @@ class OperatorCheck:
 
         Returns True if the run must roll back.
         """
-        return bool(self.share) and self._judge(step, is_last=True)
+        return bool(self._share) and self._judge(step, is_last=True)
 
     def _is_due(self, step: int) -> bool:
-        if step == self.suspect_step:
+        if step == self._suspect_step:
             return self._context.config.verify is not None
-        is_sampled = math.floor(step * self.share) > math.floor((step - 1) * self.share)
-        return is_sampled or (bool(self.share) and step <= self._suspicion.until)
+        is_sampled = math.floor(step * self._share) > math.floor((step - 1) * self._share)
+        return is_sampled or (bool(self._share) and step <= self._suspicion.until)
 
     def _judge(self, step: int, *, is_last: bool) -> bool:
         ranks = self._context.exchange.share(self._own_check(step), RankCheck)
-        if not self.share:  # no older checkpoint is kept, so there is no time to collect evidence
+        if not self._share:  # no older checkpoint is kept, so there is no time to collect evidence
             wrong = wrong_ranks(ranks)
             return bool(wrong) and self._act(step, Finding(WRONG_ANSWER, wrong, step, 0))
         suspicion = self._suspicion
@@ -99,7 +102,9 @@ class OperatorCheck:
             self._seen |= recomputation.seen
             counts = dict(zip(OPERATORS, recomputation.mismatches.tolist(), strict=True))
             mismatches = {name: counts[name] for name in list(recomputation.seen)}
-        return RankCheck(mismatches, int(wrong_answers(self._seen, self._context.device, step)))
+        return RankCheck(
+            mismatches, int(wrong_answers(self._seen, self._context.settings.device, step))
+        )
 
     def _act(self, step: int, finding: Finding) -> bool:
         if not finding.ranks:

@@ -20,15 +20,19 @@ import torch
 
 from unbroken.core.bad_steps import MAX_RANKS, Skip, num_before
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
-from unbroken.core.events import ROLLBACK
 from unbroken.core.log import logger
 from unbroken.core.spikes import SpikeRecord
 from unbroken.diagnosis.ranks import name_ranks
-from unbroken.state.finite import first_poison
 from unbroken.training.anomalies import Spike, Watch, divergence_rule, judge, window_of
-from unbroken.training.collectives.together import as_step_lost, on_rank_0, together
+from unbroken.training.collectives.together import as_step_lost, on_rank_0
 from unbroken.training.own_loops.spike_watch import SpikeWatch, StepValues
-from unbroken.training.session.causes import Rollback
+from unbroken.training.session.rollback import (
+    DISTRUSTED,
+    KEEP_MORE,
+    find_poison,
+    roll_back,
+    try_elsewhere,
+)
 from unbroken.training.session.session import Session
 from unbroken.worker.link import Ask, Blamed, Skippable, tell
 
@@ -73,9 +77,9 @@ class OwnAnomalies:
         with as_step_lost(f"step {step} could not be checked"):
             if loss is not None and not math.isfinite(loss):
                 # It leaves out such an update by itself.
-                if self._context.state.parts.scaler is not None:
+                if self._context.live.state.parts.scaler is not None:
                     self.dropped(loss, own_loss)
-                elif self._skips_nan or (self._rules.nan == "skip" and self._poison()):
+                elif self._skips_nan or (self._rules.nan == "skip" and find_poison(self._session)):
                     # A batch without labels leaves the state finite.
                     self._leave_out(
                         step,
@@ -85,7 +89,7 @@ class OwnAnomalies:
                     )
             else:
                 self._judge_curve(step, values, own_loss)
-            if is_careful and (found := self._poison()):
+            if is_careful and (found := find_poison(self._session)):
                 self._leave_out(
                     step, f"its update makes the state non-finite: {found}", is_proven=True
                 )
@@ -129,14 +133,14 @@ class OwnAnomalies:
             if is_suspect:
                 # If it follows the data, the launcher lets the engine drop these updates.
                 tell(Skippable(first))
-            self._try_elsewhere(first, reason, is_suspect=is_suspect)
+            try_elsewhere(self._session, first, reason, is_suspect=is_suspect)
 
     def poisoned(self) -> NoReturn:
         """Handle the agent's report that an earlier state was not finite.
 
         A step's flags only say that some rank has heard it.
         """
-        link = self._context.link
+        link = self._context.connections.link
         with as_step_lost("the run could not go back"):
             heard = self._context.exchange.share((link.poisoned_step, link.poison), tuple[int, str])
         step, why = min(report for report in heard if report[0])
@@ -151,12 +155,11 @@ class OwnAnomalies:
         If no checkpoint is that old, discard those since the newest snapshot.
         """
         step = self._session.counters.step
-        reason = "steering: a device has reported memory errors"
         with as_step_lost(f"the run could not go back from step {step}"):
             try:
-                self._restart_from(step, first - 1, reason)
+                self._restart_from(step, first - 1, DISTRUSTED)
             except GaveUp:
-                self._restart_from(step, step, reason)
+                self._restart_from(step, step, DISTRUSTED)
 
     def found_alone(self, why: str) -> NoReturn:
         """Handle a non-finite state at a boundary, which other ranks may not have seen."""
@@ -254,7 +257,7 @@ class OwnAnomalies:
                 is_suspect = is_suspect or not ranks
                 if is_suspect:
                     self._bad_steps.suspect(step, f"FloatingPointError: {reason}")
-                self._try_elsewhere(step, reason, is_suspect=is_suspect)
+                try_elsewhere(self._session, step, reason, is_suspect=is_suspect)
             self._restart_without(
                 Skip(first=step, last=step, reason=reason, ranks=tuple(ranks[:MAX_RANKS]))
             )
@@ -282,7 +285,7 @@ class OwnAnomalies:
         if not is_cause:
             self._look_for_cause(step, reason)
         tell(Blamed(step))
-        self._try_elsewhere(step, reason, is_suspect=exchange.rank in ranks or not ranks)
+        try_elsewhere(self._session, step, reason, is_suspect=exchange.rank in ranks or not ranks)
 
     def _look_for_cause(self, step: int, reason: str) -> NoReturn:
         on_rank_0(self._context.exchange, lambda: self._bad_steps.check(step))
@@ -304,16 +307,6 @@ class OwnAnomalies:
         answer = on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step))
         return bool(exchange.share(answer, bool | None)[0])
 
-    def _try_elsewhere(self, step: int, reason: str, *, is_suspect: bool) -> NoReturn:
-        """Fail as a bad sample would, so that the launcher finds out whether a device has computed
-        the NaN.
-        """
-        # The launcher may end this process as soon as a peer exits.
-        self._context.exchange.share(None, None)
-        if is_suspect:
-            raise FloatingPointError(f"step {step}: {reason}")
-        raise StepLost(f"step {step} is tried again: {reason}")
-
     def _restart_without(self, skip: Skip) -> NoReturn:
         on_rank_0(self._context.exchange, lambda: self._bad_steps.skip(skip))
         raise StepLost(f"step {skip.first} is left out after a restart: {skip.reason}")
@@ -323,29 +316,12 @@ class OwnAnomalies:
 
         Returns its step.
         """
-        session = self._session
         self._abandon()
-        session.checkpointer.note(
-            ROLLBACK.record(seen, {"reason": reason, "at_most": str(at_most)})
-        )
-        session.checkpointer.give_up_snapshots()
+        self._session.checkpointer.give_up_snapshots()
         try:
-            while True:
-                step = session.recover(Rollback(at_most)).plan.step
-                if not step or not self._poison():  # a snapshot that stays in memory is not scanned
-                    return step
-                at_most = step - 1
+            return roll_back(self._session, seen, at_most, reason, scans=True)
         except NoCheckpoint as error:
-            raise GaveUp(
-                f"step {seen}: {reason}; {error}. Raise keep= to retain older checkpoints"
-            ) from error
-
-    def _poison(self) -> str:
-        context = self._context
-        own = together(
-            context.exchange, lambda: first_poison(context.pieces(self._session.counters))
-        )
-        return next(filter(None, context.exchange.share(own, str)), "")
+            raise GaveUp(f"step {seen}: {reason}; {error}. {KEEP_MORE}") from error
 
     def _give_up(self, why: str, refusal: str) -> NoReturn:
         self._abandon()

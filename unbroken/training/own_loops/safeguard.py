@@ -62,11 +62,11 @@ class Safeguard(OptionalPart):
         is_first = post_notice(session.exchange)
         steps = [
             session.exchange.abandon,
-            context.watchdog.stop,
+            context.connections.watchdog.stop,
             self._stop_driver,
             session.stop.remove,
         ]
-        steps.append(lambda: context.launcher.report("leaves"))
+        steps.append(lambda: context.connections.launcher.report("leaves"))
         if is_first:
             steps.append(
                 lambda: session.checkpointer.protection.reject(

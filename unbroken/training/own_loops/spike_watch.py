@@ -154,7 +154,7 @@ class SpikeWatch:
                 severe spike.
         """
         values = replace(values, loss=_storable(values.loss), norm=_storable(values.norm))
-        self._first = self._first or (step, self._context.clock.monotonic())
+        self._first = self._first or (step, self._context.settings.clock.monotonic())
         if step < self.repeated_step:  # the detector has seen it
             self._before = values
             return None
@@ -184,7 +184,7 @@ class SpikeWatch:
         stored.spikes = [*(one for one in stored.spikes if one.step != spike.step), spike][
             -MAX_RECENT:
         ]
-        self._session.checkpointer.record(spike.event())
+        self._session.journal.record(spike.event())
         if self._context.exchange.rank != 0:
             return
         self._store()
@@ -224,7 +224,7 @@ class SpikeWatch:
             samples=(first, first + values.num_samples - 1) if values.num_samples else None,
         )
         exchange = self._context.exchange
-        now_s = unix_time(self._context.clock)
+        now_s = unix_time(self._context.settings.clock)
         self._stored.suspect = Suspect(
             spike=spike,
             values=values,
@@ -262,7 +262,7 @@ class SpikeWatch:
                 replace(found, ranks=ranks, evidence="replay") if ranks else found
             )
         else:  # the budget only limits the repeats that find nothing
-            took_s = unix_time(self._context.clock) - suspect.time_s
+            took_s = unix_time(self._context.settings.clock) - suspect.time_s
             self._stored.spent_s += min(max(took_s, MIN_REPEAT_S), MAX_REPEAT_S)
         self.report(spike)
 
@@ -275,7 +275,7 @@ class SpikeWatch:
         if (
             self._rules.watch != "repeat"
             or config.trial is not None
-            or self._context.source.grade == "order-only"
+            or self._context.live.source.grade == "order-only"
         ):
             return False
         max_restarts = environment("TORCHELASTIC_MAX_RESTARTS")
@@ -290,8 +290,8 @@ class SpikeWatch:
         """
         assert self._first is not None
         first_step, first_s = self._first
-        step_s = (self._context.clock.monotonic() - first_s) / max(1, step - first_step)
-        committed = self._context.link.committed
+        step_s = (self._context.settings.clock.monotonic() - first_s) / max(1, step - first_step)
+        committed = self._context.connections.link.committed
         plan = self._session.generation.plan
         if committed is None and plan.source == "fresh":
             return False

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from unbroken.training.own_loops.rank_step import RankStep
-from unbroken.training.session.checkpointer import SaveRequest
 from unbroken.training.session.session import Session
+from unbroken.training.snapshots.decision import SaveRequest
 
 
 class BlockEnd(NamedTuple):
@@ -28,7 +28,7 @@ class BlockEnd(NamedTuple):
 
 
 class UnevenSteps:
-    """One rank's part.
+    """Buffers this rank's steps after another rank has run out of data inside `Join`.
 
     Attributes:
         steps: Its steps since another rank has run out of data.
@@ -41,9 +41,11 @@ class UnevenSteps:
         self.has_voted = False
 
     def all_go_on(self, *, goes_on: bool) -> bool:
-        """Ask whether all ranks are at this boundary with more to do.
+        """Return True if all ranks are at this boundary, and have more steps to make.
 
-        One that is leaving has run other code since.
+        Each rank votes once after a step: at the boundary, or with `goes_on=False` as it leaves the
+        block. A rank that leaves has run the end of its epoch by then, so its state is no longer
+        that of the boundary, and no rank may take a snapshot.
         """
         if self.has_voted:
             return False
@@ -56,7 +58,7 @@ class UnevenSteps:
         steps = self.steps
         self.steps = []
         self.has_voted = False
-        own = len(steps), has_gradients, has_boundary, checkpointer.wanted
+        own = len(steps), has_gradients, has_boundary, checkpointer.requested
         ranks = self._session.exchange.share(own, tuple[int, bool, bool, SaveRequest | None])
         lengths, with_gradients, with_boundary, requests = zip(*ranks, strict=True)
 
@@ -65,7 +67,7 @@ class UnevenSteps:
         if steps:
             checkpointer.integrity.expect_differences()
         for request in filter(None, requests):  # nor has it run the code that asked for a save
-            checkpointer.want(request.milestone, request.wait, explicit=request.explicit)
+            checkpointer.request(request)
 
         # No snapshot holds gradients, so the boundary is lost if any rank has begun to accumulate.
         has_unsaved_step = bool(steps) or any(with_boundary)

@@ -17,20 +17,19 @@ from unbroken.core.records import Piece
 from unbroken.core.rescue_messages import Borrow
 from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.capture.copying import (
-    Capture,
     Replicas,
-    begin_slot,
-    finish_slot,
     is_frozen,
     left_to_others,
     plan_slot,
 )
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import fastest_mapping
+from unbroken.snapshot.capture.slot_writer import SlotWriter
 from unbroken.snapshot.slots import Hashes, Slot, slot_bytes
 from unbroken.state.flatten import Item
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.differences.comparison import Differences
 from unbroken.training.rescue.boundary import InDoubt, items_of
-from unbroken.training.session.context import RunContext
 from unbroken.training.snapshots.outline import Outline
 
 
@@ -38,7 +37,8 @@ from unbroken.training.snapshots.outline import Outline
 class Donor:
     """A rank that holds a boundary. `live` and `hashes` are the result of `Boundary.verify`."""
 
-    context: RunContext
+    exchange: Exchange
+    differences: Differences
     link: AgentClient
     point: StepPoint
     outline: Outline
@@ -51,11 +51,12 @@ class Donor:
 
         Raises InDoubt, and leaves the slot incomplete, unless it is exact (I18).
         """
-        part, world_size = record.step_part(), self.context.exchange.world_size
-        items = self.context.differences.as_stored_by(
+        part = record.step_part()
+        world_size = self.exchange.world_size
+        items = self.differences.as_stored_by(
             rank, items_of(record, self.live), self.outline.classify
         )
-        if rank != self.context.exchange.rank:
+        if rank != self.exchange.rank:
             self._require_replicated(rank, items)
 
         replicas = Replicas(
@@ -88,21 +89,14 @@ class Donor:
             (slot,) = self._borrow(rank, slot_bytes(index), 1)
             stack.callback(slot.close)
             slot = stack.enter_context(fastest_mapping(slot))
-            hashes = (
-                known
-                | Capture(
-                    [item for item in items if item.piece not in known],
-                    begin_slot(slot, index, frozen_slot.id),
-                ).finish()
-            )
+            writer = SlotWriter(slot, index, frozen_slot.id)
+            hashes = known | writer.capture(items, known).finish()
             failpoint("rescue.copied")
             for piece, found in hashes.items():
-                if (
-                    piece.pointer in self.hashes
-                    and found.fingerprint != self.hashes[piece.pointer].fingerprint
-                ):
+                verified = self.hashes.get(piece.pointer, found)
+                if found.fingerprint != verified.fingerprint:
                     raise InDoubt(f"{piece.pointer} was written while it was being copied")
-            finish_slot(slot, index, hashes)
+            writer.finish(hashes)
 
     def _require_replicated(self, rank: int, items: Sequence[Item]) -> None:
         for item in items:

@@ -9,7 +9,8 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.rescue_messages import Address, Pair
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
-from unbroken.training.session.context import RunContext
+from unbroken.training.connections import Connections
+from unbroken.training.live_state import LiveState
 
 
 class Pairing(NamedTuple):
@@ -24,34 +25,33 @@ class Pairing(NamedTuple):
     unique_ranks: frozenset[int] = frozenset()
 
 
-def pair_nodes(context: RunContext, address: Address | None) -> Pairing:
+def pair_nodes(connections: Connections, live: LiveState, address: Address | None) -> Pairing:
     """Find the replicas of all ranks. Call on all ranks.
 
     Args:
-        context: The session's context.
         address: Where this node's agent takes step records, or None if it takes none.
     """
-    groups, rank = context.nodes.groups, context.exchange.rank
+    groups, rank = connections.nodes.groups, connections.exchange.rank
     if len(groups) == 1:
         return Pairing()
-    told = context.exchange.share(
-        (_shards_of(context.state, rank), address), tuple[str, Address | None]
+    told = connections.exchange.share(
+        (_shards_of(live.state, rank), address), tuple[str, Address | None]
     )
     num_holders = Counter(shards for shards, _ in told)
     unique_ranks = frozenset(
         other for other, (shards, _) in enumerate(told) if num_holders[shards] == 1
     )
-    own = {told[other][0] for other in context.nodes.own_ranks}
+    own = {told[other][0] for other in connections.nodes.own_ranks}
     ring = [
         ranks[0]
         for ranks in groups
         if told[ranks[0]][1] is not None and {told[other][0] for other in ranks} == own
     ]
-    if len(ring) == 1 or context.nodes.first_rank not in ring:
+    if len(ring) == 1 or connections.nodes.first_rank not in ring:
         return Pairing(None, unique_ranks)
 
     # Neighbours often share a rack, so the guardian is half way around the ring.
-    position, half = ring.index(context.nodes.first_rank), len(ring) // 2
+    position, half = ring.index(connections.nodes.first_rank), len(ring) // 2
     guardian, ward = told[ring[(position + half) % len(ring)]][1], told[ring[position - half]][1]
     assert guardian is not None and ward is not None
     return Pairing(Pair(guardian=guardian, ward=ward), unique_ranks)

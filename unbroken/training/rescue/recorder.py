@@ -12,9 +12,9 @@ from unbroken.core.ports import Clock
 from unbroken.snapshot.slots import Hashes
 from unbroken.state import walks
 from unbroken.state.flatten import Item
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import Boundary, Division, InDoubt, hash_items
-from unbroken.training.session.context import RunContext
 from unbroken.training.snapshots.outline import Outline
 
 RECORD_SHARE = 0.007
@@ -83,10 +83,10 @@ class Recorder:
         boundary: The last boundary, until the state is changed.
     """
 
-    def __init__(self, context: RunContext, budget: Budget) -> None:
+    def __init__(self, live: LiveState, clock: Clock, budget: Budget) -> None:
         self.boundary: Boundary | None = None
-        self._context = context
-        self._clock = context.clock
+        self.live = live
+        self._clock = clock
         self._budget = budget
         self._division: Division | None = None
         self._rewritten: frozenset[str] = frozenset()
@@ -129,6 +129,10 @@ class Recorder:
         self.boundary = boundary
         return boundary
 
+    def forget(self) -> None:
+        """Note that the live state may no longer be that of the last boundary."""
+        self.boundary = None
+
     def update_begins(self) -> None:
         """Forget the boundary, and complete its audit."""
         boundary = self.boundary
@@ -157,7 +161,7 @@ class Recorder:
             values := division.outline.optimizer_values()
         ):
             with walks.unchanging():
-                division = Division(Outline(self._context), self._rewritten)
+                division = Division(Outline(self.live), self._rewritten)
             values = division.outline.optimizer_values()
         elif division.rewritten is not self._rewritten:
             division = Division(division.outline, self._rewritten)

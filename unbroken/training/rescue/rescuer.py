@@ -17,9 +17,8 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Iterator, Sequence
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -31,21 +30,38 @@ from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import CATCH_UP_S, RESCUE_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Hello, Plan
-from unbroken.core.ports import failpoint
+from unbroken.core.ports import Clock, failpoint
 from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
 from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.capture.reserve import Reserve, reserve_of
+from unbroken.training.connections import Connections
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import InDoubt
 from unbroken.training.rescue.closures import after_gradients
 from unbroken.training.rescue.donor import Donor
-from unbroken.training.rescue.host import RescueHost
-from unbroken.training.rescue.pairing import pair_nodes
+from unbroken.training.rescue.pairing import Pairing, pair_nodes
 from unbroken.training.rescue.recorder import Budget, Recorder
 from unbroken.training.rescue.script_groups import AbortHooks, require_intact_groups
-from unbroken.training.session.context import RunContext
+from unbroken.training.settings import RunSettings
+from unbroken.training.snapshots.snapshotter import Snapshotter
+from unbroken.training.snapshots.trailing import NO_RECORD, BoundaryRecord
 
 MAX_REASON_CHARS = 500
+
+
+class Protected(NamedTuple):
+    """The parts of a session that a rescue uses.
+
+    Attributes:
+        is_suspect: Returns True if this rank's state of a step may be corrupt.
+        flush_metrics: Journals the metrics of the last step, which a rescue does not repeat.
+    """
+
+    counters: Counters
+    snapshots: Snapshotter
+    is_suspect: Callable[[int], bool]
+    flush_metrics: Callable[[], None]
 
 
 class Rescuer:
@@ -54,54 +70,48 @@ class Rescuer:
     No failure of it ends training (I9).
     """
 
-    def __init__(self, context: RunContext) -> None:
-        self._context = context
-        self._budget = Budget(context.clock)
+    def __init__(self, connections: Connections, live: LiveState, clock: Clock) -> None:
+        self._connections = connections
+        self._live = live
+        self._budget = Budget(clock)
         self._gate = threading.Condition()
         self._client: _RescueClient | None = None
 
-    def enlist(self, plan: Plan) -> None:
+    def enlist(self, settings: RunSettings, plan: Plan) -> None:
         """Serve the rescues of the planned generation. Call on all ranks."""
-        context, config = self._context, self._context.config
-        if context.policy.continues:  # the survivors of a failure keep their state anyway
+        config = settings.config
+        connections = self._connections
+        if settings.policy.continues:  # the survivors of a failure keep their state anyway
             return
         address = None
         if config.rescue and config.replay is None and config.trial is None:
+            recorder = Recorder(self._live, settings.clock, self._budget)
             try:
-                self._client = _RescueClient(
-                    context, plan, Recorder(context, self._budget), self._gate
-                )
+                self._client = _RescueClient(settings, connections, plan, recorder, self._gate)
                 address = self._client.address
             except (UnbrokenError, OSError) as error:
                 logger.warning(
-                    f"rank {context.exchange.rank} cannot take part in a rescue: {error}"
+                    f"rank {connections.exchange.rank} cannot take part in a rescue: {error}"
                 )
-        pair, unique_ranks = pair_nodes(context, address)
-        if self._client is None:
-            return
-        self._client.unique_ranks = unique_ranks
-        if pair is not None:
-            with contextlib.suppress(UnbrokenError):
-                self._client.link.send(pair)
-                self._client.has_guardian = True
+        pairing = pair_nodes(connections, self._live, address)
+        if self._client is not None:
+            self._client.use_pairing(pairing)
 
     @contextlib.contextmanager
     def at_boundary(
-        self, checkpointer: RescueHost, *, is_resumable: bool, early: bool = False
-    ) -> Iterator[None]:
-        """Leave a step record, and keep a rescue away from the slots while the block takes a
-        snapshot.
-        """
-        if not self._context.policy.continues:  # such a policy outlives the script's groups
-            require_intact_groups(self._context.device)
+        self, protected: Protected, *, is_milestone: bool, is_resumable: bool, early: bool
+    ) -> Iterator[BoundaryRecord]:
+        """Leave a step record, and keep a rescue away from the slots while the block uses them."""
         with self._gate:
-            if self._client is not None and checkpointer.counters.step:
-                self._client.record(checkpointer, is_resumable=is_resumable, early=early)
-                checkpointer.memory.schedule.charge(self._budget.take_charge())
+            record = NO_RECORD
+            if self._client is not None and protected.counters.step:
+                record = self._client.record(
+                    protected, is_milestone=is_milestone, is_resumable=is_resumable, early=early
+                )
+                record = record._replace(cost_s=self._budget.take_charge())
             try:
-                yield
+                yield record
             finally:
-                checkpointer.memory.recorded = None
                 self._gate.notify_all()
 
     def forget_boundary(self) -> None:
@@ -110,7 +120,7 @@ class Rescuer:
         """
         with self._gate:
             if self._client is not None:
-                self._client.recorder.boundary = None
+                self._client.recorder.forget()
 
     def rescue(self) -> None:
         """This rank is failing, or has lost a peer.
@@ -126,7 +136,7 @@ class Rescuer:
         # A rank whose device has failed can give nothing, and must report its error before NCCL's
         # watchdog ends it. Its exit starts the rescue.
         if client.reserve is None or not client.reserve.has_device_failed:
-            _await_rescue(self._context)
+            client.await_rescue()
 
     def resign(self, *, has_failed: bool = False) -> None:
         """Leave the generation. The step record stays only after a failure."""
@@ -141,29 +151,38 @@ class _RescueClient:
     """The connection, the record file and the thread of one generation."""
 
     def __init__(
-        self, context: RunContext, plan: Plan, recorder: Recorder, gate: threading.Condition
+        self,
+        settings: RunSettings,
+        connections: Connections,
+        plan: Plan,
+        recorder: Recorder,
+        gate: threading.Condition,
     ) -> None:
-        self._context = context
+        self._settings = settings
+        self._connections = connections
         self._generation = plan.generation
         self.recorder = recorder
         self._gate = gate
         self.pid = os.getpid()
-        self.has_guardian = self.has_left = self._has_told = self._is_closed = False
+        self.has_left = False
+        self._has_guardian = False
+        self._has_told = False
+        self._is_closed = False
         self._has_seen_update = False
-        self.unique_ranks: frozenset[int] = frozenset()
+        self._unique_ranks: frozenset[int] = frozenset()
         self.reserve: Reserve | None = None
-        self._checkpointer: RescueHost | None = None
+        self._protected: Protected | None = None
         self._counters = Counters()
         self._recorded = StepPoint(-1)
         self._refusal = ""
-        self.link = _connect(context)
+        self.link = self._connect()
         try:
             enlisted, fds = self.link.ask(
                 Enlist(
                     run_id=plan.run_id,
                     generation=plan.generation,
-                    rank=context.exchange.rank,
-                    node_ranks=context.nodes.own_ranks,
+                    rank=connections.exchange.rank,
+                    node_ranks=connections.nodes.own_ranks,
                 ),
                 Enlist,
             )
@@ -173,55 +192,75 @@ class _RescueClient:
         self.address = enlisted.address
         self._file = RecordFile(fds[0])
         self._hook = register_optimizer_step_pre_hook(after_gradients(self._before_update))
-        self._abort_hooks = AbortHooks(context.device, partial(_await_rescue, context))
+        self._abort_hooks = AbortHooks(settings.device, self.await_rescue)
         threading.Thread(target=self._serve, name="unbroken-rescue", daemon=True).start()
+
+    def await_rescue(self) -> None:
+        """Have the agent rescue the node's last boundary, and wait for that. Safe in any thread."""
+        with (
+            contextlib.suppress(UnbrokenError, OSError),
+            contextlib.closing(self._connect()) as link,
+        ):
+            link.ask(Rescue(), Rescue, RESCUE_S + 1)
+
+    def _connect(self) -> AgentClient:
+        return AgentClient.open(
+            self._settings.directory,
+            Hello(role="observer", pid=os.getpid()),
+            self._settings.clock,
+            start=False,
+            lineage=self._settings.config.lineage,
+            first_rank=self._connections.nodes.first_rank,
+        )
 
     # The training thread
 
-    def record(self, checkpointer: RescueHost, *, is_resumable: bool, early: bool = False) -> None:
-        counters = checkpointer.counters
-        self._checkpointer = checkpointer
-        self._counters = counters
-        self._recorded = StepPoint.of(counters.step, early=early)
+    def use_pairing(self, pairing: Pairing) -> None:
+        self._unique_ranks = pairing.unique_ranks
+        if pairing.pair is not None:
+            with contextlib.suppress(UnbrokenError):
+                self.link.send(pairing.pair)
+                self._has_guardian = True
+
+    def record(
+        self, protected: Protected, *, is_milestone: bool, is_resumable: bool, early: bool
+    ) -> BoundaryRecord:
+        self._protected = protected
+        self._counters = protected.counters
+        self._recorded = StepPoint.of(self._counters.step, early=early)
         self.has_left = False
         self._refusal = ""
-        has_seen_update = self._has_seen_update
-        if not early:
-            self._has_seen_update = False
-        wanted = checkpointer.wanted
-        milestone = self._context.config.is_milestone(counters.step) or (
-            wanted is not None and wanted.milestone
-        )
+        outline = None
         try:
             self._abort_hooks.refresh()
-            if self._context.device.type != "cpu":
-                self.reserve = reserve_of(self._context.device)
+            if self._settings.device.type != "cpu":
+                self.reserve = reserve_of(self._settings.device)
             if is_resumable:
                 # An audit ends with the next update.
-                boundary = self.recorder.mark(counters, may_audit=not early)
-                checkpointer.memory.outline, record = (
-                    boundary.outline,
-                    boundary.record(self._generation, milestone=milestone),
-                )
-                checkpointer.journal_metrics()  # the step will not be repeated
+                boundary = self.recorder.mark(self._counters, may_audit=not early)
+                record = boundary.record(self._generation, milestone=is_milestone)
+                outline = boundary.outline
+                protected.flush_metrics()
                 self._file.write(_as_early(record) if early else record)
-                # An update that runs no hook, such as one in a CUDA graph, would not wait for a
-                # trailing snapshot.
-                if has_seen_update:
-                    checkpointer.memory.recorded = boundary
             else:
                 self._refuse("the step was skipped because of an anomaly")
         except Exception as error:  # noqa: BLE001  a snapshot reports what is wrong with the state
             self._refuse(_reason(error))
             self._tell_refusal()
-        checkpointer.memory.refusal = self._refusal
-        if self.has_guardian:
+        if self._has_guardian:
             with contextlib.suppress(UnbrokenError):
                 self.link.send(Recorded())
 
+        # An update that runs no hook, such as one in a CUDA graph, would not wait for a trailing
+        # snapshot.
+        to_trail = self.recorder.boundary if self._has_seen_update else None
+        if not early:
+            self._has_seen_update = False
+        return BoundaryRecord(outline, to_trail, self._refusal)
+
     def close(self, *, keeps_record: bool) -> None:
         self._is_closed = True
-        self.recorder.boundary = None
+        self.recorder.forget()
         self._hook.remove()
         self._abort_hooks.remove()
         if not keeps_record:
@@ -231,7 +270,7 @@ class _RescueClient:
         self._gate.notify_all()
 
     def _refuse(self, reason: str) -> None:
-        self.recorder.boundary = None
+        self.recorder.forget()
         self._refusal = reason
         with contextlib.suppress(OSError):
             part = StepPart(
@@ -240,7 +279,7 @@ class _RescueClient:
             self._file.write(Record(b"", msgspec.msgpack.encode(part)))
 
     def _tell_refusal(self) -> None:
-        if not self._has_told and self._context.exchange.rank == 0:
+        if not self._has_told and self._connections.exchange.rank == 0:
             logger.info(
                 f"Step {self._recorded.step} cannot be rescued, so a failure goes back to the "
                 f"newest snapshot: {self._refusal}"
@@ -250,20 +289,20 @@ class _RescueClient:
     def _before_update(self, *_: Any) -> None:
         if self.pid != os.getpid():
             return
-        device = self._context.device
+        device = self._settings.device
         # Neither a wait nor an audit is allowed.
         if device.type == "cuda" and torch.cuda.is_current_stream_capturing():
-            self.recorder.boundary = None
+            self.recorder.forget()
             return
         self._has_seen_update = True
-        if self.recorder.boundary is None or self._checkpointer is None:
+        if self.recorder.boundary is None or self._protected is None:
             return
-        if device.type != "cpu" and self._context.exchange.world_size > 1:
+        if device.type != "cpu" and self._connections.exchange.world_size > 1:
             # NCCL returns at once. Without this wait, the update would count as begun while the
             # gradients wait for a dead peer.
             torch.accelerator.current_stream(device).synchronize()
             require_intact_groups(device)  # an abort ends the wait too
-        self._checkpointer.memory.before_update()
+        self._protected.snapshots.before_update()
         with self._gate:
             try:
                 self.recorder.update_begins()
@@ -288,17 +327,7 @@ class _RescueClient:
             self._gate.wait_for(lambda: not self._is_about_to_arrive(hold.point), CATCH_UP_S)
             with contextlib.ExitStack() as stack:
                 try:
-                    if (
-                        self._checkpointer is not None
-                        and not self._checkpointer.memory.stop_trailing()
-                    ):
-                        # And could still write into the slot that a rescue would get.
-                        raise InDoubt("its snapshot is blocked")
-                    if lost := self.unique_ranks.intersection(hold.gone):
-                        raise InDoubt(
-                            f"the shards of rank {min(lost)} are gone, and no live rank has a "
-                            "replica of them"
-                        )
+                    self._require_rescuable(hold)
                     # The boundary has waited for the training stream, which may be blocked now.
                     if self.reserve is not None:
                         stack.enter_context(self.reserve.use())
@@ -313,6 +342,15 @@ class _RescueClient:
             self._gate.release()
         self._answer_give(None)
 
+    def _require_rescuable(self, hold: Hold) -> None:
+        # A blocked copy could still write into the slot that a rescue would get.
+        if self._protected is not None and not self._protected.snapshots.stop_trailing():
+            raise InDoubt("its snapshot is blocked")
+        if lost := self._unique_ranks.intersection(hold.gone):
+            raise InDoubt(
+                f"the shards of rank {min(lost)} are gone, and no live rank has a replica of them"
+            )
+
     def _is_about_to_arrive(self, point: StepPoint) -> bool:
         """Return True if the ranks have finished a step whose boundary this one has yet
         to reach.
@@ -321,18 +359,20 @@ class _RescueClient:
         return is_behind and not (self.has_left or self._is_closed)
 
     def _hold(self) -> Donor:
-        boundary, checkpointer = self.recorder.boundary, self._checkpointer
-        if boundary is None or checkpointer is None:
+        boundary = self.recorder.boundary
+        protected = self._protected
+        if boundary is None or protected is None:
             raise InDoubt(self._refusal or "its optimizer has begun the next update")
-        if checkpointer.integrity.is_suspect(boundary.step):
+        if protected.is_suspect(boundary.step):
             raise InDoubt("it is suspected of corrupting data")
         failpoint("rescue.begin")
         return Donor(
-            self._context,
+            self._connections.exchange,
+            self.recorder.live.differences,
             self.link,
             self._recorded,
             boundary.outline,
-            checkpointer.replicas,
+            protected.snapshots.replicas,
             *boundary.verify(),
         )
 
@@ -363,23 +403,6 @@ def _give(donor: Donor | None, give: Give, files: Sequence[RecordFile]) -> None:
         if donor is None or record is None or record.step_part().point != donor.point:
             raise InDoubt(f"the step record of rank {rank} has changed")
         donor.give(rank, record, give.elsewhere)
-
-
-def _connect(context: RunContext) -> AgentClient:
-    hello = Hello(role="observer", pid=os.getpid())
-    lineage, first_rank = context.config.lineage, context.nodes.first_rank
-    return AgentClient.open(
-        context.directory, hello, context.clock, start=False, lineage=lineage, first_rank=first_rank
-    )
-
-
-def _await_rescue(context: RunContext) -> None:
-    """Have the agent rescue the node's last boundary, and wait until that is over.
-
-    Safe in any thread.
-    """
-    with contextlib.suppress(UnbrokenError, OSError), contextlib.closing(_connect(context)) as link:
-        link.ask(Rescue(), Rescue, RESCUE_S + 1)
 
 
 def _reason(error: Exception) -> str:

@@ -18,10 +18,9 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from unbroken.core.errors import AnomalyWarning, GaveUp, NoCheckpoint, StepLost
-from unbroken.core.events import ROLLBACK, SPIKE
+from unbroken.core.events import SPIKE
 from unbroken.core.log import logger
 from unbroken.core.ports import failpoint
-from unbroken.state.finite import first_poison
 from unbroken.training.anomalies import (
     Action,
     Anomalies,
@@ -32,11 +31,18 @@ from unbroken.training.anomalies import (
     window_of,
 )
 from unbroken.training.collectives.exchange import ExchangeFailed
-from unbroken.training.collectives.together import as_step_lost, together
-from unbroken.training.progress import Applied, Counters
+from unbroken.training.collectives.together import as_step_lost
+from unbroken.training.progress import Applied
 from unbroken.training.run_loop.step.reduce import Reduced
 from unbroken.training.run_loop.verification.verifier import Coverage
 from unbroken.training.session.causes import Rollback
+from unbroken.training.session.rollback import (
+    DISTRUSTED,
+    KEEP_MORE,
+    find_poison,
+    roll_back,
+    try_elsewhere,
+)
 from unbroken.training.session.session import Session
 from unbroken.worker.link import Skippable, tell
 
@@ -146,7 +152,7 @@ class AnomalyGuard:
         if loss is not None and action == "skip" and not math.isfinite(loss):
             if self._checkpointer.integrity.inspect():
                 return "rollback", ""
-            found = self._poison_anywhere(self._counters)
+            found = find_poison(self._session)
             if found:
                 self._plan_back(_Pending(step, step - 2, f"the loss is {loss}, because {found}"))
                 return "rollback", ""
@@ -167,7 +173,7 @@ class AnomalyGuard:
             window = window_of(step, rule, watch.windows, f"step {step}: {reason}")
             self._plan_back(_Pending(step, window.first - 1, window.reason, window))
         elif action == "warn":
-            self._checkpointer.note(SPIKE.record(step, {"reason": reason}))
+            self._checkpointer.journal.note(SPIKE.record(step, {"reason": reason}))
             self._say(f"step {step}: {reason}; it is applied", "spike")
         return action, reason
 
@@ -211,7 +217,8 @@ class AnomalyGuard:
         if self.rules.nan == "ignore" or not first:
             return False
         reason = (
-            self._context.link.poison or f"the gradient or the state of step {first} was not finite"
+            self._context.connections.link.poison
+            or f"the gradient or the state of step {first} was not finite"
         )
         self._plan_back(_Pending(step, first - 1, reason))
         return True
@@ -241,7 +248,7 @@ class AnomalyGuard:
                 self._give_up(why)
             self._plan_back(_Pending(step, step - watch.streak, why, suspects=self._suspects))
             return
-        if self._context.state.parts.scaler is not None and not math.isfinite(applied.loss):
+        if self._context.live.state.parts.scaler is not None and not math.isfinite(applied.loss):
             return  # occasional overflows are normal with a GradScaler
         most = f"at most {self.rules.max_skipped} in a row"
         self._say(
@@ -285,8 +292,8 @@ class AnomalyGuard:
         if self.rules.nan == "ignore" or not step or not (is_careful or is_before_window or asked):
             return False
         with as_step_lost(f"the state after step {step} could not be compared"):
-            found = self._poison_anywhere(
-                self._counters, "the norm of the gradient was not finite" if bad_norm else ""
+            found = find_poison(
+                self._session, "the norm of the gradient was not finite" if bad_norm else ""
             )
         if found:
             reason = f"after step {step} {found}"
@@ -319,7 +326,7 @@ class AnomalyGuard:
             self._go_back_as_precaution()
             return
         try:
-            known = context.link.committed
+            known = context.connections.link.committed
             # All ranks use rank 0's value.
             committed = context.exchange.share(-1 if known is None else known.step, int)[0]
             if committed > self._best:
@@ -336,29 +343,22 @@ class AnomalyGuard:
                     f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; "
                     f"step {back.seen}: {back.reason}"
                 )
-            self._checkpointer.note(
-                ROLLBACK.record(back.seen, {"reason": back.reason, "at_most": str(back.at_most)})
-            )
-            generation = self._session.recover(Rollback(max(back.at_most, 0)))
-            # It may have been committed unchecked.
-            while self.rules.nan != "ignore" and self._poison_anywhere(generation.counters):
-                generation = self._session.recover(Rollback(generation.plan.step - 1))
+            scans = self.rules.nan != "ignore"
+            step = roll_back(self._session, back.seen, back.at_most, back.reason, scans=scans)
         except ExchangeFailed as error:
             raise StepLost(f"the run could not go back from step {back.seen}: {error}") from error
         except NoCheckpoint as error:
-            self._give_up(
-                f"step {back.seen}: {back.reason}; {error}. Raise keep= to retain older checkpoints"
-            )
+            self._give_up(f"step {back.seen}: {back.reason}; {error}. {KEEP_MORE}")
         failpoint("rollback.opened")
         if back.suspects:
             self._try_elsewhere(back)
         self._careful_until = max(self._careful_until, back.seen)
         windows = [*self._planned, back.window] if back.window is not None else self._planned
-        self._planned = [window for window in windows if window.last > generation.plan.step]
+        self._planned = [window for window in windows if window.last > step]
         self._back = None
         self._distrusted = 0
         if context.exchange.rank == 0:
-            logger.warning(f"step {back.seen}: {back.reason}: back to step {generation.plan.step}")
+            logger.warning(f"step {back.seen}: {back.reason}: back to step {step}")
 
     def _try_elsewhere(self, back: _Pending) -> NoReturn:
         """If the failure follows the data, the launcher names the step as bad, and the next attempt
@@ -366,16 +366,11 @@ class AnomalyGuard:
         """
         context = self._context
         self.gave_up = True
-        context.launcher.report("leaves")
+        context.connections.launcher.report("leaves")
         is_suspect = context.exchange.rank in back.suspects
         if is_suspect:
             tell(Skippable(back.seen))
-        with as_step_lost(f"step {back.seen} is tried again"):
-            # The launcher may end this process as soon as a peer exits.
-            context.exchange.share(None, None)
-        if is_suspect:
-            raise FloatingPointError(back.reason)
-        raise StepLost(f"step {back.seen} is tried again: {back.reason}")
+        try_elsewhere(self._session, back.seen, back.reason, is_suspect=is_suspect)
 
     def _go_back_as_precaution(self) -> None:
         """Discard the steps that steering distrusts or, if no checkpoint is that old, those since
@@ -384,18 +379,9 @@ class AnomalyGuard:
         step = self._counters.step
         at_most = self._distrusted - 1
         self._distrusted = 0
-        self._checkpointer.note(
-            ROLLBACK.record(
-                step,
-                {
-                    "reason": "steering: a device has reported memory errors",
-                    "at_most": str(at_most),
-                },
-            )
-        )
         with as_step_lost(f"the run could not roll back from step {step}"):
             try:
-                self._session.recover(Rollback(at_most))
+                roll_back(self._session, step, at_most, DISTRUSTED, scans=False)
             except NoCheckpoint:
                 self._session.recover(Rollback(step))
 
@@ -407,24 +393,6 @@ class AnomalyGuard:
             if w not in known
         ]
         self._back = back
-
-    def _poison_anywhere(self, counters: Counters, found: str = "") -> str:
-        """Describe the non-finite state on the lowest rank that has any, or return "".
-
-        Costs one scan and two small gathers.
-        """
-        context = self._context
-        # A state_dict of the user's may raise.
-        mine = together(context.exchange, lambda: found or first_poison(context.pieces(counters)))
-        texts = context.exchange.share(mine, str)
-        return next(
-            (
-                f"{text} on rank {rank}" if not all(texts) else text
-                for rank, text in enumerate(texts)
-                if text
-            ),
-            "",
-        )
 
     def _give_up(self, why: str) -> NoReturn:
         self.gave_up = True

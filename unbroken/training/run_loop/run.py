@@ -35,20 +35,23 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options, configure
+from unbroken.training.live_state import LiveState, device_of
 from unbroken.training.rewind import Rewind
 from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
 from unbroken.training.run_loop.manual_update import ManualStepper, OwnUpdate
 from unbroken.training.run_loop.policies.base import FirstAttempt
 from unbroken.training.run_loop.policies.choose import choose_policy
+from unbroken.training.run_loop.reduction import RunReduction
 from unbroken.training.run_loop.step.micro import Batch
 from unbroken.training.schedulers import (
     check_interval,
     describe_scheduler,
     refuse_metric_schedulers,
 )
-from unbroken.training.session.context import RunContext, device_of
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.session import DriverHooks, Session
+from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt, left_by_error
 
@@ -104,7 +107,7 @@ class Run:
         resume: str | None = None,
         **options: Unpack[Options],
     ) -> None:
-        moments = {"process": SystemClock().monotonic()}
+        began_s = SystemClock().monotonic()
         use_exit_codes()
         self.model = model
         parts = Parts(
@@ -142,7 +145,12 @@ class Run:
         self._versions_left: Any = None
         self._session = Session(
             RunContext(
-                self._directory, config, self._state, self._source, device, self._clock, moments
+                self._directory,
+                config,
+                LiveState(self._state, self._source, device),
+                self._clock,
+                began_s=began_s,
+                reduction=RunReduction,
             ),
             DriverHooks(
                 enter=self._enter,
@@ -154,7 +162,7 @@ class Run:
         self._policy = choose_policy(self._session)
         first = self._policy.open()
         self._directory = (
-            self._session.context.directory if config.trial is None else self._directory
+            self._session.context.settings.directory if config.trial is None else self._directory
         )
         self._is_joining = first is not None  # the other ranks are already inside their loops
         if first is not None:
@@ -537,23 +545,23 @@ class Run:
                 "is incomplete"
             )
         if self._looping or self._epoch is not None:
-            self._session.checkpointer.want(milestone, wait)
+            self._session.checkpointer.request(SaveRequest(milestone=milestone, wait=wait))
         else:
             self._session.rescuer.forget_boundary()
             with self._session.heartbeat.within(Phase.SAVE):
-                self._session.checkpointer.save(milestone, wait)
+                self._session.checkpointer.save(SaveRequest(milestone=milestone, wait=wait))
 
     def _boundary(self) -> None:
         if self._boundary_open:
             self._boundary_open, last = False, self._at_end()
-            is_checked = last and self._session.checkpointer.can_store()
+            is_checked = last and self._session.can_store()
             if self._guard.finds_poison(
                 asked=is_checked or self._session.checkpointer.must_wait,
                 bad_norm=self._stepper.has_bad_norm(),
             ):
                 return
             if self._session.boundary(
-                self._stepper.rank_flags, last=last, put_off=self._stepper.was_skipped
+                self._stepper.flags, last=last, put_off=self._stepper.was_skipped
             ):
                 self._session.stop_and_exit()
         self._stepper.mark()
@@ -596,7 +604,7 @@ class Run:
         """Return True if replacements are ready, or only one step is left: the code after the loop
         needs all ranks.
         """
-        return self._stepper.rank_flags[0].regroup or self._at_end(steps_ahead=1)
+        return self._stepper.flags.regroup or self._at_end(steps_ahead=1)
 
     def _regroup(self) -> None:
         """Keep this process while ranks are lost or replaced. The policy decides how."""

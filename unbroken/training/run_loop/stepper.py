@@ -8,6 +8,7 @@ must not be saved.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -27,6 +28,7 @@ from unbroken.training.anomalies import Action
 from unbroken.training.batch_scaling import scale_learning_rates
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.flags import Flags
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Applied
 from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
 from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
@@ -37,7 +39,7 @@ from unbroken.training.run_loop.step.micro import Batch, Micro
 from unbroken.training.run_loop.step.reduce import Reduced
 from unbroken.training.run_loop.step.ring import RingUpdate
 from unbroken.training.run_loop.step.roles import Roles, roles_of
-from unbroken.training.run_loop.step.sharded import ShardedUpdate
+from unbroken.training.run_loop.step.sharded import ShardedUpdate, max_shards
 from unbroken.training.run_loop.step.undo import Undo
 from unbroken.training.run_loop.step.update import (
     Finished,
@@ -49,6 +51,7 @@ from unbroken.training.run_loop.step.update import (
 from unbroken.training.run_loop.verification.verifier import Verifier
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.session import Session
+from unbroken.training.settings import RunSettings
 
 
 class Stepper:
@@ -60,42 +63,49 @@ class Stepper:
         context = session.context
         counters = session.counters
         checkpointer = session.checkpointer
-        self._source = context.source
+        self._source = context.live.source
         self._policy = policy
         self._first = first
         self._counters = counters
         self._checkpointer = checkpointer
         self._guard = guard
         self._bad_steps = context.bad_steps
-        self._state = context.state
-        self._streams = context.state.streams
+        self._state = context.live.state
+        self._streams = context.live.state.streams
         self._exchange = context.exchange
-        self._heartbeat = context.watchdog.heartbeat
+        self._heartbeat = context.connections.watchdog.heartbeat
         self._is_ring = context.config.reduce == "ring"
         roles = roles_of(self._state, self._exchange)
-        interleave = context.interleave(roles.world_size)
+        interleave = _interleave(context.settings, context.live, roles.world_size)
         self._update = _make_update(context, roles, interleave, policy.options.continues)
-        self._shadows = ShadowCheck(context, checkpointer.integrity, self._update)
+        self._shadows = ShadowCheck(
+            context.connections, context.live, checkpointer.integrity, self._update
+        )
         self._sharded = self._update if isinstance(self._update, ShardedUpdate) else None
         self._update.optimizers.clipper = Clipper(
-            self._exchange if self._sharded else None, context.clip_version
+            self._exchange if self._sharded else None, context.settings.clip_version
         )
         self._lr_hooks = scale_learning_rates(
-            self._state.parts.optimizers.values(), context.lr_factor
+            self._state.parts.optimizers.values(), context.settings.lr_factor
         )
         self._undo = Undo(self._state.parts.extras)
         self._roles = roles
         rank = roles.rank
         world_size = roles.world_size
-        self._deal = self._regular = regular_deal(context.num_units, world_size, interleave)
+        self._deal = self._regular = regular_deal(
+            context.settings.num_units, world_size, interleave
+        )
         block = self._regular.units[rank]
         assert isinstance(block, range)
-        context.source.bind(units=context.num_units, block=block, rank=rank, world_size=world_size)
-        self._cursor = Cursor(context.source, block)
+        context.live.source.bind(
+            units=context.settings.num_units, block=block, rank=rank, world_size=world_size
+        )
+        self._cursor = Cursor(context.live.source, block)
         self._follow_deals()
         self._cursor.start(counters.step + 1, session.generation.loader_state)
         self._verifier = Verifier(
-            context,
+            context.connections,
+            context.live,
             checkpointer.integrity,
             guard.coverage,
             self._update,
@@ -115,7 +125,7 @@ class Stepper:
         self.is_inside = False
         self.is_whole = True
         self.is_own = False
-        self.rank_flags = [Flags()]
+        self.flags = Flags()
         self._finished: Finished | None = None
         self._scheduler_steps: list[Any] = []
         self.must_regroup = False
@@ -550,20 +560,13 @@ class Stepper:
 
     def _commit(self, applied: Applied, reduced: Reduced, now_s: float) -> None:
         self._bad_steps.computing = 0
-        self.rank_flags = [reduced.facts.flags]
+        self.flags = reduced.facts.flags
         self._was_skipped = bool(applied.reason)
-        self._count(applied)
+        self._counters.advance(applied)
         self._checkpointer.stepped(self._attempt, applied, now_s)
         self._policy.applied(self._counters.step, self._deal)
         self._first = FirstAttempt()
         self._attempt = 0
-
-    def _count(self, applied: Applied) -> None:
-        counters = self._counters
-        counters.step += 1
-        counters.samples += applied.num_samples
-        counters.applied += applied.status == "applied"
-        counters.skipped += applied.status == "skipped"
 
     def _refuse(self, error: ExchangeFailed) -> None:
         """Undo a step whose collective has failed, and ask the policy what follows.
@@ -597,19 +600,30 @@ class Stepper:
         self._streams.back()
 
 
+def _interleave(settings: RunSettings, live: LiveState, data_ranks: int) -> int:
+    """Return how many ranks deal units round-robin (see `blocks`).
+
+    Where a unit's data depends on its rank, the run keeps its deal.
+    """
+    grade = live.source.grade
+    if grade == "exact" or (grade == "order-only" and settings.stored_interleave):
+        return max_shards(live.state)
+    return math.gcd(settings.stored_interleave or 1, data_ranks)
+
+
 def _make_update(
     context: RunContext, roles: Roles, interleave: int, outlives_replicas: bool
 ) -> Update:
     common = (
-        context.state,
-        context.num_units,
+        context.live.state,
+        context.settings.num_units,
         context.exchange,
-        full_weight(context.source.facts(), context.num_units),
+        full_weight(context.live.source.facts(), context.settings.num_units),
     )
-    if context.config.reduce == "ring" and not context.state.is_sharded:
+    if context.config.reduce == "ring" and not context.live.state.is_sharded:
         return RingUpdate(*common)
-    per_host = ranks_per_host(context.nodes.groups, roles.degree)
-    if context.state.is_sharded:
+    per_host = ranks_per_host(context.connections.nodes.groups, roles.degree)
+    if context.live.state.is_sharded:
         return ShardedUpdate(
             *common,
             roles=roles,

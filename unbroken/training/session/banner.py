@@ -51,11 +51,11 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     The first rank of each node warns if its snapshots do not fit in memory.
     """
     plan = generation.plan
-    local = local_folder(context.directory, plan.run_id)
+    local = local_folder(context.settings.directory, plan.run_id)
     # After the job has run out of memory, the launcher has said why, and much may be free now.
     launch = tell(Ask())
     is_explained = launch is not None and launch.lacks_memory
-    warns = context.exchange.rank == context.nodes.first_rank and not is_explained
+    warns = context.exchange.rank == context.connections.nodes.first_rank and not is_explained
     if memory.disk_bytes and warns:
         logger.warning(
             f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, "
@@ -95,8 +95,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         context.has_logged_settings = True
         _log_settings(context, plan, memory, local)
     if plan.source == "fresh":
-        warn_of_unsaved_plateau(context.state.parts)
-    for note in (*plan.notes, *generation.notes, *context.state.notes):
+        warn_of_unsaved_plateau(context.live.state.parts)
+    for note in (*plan.notes, *generation.notes, *context.live.state.notes):
         logger.info(note)
     for difference in generation.differences:
         warnings.warn(
@@ -107,13 +107,13 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
 
 
 def _describe_start(context: RunContext, plan: Plan) -> str:
-    where = context.directory
+    where = context.settings.directory
     if context.config.lineage != MAIN_LINEAGE:
         where += f", lineage {context.config.lineage}"
     if plan.source == "fresh":
         return f"Starting a new run in {where}."
     source = "memory snapshot" if plan.source == "memory" else "checkpoint"
-    seconds = context.clock.monotonic() - context.moments["process"]
+    seconds = context.settings.clock.monotonic() - context.moments["process"]
     return f"Resumed from step {plan.step} ({source}) in {seconds:.1f} s. The run is in {where}."
 
 
@@ -122,7 +122,9 @@ def _why_repeated(context: RunContext, plan: Plan) -> str:
     # A missing explanation must not stop the restart.
     with contextlib.suppress(OSError, StoreError):
         _, tail = read_ends(
-            tier_at(context.directory, retry_s=0), context.config.lineage, plan.generation - 1
+            tier_at(context.settings.directory, retry_s=0),
+            context.config.lineage,
+            plan.generation - 1,
         )
         events = [record for record in tail if isinstance(record, EventRecord)]
     if any(event.name == ROLLBACK.name for event in events):
@@ -139,11 +141,11 @@ def _why_repeated(context: RunContext, plan: Plan) -> str:
 
 def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: str) -> None:
     config, disk = context.config, _judge_room(context, memory.state_bytes)
-    if context.is_followed:
+    if context.settings.is_followed:
         logger.info(_summary(context, memory))
     else:
         _log_details(context, plan, memory, disk)
-    if len(context.nodes.groups) > 1:
+    if len(context.connections.nodes.groups) > 1:
         logger.info(describe_peer_network())
     if config.is_paced:
         logger.info(
@@ -154,17 +156,17 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         logger.warning(strange)
     if config.copy_to:
         logger.info(told_copies(config, memory.state_bytes))
-    if local != context.directory:
+    if local != context.settings.directory:
         logger.info(f"local files, such as metrics.jsonl, are in {local}")
     if disk is not None and disk.remedy:
         logger.warning(f"{disk.name}: {disk.remedy}")
-    is_usual = context.source.grade == "exact" or (
-        context.is_followed and context.source.grade == "equal-world-size"
+    is_usual = context.live.source.grade == "exact" or (
+        context.settings.is_followed and context.live.source.grade == "equal-world-size"
     )
     if not is_usual:
         logger.warning(
             "exact resume is limited: "
-            f"{getattr(context.source, 'limit', '') or GRADES[context.source.grade]}"
+            f"{getattr(context.live.source, 'limit', '') or GRADES[context.live.source.grade]}"
         )
 
 
@@ -208,7 +210,7 @@ def _summary(context: RunContext, memory: MemoryPlan) -> str:
         text += f" ({size(context.exchange.device_bytes)} of it for a communicator)"
     if context.room is not None:
         text += f" and up to {size(_needs(context.config, memory.state_bytes).disk_bytes)} on disk"
-    if context.source.grade == "equal-world-size":
+    if context.live.source.grade == "equal-world-size":
         text += f". An exact resume needs the same number of ranks ({context.exchange.world_size})"
     if context.config.origins:
         text += f". Using {', '.join(context.config.origins)}"
@@ -217,20 +219,21 @@ def _summary(context: RunContext, memory: MemoryPlan) -> str:
 
 def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Finding | None) -> None:
     config, world_size = context.config, context.exchange.world_size
-    units = _count(context.num_units, "unit")
+    num_units = context.settings.num_units
+    units = _count(num_units, "unit")
     ranks = _count(world_size, "rank")
     threads = _count(plan.options["threads"], "thread")
     logger.info(f"generation {plan.generation}; {units} per step on {ranks}, {threads} each")
-    if (idle := world_size - context.num_units) > 0:
+    if (idle := world_size - num_units) > 0:
         logger.info(
-            f"{idle} of {world_size} ranks have nothing to compute: units={context.num_units} was "
+            f"{idle} of {world_size} ranks have nothing to compute: units={num_units} was "
             "fixed when the run was created"
         )
     logger.info(f"{config.interval}; {describe_memory(memory)}")
     if context.exchange.device_bytes:
         logger.info(
             f"communication buffers of unbroken take {size(context.exchange.device_bytes)} on "
-            f"{context.device}"
+            f"{context.settings.device}"
         )
     if config.origins:
         logger.info(", ".join(config.origins))

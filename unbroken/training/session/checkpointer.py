@@ -1,8 +1,10 @@
-"""Decide at each step boundary whether to take a snapshot, and serve the script's requests to save.
+"""Carry out what `snapshots/decision.py` chooses at each boundary, and serve requests to save.
 
-All ranks must choose the same boundaries. Each therefore sends `flags` with its step, and
-`boundary` decides from those of all ranks. `saver` takes the snapshots, `step_journal` journals the
-steps, and `ending` has the end of the run.
+    flags       what this rank knows goes out with the step
+    stepped     the step is journalled
+    boundary    decide from the flags of all ranks, then act
+
+`persistence.py` follows a snapshot until it is durable, and `ending.py` has the end of the run.
 """
 
 from __future__ import annotations
@@ -11,422 +13,600 @@ import contextlib
 import warnings
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from dataclasses import replace
+from functools import partial
+from typing import Any
 
+import torch
+
+from unbroken.agent.client import AgentClient, AgentLost
+from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
+from unbroken.core.events import SAVE_FAILED, SNAPSHOT_SKIPPED
+from unbroken.core.garbage import without_collections
 from unbroken.core.limits import DRAIN_TIMEOUT_S, LEAVE_WAIT_S, SLOT_WAIT_S
+from unbroken.core.log import logger
+from unbroken.core.messages import Plan
 from unbroken.core.os import boot_id
 from unbroken.core.ports import position
 from unbroken.core.records import EventRecord
-from unbroken.snapshot.capture.copying import Replicas
+from unbroken.core.step_point import StepPoint
+from unbroken.state.tree import Item
+from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.flags import Flags
-from unbroken.training.collectives.together import as_step_lost, together
-from unbroken.training.progress import Applied, Counters
+from unbroken.training.collectives.turned_off import REMEDY
+from unbroken.training.integrity.monitor import IntegrityMonitor
+from unbroken.training.progress import Applied
 from unbroken.training.session.context import RunContext
-from unbroken.training.session.ending import Ending
 from unbroken.training.session.generation import Generation, Handover, Owed
-from unbroken.training.session.saver import Saver
+from unbroken.training.session.interval_tuner import IntervalTuner
+from unbroken.training.session.persistence import Persistence
+from unbroken.training.session.replay import ReplayChecker
 from unbroken.training.session.step_journal import StepJournal
-from unbroken.training.snapshots.checkpoint_schedule import LongEvaluations
-from unbroken.training.snapshots.memory_plan import MemoryPlan
-
-
-class SaveRequest(NamedTuple):
-    """The arguments of a `Checkpointer.save` that waits for the next boundary."""
-
-    milestone: bool
-    wait: bool
-    explicit: bool
-
-
-_AFTER_OWN_SAVE = SaveRequest(milestone=False, wait=False, explicit=False)
-"""What an integration asks for when its trainer has saved a checkpoint of its own."""
+from unbroken.training.snapshots.decision import (
+    Action,
+    BoundaryState,
+    SaveRequest,
+    Snapshot,
+    decide,
+    takes_early_snapshot,
+)
+from unbroken.training.snapshots.memory_plan import MemoryPlan, future_moments
+from unbroken.training.snapshots.memory_policy import MemoryPolicy
+from unbroken.training.snapshots.outline import Outline
+from unbroken.training.snapshots.protection import NO_MEMORY, UNSTORABLE, Protection
+from unbroken.training.snapshots.slot_planning import plan_slots
+from unbroken.training.snapshots.slot_pool import SlotPool
+from unbroken.training.snapshots.snapshotter import Snapshotter, Taken
+from unbroken.training.snapshots.trailing import NO_RECORD, BoundaryRecord, Recorded
 
 
 class Checkpointer:
     """Saves one session's state. All ranks make the same calls at the same boundaries.
 
-    `flags` and `stepped` cost about 50 us of host time per step. `boundary` polls the socket, and
-    on snapshot steps traverses and copies the state once. `reattach` opens a generation with
-    another agent, and keeps the live state.
+    Args:
+        reattach: Opens a generation with another agent, and keeps the live state.
 
     Attributes:
-        memory: The snapshots that are not persisted.
+        requested: The save that waits for the next boundary.
+        trainer_saves: The last steps after which the trainer has saved a checkpoint of its own.
+        has_slots: False between a regrouping and the next snapshot.
+        is_stopping: A stop was requested at the last boundary, so time is short.
     """
 
     def __init__(
         self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]
     ) -> None:
+        settings = context.settings
+        connections = context.connections
+        plan = generation.plan
+        counters = generation.counters
         self._context = context
-        self._counters = generation.counters
-        self._clock = context.clock
+        self._counters = counters
+        self._clock = settings.clock
         self._is_first_rank = context.exchange.rank == 0
 
-        saver = self._saver = Saver(context, generation, reattach)
-        self._steps = StepJournal(context, generation, saver)
-        self._ending = Ending(context, self._counters, saver, self._steps)
-        self._schedule = saver.schedule
-        self._snapshots = saver.snapshots
-        self._tuner = saver.tuner
-        self.memory = saver.memory
-        self.reporter = saver.reporter
-        self.integrity = saver.integrity
-        self.protection = saver.protection
+        self.journal = StepJournal(context, generation)
+        self.snapshots = _snapshotter_for(context, plan)
+        self.protection = Protection(settings, connections, plan.step)
+        context.saving.on_off = lambda why: self.protection.reject(counters.step + 1, why, REMEDY)
+        self.persistence = Persistence(
+            connections, counters, self.snapshots, self.journal, self.protection, reattach=reattach
+        )
+        self.integrity = IntegrityMonitor(
+            settings, connections, context.live, plan, counters, journal=self.journal.write
+        )
+        self.tuner = IntervalTuner(
+            settings,
+            connections,
+            plan,
+            counters,
+            journal=self.journal.write,
+            began_s=context.moments["process"],
+        )
+        self._schedule = self.tuner.schedule
+        self._memory = MemoryPolicy(
+            settings,
+            connections,
+            self.snapshots,
+            counters.step,
+            is_sharded=context.live.state.is_sharded,
+        )
+        self._replay: ReplayChecker | None = None
+        if context.config.replay is not None:
+            self._replay = ReplayChecker(settings, connections, context.live, generation)
 
-        self.evaluations = LongEvaluations()
+        self.requested: SaveRequest | None = None
         self.trainer_saves: deque[int] = deque(maxlen=16)
-        """The last steps after which the trainer has saved a checkpoint of its own."""
+        self.has_slots = True
+        self.is_stopping = False
+        self._outline: Outline | None = None
+        self._outlined_generation = -1
         self._milestone_step = -1
-        self._repeated_step = generation.plan.step if generation.plan.early else -1
-        self._wanted: SaveRequest | None = None
+        self._repeated_step = plan.step if plan.early else -1
 
     @property
     def generation(self) -> int:
         """The generation in progress."""
-        return self._saver.plan.generation
-
-    @property
-    def counters(self) -> Counters:
-        """The progress of the loop."""
-        return self._counters
-
-    @property
-    def replicas(self) -> Replicas:
-        """The ranks of this node that share the staging with this one."""
-        return self._snapshots.replicas
+        return self.journal.plan.generation
 
     @property
     def num_unsaved(self) -> int:
         """Steps applied since the newest snapshot."""
-        return self._saver.num_unsaved
-
-    def reserve(self, gradient_bytes: int) -> MemoryPlan:
-        """See `Saver.reserve`."""
-        return self._saver.reserve(gradient_bytes)
-
-    def start(self) -> None:
-        """See `StepJournal.start`."""
-        self._steps.start()
-
-    # Each step: flags, stepped, boundary
-
-    def flags(self, stop: bool) -> Flags:
-        """Return the flags to send with the next step.
-
-        Rank 0 schedules snapshots one step ahead, to avoid an extra collective.
-        """
-        context = self._context
-        link = context.link
-        context.saving.call(self.memory.collect)
-        is_due, is_slow = self._plan_ahead()
-
-        # The terms take a pass over the fingerprints if these are new, which is part of the last
-        # snapshot's cost.
-        began_s = self._clock.monotonic()
-        snapshot_sum, replica_sum = self.integrity.terms(self._snapshots.fingerprints)
-        hidden = self._snapshots.take_hidden_cost()
-        self.memory.schedule.add_hidden(
-            hidden.delay_s + self._clock.monotonic() - began_s, hidden.cpu_s
-        )
-
-        steering = self._tuner.steering
-        return Flags(
-            stop=stop,
-            snapshot_next=self._is_first_rank and is_due,
-            agent_lost=link.lost is not None,
-            poisoned=link.poisoned_step,
-            snapshot_sum=snapshot_sum,
-            replica_sum=replica_sum,
-            verify_ppm=steering.verify_ppm if steering else 0,
-            distrusted=steering.distrusted if steering else 0,
-            memory_deferred=context.saving.is_off or not self.memory.is_ready(),
-            memory_missing=self.memory.is_missing,
-            early_deferred=context.saving.is_off or not self.memory.is_ready_early(),
-            storage_slow=self._is_first_rank and is_slow,
-        )
-
-    def _plan_ahead(self) -> tuple[bool, bool]:
-        """Return whether a snapshot will be due at the boundary after the coming one, and whether
-        storage is slow.
-        """
-        boundary = self._counters.step + 2
-        link = self._context.link
-
-        # A write that has just ended may lengthen the interval. The agent reports it before it
-        # releases the slot, so poll second.
-        is_writing = self._snapshots.is_writing()
-        if (
-            self._is_first_rank
-            and self._context.config.is_paced
-            and self._schedule.due_after(boundary)
-        ):
-            link.poll()
-            self._pace()
-
-        is_slow = self._tuner.is_slow(is_writing=is_writing)
-        is_due = self._schedule.due_after(boundary)
-        if not is_due and not is_slow:
-            is_due = self.evaluations.expected_after(boundary)
-        if is_due and self._tuner.must_wait(is_writing=is_writing):
-            is_due = False
-
-        # Both calls consume a request, so neither may be skipped.
-        is_requested = link.take_snapshot_request()
-        is_steered = self._tuner.steer()
-        is_due = is_due or is_requested or is_steered
-
-        if self._schedule.is_behind:
-            is_due = self._schedule.catch_up(is_due, self._snapshots.has_room())
-        return is_due, is_slow
-
-    def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
-        """See `StepJournal.stepped`."""
-        self._steps.stepped(attempt, applied, now_s)
-
-    def before_evaluation(self, rank_flags: list[Flags]) -> None:
-        """Take an early snapshot if all ranks can afford one. Uses no collective."""
-        if not any(flags.early_deferred or flags.agent_lost for flags in rank_flags):
-            self._saver.snapshot_in_memory(early=True)
-
-    def boundary(self, rank_flags: list[Flags], *, last: bool, put_off: bool = False) -> bool:
-        """Take a snapshot if one is due.
-
-        Call on all ranks. Returns True if any rank requested a stop.
-
-        Args:
-            rank_flags: The ranks' flags for the step just applied.
-            last: No step follows.
-            put_off: Postpone a periodic snapshot to the next boundary.
-
-        Raises:
-            Refused: As `stepped` does.
-            StepLost: A rank was lost, and this step had to be saved.
-        """
-        step = self._counters.step
-
-        # The trainer has just used the slow storage, and has a checkpoint of this step.
-        if self._wanted == _AFTER_OWN_SAVE and any(flags.storage_slow for flags in rank_flags):
-            self._wanted = None
-
-        # Note both now, because `_boundary` consumes the request and may then fail.
-        is_needed = last or self.must_wait or any(flags.stop for flags in rank_flags)
-        wants_milestone = self._wanted is not None and self._wanted.milestone
-        if self._context.config.is_milestone(step) or wants_milestone:
-            self._milestone_step = step
-
-        try:
-            return self._boundary(rank_flags, last=last, put_off=put_off)
-        except ExchangeFailed as error:
-            if not self._context.policy.continues:
-                raise
-            self._context.exchange.abandon()  # the next step fails, and the survivors regroup
-            if is_needed:
-                raise StepLost(f"step {step} could not be saved: {error}") from error
-            self._schedule.due = True
-            return False
-
-    def _boundary(self, rank_flags: list[Flags], *, last: bool, put_off: bool) -> bool:
-        saver = self._saver
-        step = self._counters.step
-        if saver.replay is not None:
-            saver.replay.boundary(self._counters)
-            put_off = put_off or saver.is_passed_by_replay
-        self._hear_agent()
-
-        stop = any(flags.stop for flags in rank_flags)
-        is_agent_lost = any(flags.agent_lost for flags in rank_flags)
-        is_first = step == 0
-        is_final = stop or last
-        milestone = self._context.config.is_milestone(step)
-        is_urgent = is_final or milestone or self._wanted is not None
-        is_memory_due = self.memory.is_due(rank_flags)
-        self._schedule.due |= self.integrity.take_snapshot_request()
-
-        # The ranks meet at this boundary anyway, so compare the replicas before their state is
-        # saved.
-        if is_final or self.must_wait:
-            with contextlib.suppress(ExchangeFailed):
-                self.integrity.compare_at_boundary()
-
-        # A lost agent is replaced only when there is something for it to persist.
-        if is_agent_lost and (is_urgent or self._schedule.due):
-            saver.reattach()
-
-        if self._wanted is not None:
-            self.save_wanted(milestone=milestone)
-        elif is_urgent:
-            saver.snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S)
-        elif is_first or (self._schedule.due and not put_off):
-            wait_s = SLOT_WAIT_S if self._schedule.is_behind else LEAVE_WAIT_S
-            saver.snapshot(milestone=False, wait_s=wait_s, overlap=not is_first)
-        elif is_memory_due and not put_off and not is_agent_lost:
-            saver.snapshot_in_memory()
-
-        if is_final and not is_agent_lost:
-            self._ending.replace_lost_agent(milestone, wait=not stop, may_defer=True)
-
-        # No flags have travelled before the first step of a process, so the schedule keeps its own
-        # first decision.
-        if not is_first and step != self._repeated_step:
-            is_postponed = self._schedule.due and put_off
-            self._schedule.due = rank_flags[0].snapshot_next or is_postponed
-
-        self._ending.was_asked = stop
-        self.protection.review(step, last=last)
-        self.protection.stop_if_asked()
-        return stop
-
-    def _hear_agent(self) -> None:
-        """Take in what has become of the earlier snapshots."""
-        self._context.link.poll()
-        self._saver.settle(wait=False)
-        self._context.saving.call(self._snapshots.give_back_memory)
-        self._context.recording.call(self._report)
-        self._pace()
-
-    def _report(self) -> None:
-        self.reporter.send(self._saver.journal, self._counters.step, wait=False)
-        self.reporter.committed(self._context.link.committed)
-        if self._is_first_rank:
-            self._saver.grace.review(self._context.link.committed, self._tuner.timings)
-
-    def _pace(self) -> None:
-        self._tuner.pace(self._saver.grace.growth, self.generation)
-
-    def pass_over(self, rank_flags: list[Flags]) -> None:
-        """Leave out a boundary at which the ranks could not meet.
-
-        A snapshot that was due is taken at the next one.
-        """
-        self._schedule.due |= rank_flags[0].snapshot_next
-
-    # Saves on request
-
-    @property
-    def wanted(self) -> SaveRequest | None:
-        """The save that was requested for the next boundary."""
-        return self._wanted
+        return self._counters.step - max(0, self.snapshots.saved_step)
 
     @property
     def must_wait(self) -> bool:
         """True if the next boundary waits until its snapshot is durable."""
-        return self._wanted is not None and self._wanted.wait
+        return self.requested is not None and self.requested.wait
 
-    def want(self, milestone: bool, wait: bool, *, explicit: bool = True) -> None:
-        """Request a save at the next boundary. See `save` for the arguments."""
-        if not explicit:
-            self.trainer_saves.append(self._counters.step)
-        before = self._wanted or SaveRequest(False, False, False)
-        self._wanted = SaveRequest(
-            milestone or before.milestone, wait or before.wait, explicit or before.explicit
-        )
+    @property
+    def is_milestone(self) -> bool:
+        """True if the current step is to become a milestone."""
+        is_requested = self.requested is not None and self.requested.milestone
+        return is_requested or self._context.config.is_milestone(self._counters.step)
 
-    def save_wanted(self, *, milestone: bool = False) -> None:
-        """Serve the request of `want`, if there is one."""
-        wanted = self._wanted
-        self._wanted = None
-        if wanted is not None:
-            self.save(wanted.milestone or milestone, wanted.wait, explicit=wanted.explicit)
+    @property
+    def _link(self) -> AgentClient:
+        return self._context.connections.link
 
-    def save_wanted_late(self) -> None:
-        """Serve a request that came after the step's boundary, when the state may have changed
-        since.
+    @property
+    def _is_passed_by_replay(self) -> bool:
+        """True at the steps that `unbroken materialize` only passes through."""
+        return self._replay is not None and not self._replay.keeps(self._counters.step)
+
+    def reserve(self, gradient_bytes: int) -> MemoryPlan:
+        """Divide the staging among the ranks of this node, plan its memory, and get the slots.
+
+        Call on all ranks.
         """
-        wanted = self._wanted
-        if wanted is None or self.num_unsaved:
-            self.save_wanted()
-            return
-
-        # A step has only one state root, so it cannot be saved again as a milestone. The next step
-        # becomes one instead.
-        if not wanted.milestone:
-            self._wanted = None
-        self.save(False, wanted.wait)
-
-    def save(self, milestone: bool, wait: bool, *, explicit: bool = True) -> None:
-        """Save now; with `wait`, return when it is durable or raise SaveFailed.
-
-        All ranks call it, and an agent that dies meanwhile is replaced, once. Cost of that with
-        `wait`: two small gathers. An `explicit` save is the script's own, and raises TypeError for
-        a value that cannot be stored.
-        """
-        if self._saver.is_passed_by_replay:
-            return
-
-        # A rank whose save has failed still takes part in the vote on the agent, or the others
-        # would wait for it.
-        failure: SaveFailed | None = None
-        try:
-            self._save_once(milestone, wait, explicit)
-        except SaveFailed as error:
-            failure = error
-
-        if wait and self._saver.replaces_agent():
-            self._save_once(milestone, wait, explicit)
-        elif failure is not None:
-            raise failure
-
-    def _save_once(self, milestone: bool, wait: bool, explicit: bool) -> None:
-        is_taken = self._saver.snapshot(
-            milestone=milestone, wait_s=DRAIN_TIMEOUT_S, explicit=explicit
-        )
-        if not wait:
-            return
-        # On all ranks, also those that have no snapshot.
-        is_incomplete = self._saver.drops_incomplete_snapshot()
-        if is_incomplete or not is_taken:
-            raise SaveFailed(
-                f"no snapshot of step {self._counters.step} could be taken, see the warning; "
-                "older checkpoints are untouched"
+        context = self._context
+        items = context.live.stored_pieces(self._counters)
+        announce_saves_to(
+            lock_path(
+                context.settings.directory,
+                context.config.lineage,
+                context.connections.nodes.first_rank,
             )
-        self._saver.wait_for_pending(DRAIN_TIMEOUT_S)
+        )
 
-    # Metrics and events
+        future = []
+        if self._counters.step == 0:
+            parts = context.live.state.parts
+            future = future_moments(parts.optimizers.values(), parts.engines.values())
+        self.tuner.grace.expect(items, future)
+        plan = plan_slots(
+            context.settings, context.connections, items, future, gradient_bytes=gradient_bytes
+        )
+        self.snapshots.reserve(plan, items)
+        self.integrity.load()
+        return plan.memory
+
+    # Each step
+
+    def flags(self, stop: bool) -> Flags:
+        """Return the flags to send with the next step.
+
+        Rank 0 schedules checkpoints one step ahead, to avoid an extra collective.
+        """
+        saving = self._context.saving
+        saving.call(self._collect_trailed)
+        outlook = self.tuner.look_ahead(self.snapshots.slots, self.generation)
+
+        # The terms take a pass over the fingerprints if these are new, which is part of the last
+        # snapshot's cost.
+        began_s = self._clock.monotonic()
+        snapshot_sum, replica_sum = self.integrity.terms(self.snapshots.fingerprints)
+        hidden = self.snapshots.take_hidden_cost()
+        terms_s = self._clock.monotonic() - began_s
+        self._memory.schedule.add_hidden(hidden.delay_s + terms_s, hidden.cpu_s)
+
+        steering = self.tuner.steering
+        return Flags(
+            stop=stop,
+            snapshot_next=self._is_first_rank and outlook.is_checkpoint_due,
+            agent_lost=self._link.lost is not None,
+            poisoned=self._link.poisoned_step,
+            snapshot_sum=snapshot_sum,
+            replica_sum=replica_sum,
+            verify_ppm=steering.verify_ppm if steering else 0,
+            distrusted=steering.distrusted if steering else 0,
+            memory_deferred=saving.is_off or not self._memory.is_ready(),
+            memory_missing=self._memory.is_missing,
+            early_deferred=saving.is_off or not self._memory.is_ready_early(),
+            storage_slow=self._is_first_rank and outlook.is_storage_slow,
+        )
+
+    def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
+        """Journal a step that all ranks applied.
+
+        Raises Refused if a step of `unbroken materialize` differs from its record.
+        """
+        if self._replay is not None:
+            self._replay.stepped(self._counters.step, applied, self._context.exchange.world_size)
+        self.tuner.stepped(now_s)
+        self.journal.stepped(attempt, applied, now_s)
 
     def log(self, metrics: Mapping[str, Any]) -> None:
         """Log metrics for the step just completed.
 
         Raises RuntimeError if that step has already been saved.
         """
-        if self._saver.has_saved_step:
+        if self.persistence.has_saved_step:
             raise RuntimeError(
                 f"step {self._counters.step} has been saved already: call run.log() before "
                 "run.save()"
             )
-        self._context.recording.call(lambda: self.reporter.add(self._counters.step, metrics))
+        self.journal.log(metrics)
 
-    def journal_metrics(self) -> None:
-        """See `Saver.journal_metrics`."""
-        self._saver.journal_metrics()
+    def before_evaluation(self, flags: Flags, record: BoundaryRecord) -> None:
+        """Take an early snapshot if all ranks can afford one. Uses no collective."""
+        self._take_in(record)
+        if takes_early_snapshot(flags):
+            self._snapshot_in_memory(record, early=True)
 
-    def note(self, event: EventRecord, *, is_last: bool = False) -> None:
-        """Journal an event.
+    def boundary(
+        self, flags: Flags, record: BoundaryRecord = NO_RECORD, *, last: bool, put_off: bool = False
+    ) -> bool:
+        """Take a snapshot if one is due. Returns True if any rank has requested a stop.
 
-        With `is_last`, all ranks exit at this boundary after making its snapshot durable.
+        See `Session.boundary` for the arguments.
+
+        Raises:
+            Refused: As `stepped` does.
+            StepLost: A rank was lost, and this step had to be saved.
         """
-        self._saver.journal.event(event)
-        if not is_last:
-            return
-        milestone = self._context.config.is_milestone(event.step)
-        if self._ending.replace_lost_agent(milestone, wait=True):
-            self._saver.journal.event(event)  # repeat it in the new agent's journal
+        step = self._counters.step
+        self._observe(flags, record)
+        state = BoundaryState(
+            step,
+            is_checkpoint_due=self._schedule.due,
+            snapshot_every=self._context.config.snapshot_every,
+            is_milestone=self._context.config.is_milestone(step),
+            is_last=last,
+            is_put_off=put_off or self._is_passed_by_replay,
+            has_flags=step not in (0, self._repeated_step),
+        )
+        action = decide(state, flags, self.requested)
+        try:
+            self._act(action, record)
+        except ExchangeFailed as error:
+            if not self._context.settings.policy.continues:
+                raise
+            self._context.exchange.abandon()  # the next step fails, and the survivors regroup
+            if last or action.stops or action.request.wait:
+                raise StepLost(f"step {step} could not be saved: {error}") from error
+            self._schedule.set_due(True)
+            return False
+        self.protection.review(step, last=last)
+        self.protection.stop_if_asked()
+        return action.stops
 
-    def record(self, event: EventRecord) -> None:
-        """Journal an event with its step, even while detached."""
-        self._saver.journal.record(event)
+    def _observe(self, flags: Flags, record: BoundaryRecord) -> None:
+        """Take in the step record, and what has become of the earlier snapshots."""
+        self._take_in(record)
+        if self._replay is not None:
+            self._replay.boundary(self._counters)
+        self._link.poll()
+        self.persistence.settle(wait=False)
+        self._context.saving.call(self.snapshots.give_back_memory)
+        self._context.recording.call(self._report)
+        self.tuner.pace(self.generation)
+        if flags.memory_missing:
+            self.snapshots.slots.mark_incomplete(self._memory.point.step)
+        self._memory.reached_boundary(self._counters.step, record)
+        if self.integrity.take_snapshot_request():
+            self._schedule.set_due(True)
+
+    def _act(self, action: Action, record: BoundaryRecord) -> None:
+        step = self._counters.step
+        if action.request.milestone:  # it is owed even if a rank is lost below
+            self._milestone_step = step
+        if action.compares_replicas:
+            with contextlib.suppress(ExchangeFailed):
+                self.integrity.compare_at_boundary()
+        if action.replaces_agent:
+            self.persistence.reattach()
+
+        self.requested = None
+        match action.snapshot:
+            case Snapshot.REQUIRED:
+                self.save(action.request)
+            case Snapshot.PERIODIC:
+                wait_s = SLOT_WAIT_S if self._schedule.is_behind else LEAVE_WAIT_S
+                self.snapshot(milestone=False, wait_s=wait_s, overlap=step > 0)
+            case Snapshot.MEMORY:
+                self._snapshot_in_memory(record)
+
+        if action.checks_agent:
+            if not action.stops:  # a stop is journalled before that wait
+                self.persistence.drops_incomplete_snapshot()
+                self.persistence.await_outcome(self.patience_s(DRAIN_TIMEOUT_S))
+            self._saves_with_new_agent()
+        self._schedule.set_due(action.is_next_due)
+        self.is_stopping = action.stops
+
+    def pass_over(self, flags: Flags) -> None:
+        """Leave out a boundary at which the ranks could not meet.
+
+        A snapshot that was due is taken at the next one.
+        """
+        self._schedule.set_due(self._schedule.due or flags.snapshot_next)
+
+    def _take_in(self, record: BoundaryRecord) -> None:
+        if record.outline is not None:
+            self._outline = record.outline
+            self._outlined_generation = self.generation
+        self._memory.schedule.charge(record.cost_s)
+
+    def _report(self) -> None:
+        self.journal.report()
+        if self._is_first_rank:
+            self.tuner.grace.review(self._link.committed, self.tuner.timings)
+
+    # Saves on request
+
+    def request(self, request: SaveRequest) -> None:
+        """Save at the next boundary."""
+        if not request.explicit:
+            self.trainer_saves.append(self._counters.step)
+        self.requested = request.merged(self.requested)
+
+    def save_requested_late(self) -> None:
+        """Serve a request that came after the step's boundary. The state may have changed since."""
+        request = self.requested
+        if request is None:
+            return
+        # A step has only one state root, so it cannot be saved again as a milestone. The next step
+        # becomes one instead.
+        if self.num_unsaved or not request.milestone:
+            self.requested = None
+        self.save(request if self.num_unsaved else SaveRequest(wait=request.wait))
+
+    def save(self, request: SaveRequest) -> None:
+        """Save now. With `wait`, an agent that dies meanwhile is replaced once."""
+        if self._is_passed_by_replay:
+            return
+
+        # A rank whose save has failed still takes part in the vote on the agent, or the others
+        # would wait for it.
+        failure: SaveFailed | None = None
+        try:
+            self._save_once(request)
+        except SaveFailed as error:
+            failure = error
+
+        if request.wait and self.persistence.replaces_agent():
+            self._save_once(request)
+        elif failure is not None:
+            raise failure
+
+    def _save_once(self, request: SaveRequest) -> None:
+        is_taken = self.snapshot(
+            milestone=request.milestone, wait_s=DRAIN_TIMEOUT_S, explicit=request.explicit
+        )
+        if not request.wait:
+            return
+        # On all ranks, also those that have no snapshot.
+        is_incomplete = self.persistence.drops_incomplete_snapshot()
+        if is_incomplete or not is_taken:
+            raise SaveFailed(
+                f"no snapshot of step {self._counters.step} could be taken, see the warning; "
+                "older checkpoints are untouched"
+            )
+        self.persistence.wait_for_pending(DRAIN_TIMEOUT_S)
+
+    # Snapshots for storage
+
+    @without_collections()
+    def snapshot(
+        self, *, milestone: bool, wait_s: float, explicit: bool = False, overlap: bool = False
+    ) -> bool:
+        """Take a snapshot that is to be persisted.
+
+        Returns True if this step is now in memory or durable.
+
+        Args:
+            milestone: Retention never removes its checkpoint.
+            wait_s: How long to wait for a free slot.
+            explicit: The script has asked for it, and gets the TypeError for a value that cannot be
+                stored.
+            overlap: The copy may continue in the background.
+        """
+        # Attaching needs all ranks, so it stays outside the part that one rank may turn off.
+        self.attach_group()
+        capture = partial(
+            self._capture, milestone=milestone, wait_s=wait_s, explicit=explicit, overlap=overlap
+        )
+        return bool(self._context.saving.call(capture))
+
+    def _capture(self, *, milestone: bool, wait_s: float, explicit: bool, overlap: bool) -> bool:
+        if not self.has_slots:
+            return False
+
+        # A background copy of this very step may still fail, so its outcome comes first.
+        self.persistence.settle(wait=True)
+        if self.persistence.has_saved_step and not milestone:
+            return True
+        if self._is_passed_by_replay:
+            return False
+
+        # The checkpoint covers the journal up to its snapshot, and retention may need the step's
+        # metrics.
+        self.journal.flush_metrics()
+        began_s = self._clock.monotonic()
+        num_unsaved = self.num_unsaved
+        is_cautious = not overlap and not self.integrity.is_compared
+        try:
+            pieces = self._context.live.stored_pieces(self._counters, cautious=is_cautious)
+        except TypeError as error:
+            if explicit:
+                raise
+            self._report_unstorable(error)
+            return False
+
+        taken = self.snapshots.take(
+            pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap
+        )
+        if taken is None:
+            self._report_skipped()
+            return False
+
+        if self._schedule.is_overdue and self._is_first_rank:
+            logger.warning(
+                f"storage is too slow for lose_at_most: {num_unsaved} steps were at risk "
+                f"before step {taken.step}"
+            )
+        self._schedule.saved()
+        self._account(taken, began_s)
+        return True
+
+    def _report_unstorable(self, error: TypeError) -> None:
+        """Something that cannot be stored has come into the state since the start."""
+        step = self._counters.step
+        warnings.warn(
+            f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=5
+        )
+        self.journal.note(SAVE_FAILED.record(step, {"reason": str(error)}))
+        self.protection.reject(step, str(error), UNSTORABLE)
+
+        # A new agent does not have the earlier snapshot, so the end of the run must not wait for
+        # it.
+        if self.snapshots.saved_step < 0:
+            self.snapshots.stop_expecting()
+
+    def _report_skipped(self) -> None:
+        step = self._counters.step
+        self.journal.note(SNAPSHOT_SKIPPED.record(step, {}))
+
+        # Without an agent, neither memory nor storage is to blame. Either report may be the send
+        # that finds it lost.
+        if self._link.lost is None and self.snapshots.error:
+            self.protection.reject(step, self.snapshots.error, NO_MEMORY)
+        if self._link.lost is None and not self.snapshots.slots.has_room():
+            self._schedule.missed()
+
+    def _account(self, taken: Taken, began_s: float) -> None:
+        """Journal a snapshot, and charge its stall, which includes the walk over the state."""
+        stall_s = self._clock.monotonic() - began_s
+        self.journal.captured(replace(taken, stall_s=stall_s))
+        if taken.size_bytes:  # else a memory snapshot of this step was promoted, at no cost
+            self._memory.schedule.took(taken.step, stall_s - taken.setup_s)
+        self.tuner.saved(stall_s, self.generation)
+
+    # Snapshots that stay in memory
+
+    @without_collections()
+    def _snapshot_in_memory(self, record: BoundaryRecord, *, early: bool = False) -> None:
+        if self.journal.is_detached:  # the other replicas are the copies meanwhile
+            return
+        self.attach_group()
+        point = StepPoint.of(self._counters.step, early=early)
+        self._context.saving.call(partial(self._capture_in_memory, point, record.recorded))
+
+    def _capture_in_memory(self, point: StepPoint, recorded: Recorded | None) -> None:
+        self.persistence.settle(wait=True)
+        if self.persistence.has_saved_step or point == self._memory.point:
+            return
+        began_s = self._clock.monotonic()
+        self.journal.flush_metrics()
+        self._collect_trailed()
+        self._memory.begin(point)
+        if not self.snapshots.has_spare_slot():
+            return
+        if recorded is not None and self._memory.prefers_trailing():
+            self._trail(point, recorded, began_s)
+        else:
+            self._copy_now(point, began_s)
+
+    def _trail(self, point: StepPoint, recorded: Recorded, began_s: float) -> None:
+        digest = self.integrity.prepare
+        is_polite = self._memory.cores.exist()
+        try:
+            if self.snapshots.trail(recorded, digest, is_polite=is_polite, early=point.early):
+                self._memory.began_trailing(self._clock.monotonic() - began_s)
+        except AgentLost:  # the next step reports it
+            pass
+        except (UnbrokenError, torch.OutOfMemoryError) as error:
+            self._memory.could_not_trail(error)
+
+    def _collect_trailed(self) -> None:
+        trailing = self.snapshots.take_trailed()
+        if trailing is not None and (taken := self._memory.trailed(trailing)):
+            self.journal.captured(taken)
+
+    def _copy_now(self, point: StepPoint, began_s: float) -> None:
+        try:
+            pieces = self._outlined_pieces() or self._context.live.stored_pieces(self._counters)
+        except TypeError as error:  # the next checkpoint reports what cannot be stored
+            self._memory.missed(str(error))
+            return
+        taken = self.snapshots.take(
+            pieces,
+            point.step,
+            milestone=False,
+            wait_s=0,
+            # An evaluation may swap the weights, and a failed overlap would end all overlapping.
+            overlap=not point.early,
+            memory_only=True,
+            early=point.early,
+        )
+        if taken is None:
+            self._memory.missed(self.snapshots.error)
+            return
+        stall_s = self._clock.monotonic() - began_s
+        self.journal.captured(replace(taken, stall_s=stall_s))
+        self._memory.took(stall_s - taken.setup_s)
+
+    def _outlined_pieces(self) -> list[Item]:
+        """Return the pieces without a traversal, or none if there is no current outline."""
+        # An outline holds the metadata of its generation.
+        outline = self._outline if self._outlined_generation == self.generation else None
+        if outline is None or not outline.is_current(outline.optimizer_values()):
+            self._outline = None
+            return []
+        return outline.snapshot(outline.moving(self._counters))
+
+    # The last boundary
+
+    def patience_s(self, timeout_s: float) -> float:
+        """Return how long the end of the loop may still wait for the last write.
+
+        A script with its own loop has more to do after it.
+        """
+        can_defer = self._context.settings.is_followed and self._context.config.is_paced
+        if self.is_stopping or not can_defer:
+            return timeout_s
+        return min(timeout_s, self.tuner.time_until_slow_s())
+
+    def stopped(self, event: EventRecord) -> None:
+        """Journal a stop, and wait until the snapshot of its boundary is durable."""
+        self.journal.note(event)
+        self.persistence.drops_incomplete_snapshot()
+        self.persistence.await_outcome(DRAIN_TIMEOUT_S)
+        if self._saves_with_new_agent():
+            self.journal.note(event)
+
+    def _saves_with_new_agent(self) -> bool:
+        """Save the final step again and return True, if any rank's agent has died."""
+        self._link.poll()
+        if not self.persistence.replaces_agent():
+            return False
+        is_milestone = self._context.config.is_milestone(self._counters.step)
+        self.snapshot(milestone=is_milestone, wait_s=DRAIN_TIMEOUT_S)
+        return True
 
     # From one checkpointer to the next
 
     def owed(self) -> Owed:
         """Return the snapshots that this rank does not know to be complete."""
-        saver = self._saver
         step = self._counters.step
-        link = self._context.link
+        link = self._link
         link.poll()
         is_open = (
-            saver.has_saved_step
-            and saver.pending is not None
+            self.persistence.has_saved_step
+            and self.snapshots.pending is not None
             and not link.has_committed(step, milestone=False)
         )
         is_periodic = self._schedule.due or self._schedule.is_overdue or is_open
@@ -434,14 +614,10 @@ class Checkpointer:
         return Owed(is_periodic, is_milestone)
 
     def handover(self) -> Handover:
-        """Return what the next checkpointer needs, on this rank or on one that receives
-        its state.
-        """
-        saver = self._saver
-        saver.journal_metrics()
+        """Return what the next checkpointer needs, here or on a rank that receives the state."""
         return Handover(
-            saver.journal.backlog,
-            saver.saved_step,
+            self.journal.backlog(),
+            self.snapshots.saved_step,
             self._schedule.saved_s,
             self._clock.monotonic(),
             boot_id(),
@@ -452,7 +628,6 @@ class Checkpointer:
 
         Call on all ranks. With `is_attached`, they have just opened this one's generation.
         """
-        saver = self._saver
         step = self._counters.step
 
         # Times from another host count from another moment.
@@ -460,85 +635,68 @@ class Checkpointer:
         if handover.boot_id != boot_id():
             shift_s = self._clock.monotonic() - handover.now_s
 
-        saver.journal.inherit(handover.backlog_shifted(shift_s))
-        saver.journal.is_muted = True
-        saver.has_slots = False
+        self.journal.detach(handover.backlog_shifted(shift_s))
+        self.has_slots = False
         if is_attached:
-            saver.journal = saver.journal.continued(self._context.link, saver.plan)
+            self.journal.continue_in(self.journal.plan)
 
         # A snapshot of this step belongs to the old group, so it does not count.
-        saver.pending = None
-        saver.saved_step = min(handover.saved_step, step - 1)
-        self._schedule.saved_s = handover.saved_s + shift_s
-        self._schedule.due |= owed.periodic
+        self.snapshots.stop_expecting()
+        self.snapshots.count_as_saved(min(handover.saved_step, step - 1))
+        self._schedule.take_over(handover.saved_s + shift_s, is_owed=owed.periodic)
         position[:] = [step + 1, self.generation]
 
         # A milestone cannot wait for the next boundary. Only the new generation's plan tells
         # whether it was committed after all.
         if owed.milestone:
             self._milestone_step = step
-            saver.attach_group()
-            is_committed = saver.plan.milestone and saver.plan.step == step
+            self.attach_group()
+            is_committed = self.journal.plan.milestone and self.journal.plan.step == step
             if not is_committed:
-                saver.snapshot(milestone=True, wait_s=DRAIN_TIMEOUT_S)
+                self.snapshot(milestone=True, wait_s=DRAIN_TIMEOUT_S)
 
-    def hand_over(self) -> None:
-        """Snapshot this step and wait for the agent to process all messages, so that a later `Run`
-        resumes here. Best effort.
+    def attach_group(self) -> None:
+        """After a regrouping, open a generation and get slots, unless that is done.
+
+        Call on all ranks.
         """
-        # Other ranks may be waiting for this one to be started again.
-        wait_s = LEAVE_WAIT_S if self._context.exchange.world_size == 1 else SLOT_WAIT_S
-        try:
-            if self._saver.snapshot(milestone=False, wait_s=wait_s):
-                self._context.phase()
-        except (UnbrokenError, OSError) as error:
-            # Training continues, because an older snapshot exists.
-            warnings.warn(
-                f"step {self._counters.step} was not kept: {error}", SaveWarning, stacklevel=4
-            )
+        if self.journal.is_detached:
+            self.persistence.reattach()
+
+        # The journal stays muted if no agent could be started.
+        if not self.has_slots and not self.journal.is_detached:
+            self.reserve(0)
+            self.has_slots = True
 
     def give_up_snapshots(self) -> None:
-        """Stop expecting a checkpoint of this generation's snapshots, because they may
-        be corrupt.
-        """
-        self._saver.settle(wait=True)
-        self._saver.pending = None
+        """Stop expecting a checkpoint of this generation's snapshots, which may be corrupt."""
+        self.persistence.settle(wait=True)
+        self.snapshots.stop_expecting()
 
-    def leave(self) -> None:
-        """Release this generation's slots and metric sinks before the process opens the
-        next one.
-        """
-        self._tuner.close()
-        self._snapshots.close()
-        self.reporter.end(complete=False)
+    def leave(self, *, is_end: bool = False) -> None:
+        """Release this generation's slots, steering and metric sinks."""
+        self.tuner.close()
+        self.snapshots.close()
+        self.journal.close_sinks(complete=is_end)
 
-    # The end of the run
 
-    def can_store(self) -> bool:
-        """Return False if any rank's state holds a value that cannot be stored. Call on all ranks.
-
-        The final checks read the state as a snapshot does. They are skipped then, so that the
-        script still gets to save its own result.
-        """
-
-        def can_flatten() -> bool:
-            try:
-                self._saver.pieces()
-            except TypeError:
-                return False
-            return True
-
-        exchange = self._context.exchange
-        with as_step_lost(f"the ranks could not synchronize after step {self._counters.step}"):
-            own = together(exchange, lambda: bool(self._context.saving.call(can_flatten)))
-            return all(exchange.share(own, bool))
-
-    def close(self, timeout_s: float = DRAIN_TIMEOUT_S, *, whole: bool = True) -> None:
-        """Save the state if it is consistent (`whole`), wait until it is durable, and report failed
-        saves.
-
-        A dead agent is replaced only at world size 1, because other ranks may not be closing. Also
-        waits briefly for `copy_to`, except after a stop request, when time is short. On slow
-        storage, a followed loop without `lose_at_most` leaves these waits to its exit.
-        """
-        self._ending.close(timeout_s, whole=whole)
+def _snapshotter_for(context: RunContext, plan: Plan) -> Snapshotter:
+    """Return one that knows what the agent has of the restored step."""
+    settings = context.settings
+    restored = plan.point.last_boundary
+    is_unwritten = plan.source == "memory" and not plan.state_root
+    slots = SlotPool(
+        context.connections.link,
+        settings.clock,
+        context.exchange.rank,
+        plan.generation,
+        directory=local_folder(absolute(settings.directory), plan.run_id),
+        persists_all=settings.config.keep_best is not None,
+        unwritten_step=restored if is_unwritten else -1,
+    )
+    snapshots = Snapshotter(slots, settings.clock, context.exchange.world_size)
+    if plan.source == "memory":
+        snapshots.expect(restored)
+    elif plan.source != "fresh":
+        snapshots.count_as_saved(restored)
+    return snapshots

@@ -23,9 +23,9 @@ from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.flatten import Item, view
 from unbroken.state.tree import rebuild
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.recovery.memory import mismatched
-from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Handover
 from unbroken.worker.restarting import StoreThread
 
@@ -41,14 +41,20 @@ class _Header(Struct, frozen=True):
 
 
 def send_state(
-    context: RunContext, counters: Counters, handover: Handover, store: Any, receivers: list[int]
+    live: LiveState,
+    counters: Counters,
+    handover: Handover,
+    store: Any,
+    receivers: list[int],
+    *,
+    timeout_s: float,
 ) -> None:
     """Copy the small pieces, and start sending the state to each of `receivers`, which are ranks of
     the new group.
     """
     items = [
-        *context.pieces(counters),
-        *(item for item in context.facts() if item.piece.pointer == "/naming"),
+        *live.pieces(counters),
+        *(item for item in live.facts() if item.piece.pointer == "/naming"),
     ]
     large = [
         item
@@ -61,7 +67,7 @@ def send_state(
 
     def send(receiver: int, own_store: Any) -> None:
         with contextlib.suppress(ExchangeFailed):  # the receiver is lost, so the step fails too
-            pair = _pair(context, own_store, receiver, rank=0)
+            pair = _pair(own_store, receiver, timeout_s, rank=0)
             pair.share(len(header), int)
             pair.broadcast(_tensor(bytearray(header)))
             checksums = [_send(pair, item) for item in large]
@@ -71,7 +77,9 @@ def send_state(
         StoreThread(send, receiver, store.clone(), name="unbroken-heal").start()
 
 
-def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
+def receive_state(
+    live: LiveState, store: Any, rank: int, *, timeout_s: float
+) -> tuple[Counters, Handover]:
     """Load the state that `send_state` sends to this rank into the live objects, and verify it
     (I3).
 
@@ -79,7 +87,7 @@ def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
         ExchangeFailed: The sender was lost. Nothing has been changed.
         StepLost: The loaded state is not what was sent.
     """
-    pair = _pair(context, store, context.exchange.rank, rank=1)
+    pair = _pair(store, rank, timeout_s, rank=1)
     raw = _receive(pair, pair.share(0, int)[0])
     header = msgpack.decode(raw, type=_Header)
     pieces: dict[str, tuple[Piece, Buffer]] = {
@@ -87,18 +95,18 @@ def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
     }
     pieces |= {piece.pointer: (piece, _receive(pair, size)) for piece, size in header.large}
     of_header, *sent = map(bytes.fromhex, pair.share([], list[str])[0])
-    context.state.restore(pieces, own_streams=True)
-    context.done.restore(pieces)
+    live.state.restore(pieces, own_streams=True)
+    live.done.restore(pieces)
     counters = Counters.restored(rebuild(pieces, "/counters"))
     sums = {piece.pointer: checksum(data) for piece, data in header.small}
     sums |= {piece.pointer: found for (piece, _), found in zip(header.large, sent, strict=True)}
-    live = [
+    loaded = [
         item
-        for item in context.pieces(counters)
+        for item in live.pieces(counters)
         if item.piece.role == "restored" and item.piece.scope == "logical"
     ]
-    live = [item for item in live if item.piece.kind != OPAQUE]
-    wrong = mismatched(live, {pointer: Hashes(found, found) for pointer, found in sums.items()})
+    loaded = [item for item in loaded if item.piece.kind != OPAQUE]
+    wrong = mismatched(loaded, {pointer: Hashes(found, found) for pointer, found in sums.items()})
     if wrong or checksum(raw) != of_header:
         raise StepLost(
             "the state received from a peer differs from what was sent, first in "
@@ -107,10 +115,10 @@ def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
     return counters, header.handover
 
 
-def _pair(context: RunContext, store: Any, receiver: int, *, rank: int) -> Exchange:
+def _pair(store: Any, receiver: int, timeout_s: float, *, rank: int) -> Exchange:
     pair = Exchange.among(
         torch.device("cpu"),
-        context.config.collective_timeout,
+        timeout_s,
         c10d.PrefixStore(f"heal/{receiver}", store),
         rank,
         2,

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
@@ -25,9 +26,12 @@ from unbroken.planner.tuning import (
     paced_interval_s,
     retune,
 )
+from unbroken.training.connections import Connections
 from unbroken.training.progress import Counters
-from unbroken.training.session.context import RunContext
-from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule
+from unbroken.training.session.grace import GraceCheck
+from unbroken.training.settings import RunSettings
+from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule, LongEvaluations
+from unbroken.training.snapshots.slot_pool import SlotPool
 from unbroken.training.steering import Steering
 from unbroken.training.timing import Timings
 
@@ -41,10 +45,18 @@ INTERVAL_STEP_S = 10
 """The default interval is rounded up to a multiple of this, so that noise does not change it."""
 
 
+class Outlook(NamedTuple):
+    """What rank 0 tells the others with each step."""
+
+    is_checkpoint_due: bool
+    is_storage_slow: bool
+
+
 class IntervalTuner:
-    """Sets the interval of `schedule`, and writes each change to `journal`.
+    """Owns the checkpoint schedule, and writes each change of its interval to `journal`.
 
     Attributes:
+        grace: Knows how much the checkpoints will grow.
         timings: The measurements that it decides from.
         steering: The source of decisions if the run is steered.
         write_s: How long the next checkpoint is expected to take, or 0 while that is unknown. Kept
@@ -53,63 +65,108 @@ class IntervalTuner:
 
     def __init__(
         self,
-        context: RunContext,
+        settings: RunSettings,
+        connections: Connections,
         plan: Plan,
         counters: Counters,
-        schedule: CheckpointSchedule,
+        *,
         journal: Callable[[EventRecord], None],
+        began_s: float,
     ) -> None:
-        config, is_first = context.config, context.exchange.rank == 0
-        self._context = context
+        config = settings.config
+        is_first = connections.exchange.rank == 0
+        self._settings = settings
+        self._connections = connections
         self._counters = counters
-        self._schedule = schedule
+        self.schedule = CheckpointSchedule(config.interval, settings.clock, counters.step)
+        self.evaluations = LongEvaluations()
+        self.grace = GraceCheck()
         self._journal = journal
         self.timings = Timings()
         steers = config.steer and is_first and config.replay is None and config.trial is None
-        self.steering = Steering(context, plan, counters, self.timings) if steers else None
+        self.steering: Steering | None = None
+        if steers:
+            self.steering = Steering(settings, plan, counters, self.timings, began_s)
         self._is_tuning = isinstance(config.interval, AutoInterval) and is_first and not steers
         self._is_pacing = config.is_paced and is_first
         self.write_s = 0.0
         self._measured: Committed | None = None
         self._paced: Committed | None = None
 
-    def is_slow(self, *, is_writing: bool) -> bool:
+    def look_ahead(self, slots: SlotPool, generation: int) -> Outlook:
+        """Plan the boundary after the coming one. Only rank 0's answer counts."""
+        boundary = self._counters.step + 2
+        link = self._connections.link
+        schedule = self.schedule
+
+        # A write that has just ended may lengthen the interval. The agent reports it before it
+        # releases the slot, so poll second.
+        is_writing = slots.is_writing()
+        if self._is_pacing and schedule.due_after(boundary):
+            link.poll()
+            self.pace(generation)
+
+        is_slow = self._is_slow(is_writing=is_writing)
+        is_due = schedule.due_after(boundary)
+        if not is_due and not is_slow:
+            is_due = self.evaluations.expected_after(boundary)
+        if is_due and self._must_wait(is_writing=is_writing):
+            is_due = False
+
+        # Both calls consume a request, so neither may be skipped.
+        is_requested = link.take_snapshot_request()
+        is_steered = self._steer()
+        is_due = is_due or is_requested or is_steered
+
+        if schedule.is_behind:
+            is_due = schedule.catch_up(is_due, slots.has_room())
+        return Outlook(is_checkpoint_due=is_due, is_storage_slow=is_slow)
+
+    def stepped(self, now_s: float) -> None:
+        """Record an applied step."""
+        self.timings.ends_s.append(now_s)
+        self.schedule.step_done()
+
+    def time_until_slow_s(self) -> float:
+        """Return how much longer the newest write may take before the storage counts as slow."""
+        if self.write_s > SLOW_WRITE_S:
+            return 0.0
+        return max(0.0, self.schedule.saved_s + SLOW_WRITE_S - self._settings.clock.monotonic())
+
+    def _is_slow(self, *, is_writing: bool) -> bool:
         """Return True if the default interval applies and the storage is slow, judging also by the
         write in progress.
         """
-        writing_s = self._context.clock.monotonic() - self._schedule.saved_s if is_writing else 0.0
-        return self._context.config.is_paced and max(self.write_s, writing_s) > SLOW_WRITE_S
+        writing_s = self._settings.clock.monotonic() - self.schedule.saved_s if is_writing else 0.0
+        return self._settings.config.is_paced and max(self.write_s, writing_s) > SLOW_WRITE_S
 
-    def must_wait(self, *, is_writing: bool) -> bool:
+    def _must_wait(self, *, is_writing: bool) -> bool:
         """Return True to put off a periodic checkpoint until the one before is written, so that
         none waits in a queue.
         """
         # Its outcome may have been lost.
-        is_overdue = self._context.clock.monotonic() - self._schedule.saved_s > DRAIN_TIMEOUT_S
+        is_overdue = self._settings.clock.monotonic() - self.schedule.saved_s > DRAIN_TIMEOUT_S
         return self._is_pacing and is_writing and not is_overdue
 
-    def pace(self, growth: float, generation: int) -> None:
-        """Fit the default interval to the newest write.
-
-        `growth` is the size of later checkpoints relative to that of step 0.
-        """
-        committed = self._context.link.committed
+    def pace(self, generation: int) -> None:
+        """Fit the default interval to the newest write."""
+        committed = self._connections.link.committed
         if committed is not None and committed is not self._measured:
             self._measured = committed
-            self.write_s = committed.seconds * (growth if committed.step == 0 else 1.0)
+            self.write_s = committed.seconds * (self.grace.growth if committed.step == 0 else 1.0)
         if not self._is_pacing or self.steering is not None or committed is self._paced:
             return
         if (seen := self.timings.observed(self._counters.step, generation, min_stalls=0)) is None:
             return
         self._paced = committed
-        default_s = self._context.config.interval.seconds or 0.0
-        current_s = self._schedule.interval.seconds or 0.0
+        default_s = self._settings.config.interval.seconds or 0.0
+        current_s = self.schedule.interval.seconds or 0.0
         interval_s = INTERVAL_STEP_S * math.ceil(
             paced_interval_s(default_s, replace(seen, write_s=self.write_s)) / INTERVAL_STEP_S
         )
         if current_s / HYSTERESIS < interval_s <= current_s:
             return
-        self._schedule.interval = Interval(seconds=float(interval_s))
+        self.schedule.interval = Interval(seconds=float(interval_s))
         reason = f"the storage takes about {duration(self.write_s)} for a checkpoint"
         change = Retuned(
             interval_s=interval_s,
@@ -126,37 +183,35 @@ class IntervalTuner:
 
     def saved(self, stall_s: float, generation: int) -> None:
         """Record the snapshot of a checkpoint, and choose the interval anew."""
-        step, committed = self._counters.step, self._context.link.committed
+        step, committed = self._counters.step, self._connections.link.committed
         self.timings.stalls_s.append(stall_s)
         self.timings.writes_s.append(committed.seconds if committed else 0)
         seen = self.timings.observed(step, generation) if self._is_tuning else None
-        if seen is not None and (change := retune(self._schedule.interval.seconds or 1.0, seen)):
-            self._schedule.interval = Interval(seconds=change.interval_s)
+        if seen is not None and (change := retune(self.schedule.interval.seconds or 1.0, seen)):
+            self.schedule.interval = Interval(seconds=change.interval_s)
             self._journal(RETUNED.record(step, asdict(change)))
             logger.info(
                 f"a checkpoint every {duration(change.interval_s)} from step {step}: "
                 f"{change.reason}"
             )
 
-    def steer(self) -> bool:
+    def _steer(self) -> bool:
         """Apply and journal a finished decision, if there is one.
 
         Returns True if it asks for a snapshot.
         """
         if self.steering is None or (taken := self.steering.take()) is None:
             return False
-        (decision, is_new), given, before = (
-            taken,
-            self._context.config.interval,
-            self._schedule.interval,
-        )
+        decision, is_new = taken
+        given = self._settings.config.interval
+        before = self.schedule.interval
         longest = Interval(seconds=MAX_INTERVAL_S) if isinstance(given, AutoInterval) else given
-        self._schedule.interval = (
+        self.schedule.interval = (
             longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
         )
         if is_new:
             self._journal(STEERED.record(self._counters.step, asdict(decision)))
-            if self._schedule.interval != before or decision.snapshot or decision.distrusted:
+            if self.schedule.interval != before or decision.snapshot or decision.distrusted:
                 logger.info(f"steering at step {self._counters.step}: {decision.reason}")
         return is_new and decision.snapshot
 

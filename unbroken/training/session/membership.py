@@ -131,7 +131,7 @@ class Membership:
             view = self.view
             self._notice = notice
             self._changed.notify_all()
-        self._context.launcher.acknowledge(notice)
+        self._context.connections.launcher.acknowledge(notice)
         if view.after(notice.attempt, notice.lost) != view:
             exchange.interrupt()
 
@@ -245,7 +245,7 @@ class Membership:
     def _count(
         self, address: Address, key: str, amount: int, size: int, view: View
     ) -> tuple[Any, int]:
-        clock = self._context.clock
+        clock = self._context.settings.clock
         timeout = datetime.timedelta(seconds=self._context.config.collective_timeout)
         store = PrefixStore(f"unbroken/regroup/{key}", TCPStore(*address, timeout=timeout))
         total, began_s = store.add("count", amount), clock.monotonic()
@@ -260,7 +260,7 @@ class Membership:
     def _connect(self) -> None:
         context, ranks = self._context, self.ranks
         exchange = Exchange.among(
-            context.device,
+            context.settings.device,
             context.config.collective_timeout,
             self.store,
             ranks.index(self.rank),
@@ -271,7 +271,7 @@ class Membership:
         context.use_group(exchange)
         before.abandon()
         self._wait(lambda: True)  # a notice may have interrupted the previous group instead
-        self.connected_s = context.clock.monotonic()
+        self.connected_s = context.settings.clock.monotonic()
 
     def _start(self, work: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()

@@ -18,46 +18,23 @@ from unbroken.training.batch_scaling import scaling_options
 from unbroken.training.config import RunConfig, peer_bytes_per_s
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.progress import Counters
-from unbroken.training.run_loop.step.clipping import INTEGER_NORM, TORCH_NORM
-from unbroken.training.run_loop.step.ring import require_equal_shares, require_fixed_buckets
-from unbroken.training.run_loop.step.roles import roles_of
-from unbroken.training.run_loop.step.sharded import max_shards, require_known_sharding
 from unbroken.training.session.context import RunContext
+from unbroken.training.settings import INTEGER_NORM, TORCH_NORM
 
 
 def require_sound_parts(context: RunContext) -> None:
     """Raise TypeError for state that cannot be stored, and Refused or ValueError for gradients that
     cannot be reduced.
     """
-    if not context.is_followed:
-        _require_reducible(context)
-    context.state.collect({}, {}, {})
-
-
-def _require_reducible(context: RunContext) -> None:
-    state, is_ring = context.state, context.config.reduce == "ring"
-    if state.is_staged:
-        raise Refused(
-            "unbroken.Run supports neither FSDP1 nor ZeroRedundancyOptimizer: shard with "
-            "fully_shard(), or use unbroken.follow"
-        )
-    if state.is_sharded and is_ring:
-        raise Refused(
-            'reduce="ring" with a sharded model is not supported: remove it. The default reduces '
-            "shards in a fixed order"
-        )
-    if state.is_sharded:
-        require_known_sharding(state)
-        roles_of(state, context.exchange)
-    elif is_ring:
-        require_fixed_buckets(state.parts.models, context.exchange.world_size)
+    context.reduction.require_supported(context.settings, context.exchange)
+    context.live.state.collect({}, {}, {})
 
 
 def require_place(context: RunContext) -> None:
     """Raise Refused if a replay opens another folder, or ordinary training opens a replay's
     lineage. Reads the lineage's log.
     """
-    directory = context.directory
+    directory = context.settings.directory
     lineage = context.config.lineage
     replay = context.config.replay
     if replay is not None and os.path.realpath(directory) != os.path.realpath(replay.directory):
@@ -81,19 +58,19 @@ def new_run_options(context: RunContext) -> dict[str, Any]:
     An existing run keeps its stored ones. Call on all ranks.
     """
     config = context.config
-    source = context.source
+    source = context.live.source
     world_size = context.exchange.world_size
     of_loop = {}
     if isinstance(source, ExternalSource):
         source.agree_on_length(context.exchange)
         of_loop = source.loop_options(world_size)
     units = config.units or _default_units(context)
-    has_one_thread = context.device.type == "cpu" and not context.is_followed
+    has_one_thread = context.settings.device.type == "cpu" and not context.settings.is_followed
     return {
         **scaling_options(config.batch_scaling, source, units, world_size),
         **_step_options(context),
         "units": units,
-        "seed": context.state.streams.seed,
+        "seed": context.live.state.streams.seed,
         "threads": config.threads or (1 if has_one_thread else torch.get_num_threads()),
         "reduce": config.reduce,
         "keep": config.keep,
@@ -104,23 +81,19 @@ def new_run_options(context: RunContext) -> dict[str, Any]:
 
 
 def _default_units(context: RunContext) -> int:
-    if context.is_followed:  # the loop divides the work, so any mesh will do
-        return context.source.default_units(context.exchange.world_size)
-    primaries = roles_of(context.state, context.exchange).world_size
-    if context.policy.shadows:
-        primaries -= context.policy.shadows * max_shards(context.state)
-    return context.source.default_units(max(primaries, 1))
+    num_ranks = context.reduction.num_data_ranks(context.settings, context.exchange)
+    return context.live.source.default_units(num_ranks)
 
 
 def _step_options(context: RunContext) -> dict[str, int]:
     """Return the choices that depend on sharding and affect the bits, so that a resume on any mesh
     repeats them.
     """
-    state, grad_norm = context.state, context.config.grad_norm
-    is_sharded = state.is_sharded and not context.is_followed
+    state, grad_norm = context.live.state, context.config.grad_norm
+    is_sharded = state.is_sharded and not context.settings.is_followed
     options = {}
-    if is_sharded and context.source.grade != "exact":
-        options["interleave"] = max_shards(state)
+    if is_sharded and context.live.source.grade != "exact":
+        options["interleave"] = context.reduction.num_shards()
     if grad_norm == "sharded" or (grad_norm is None and is_sharded):
         options["clip"] = INTEGER_NORM
     elif len({p.dtype for p in state.parameters().values()}) > 1:
@@ -132,12 +105,13 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
     """Adopt the options that the run was created with, and reject arguments that
     contradict them.
     """
-    if isinstance(context.source, ExternalSource):
-        plan = context.source.accept_split(plan)
+    if isinstance(context.live.source, ExternalSource):
+        plan = context.live.source.accept_split(plan)
     created_options, config = plan.options, context.config
     if "units" not in created_options:
         raise Refused(
-            f"{context.directory} holds checkpoints of a Store, not a run: use another folder"
+            f"{context.settings.directory} holds checkpoints of a Store, not a run: "
+            "use another folder"
         )
     mine = {
         "seed": config.seed,
@@ -150,11 +124,8 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
         for k, v in mine.items()
         if v is not None and created_options.get(k) != v
     ]
-    context.clip_version, context.stored_interleave = (
-        created_options.get("clip", 1),
-        created_options.get("interleave", 0),
-    )
-    grad_norm = "sharded" if context.clip_version == INTEGER_NORM else "torch"
+    clip_version = created_options.get("clip", 1)
+    grad_norm = "sharded" if clip_version == INTEGER_NORM else "torch"
     if config.grad_norm not in (None, grad_norm):
         wrong.append(f"grad_norm: created with {grad_norm!r}, now {config.grad_norm!r}")
     scaling = BatchScaling.of(created_options)
@@ -167,9 +138,9 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
             f"{context.exchange.world_size} (reduce='ring' keeps it)"
         )
     try:
-        if isinstance(context.source, OrderedSource):
-            context.source.extend(created_options.get("data"))
-        check_same(created_options.get("data", {}), context.source.facts())
+        if isinstance(context.live.source, OrderedSource):
+            context.live.source.extend(created_options.get("data"))
+        check_same(created_options.get("data", {}), context.live.source.facts())
     except LayoutMismatch as error:
         if not wrong:
             raise
@@ -181,18 +152,14 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
             + "\nPass the original values, or use a new folder"
         )
         raise LayoutMismatch(text, mismatched=tuple(wrong))
-    context.num_units = (
-        scaling.units_at(context.exchange.world_size) if scaling else created_options["units"]
+    world_size = context.exchange.world_size
+    context.change_settings(
+        num_units=scaling.units_at(world_size) if scaling else created_options["units"],
+        clip_version=clip_version,
+        stored_interleave=created_options.get("interleave", 0),
     )
-    if context.is_followed and context.num_units % context.exchange.world_size:
-        raise ValueError(
-            f"the launcher has started {context.exchange.world_size} processes, but the script "
-            "trains as a single one. Call torch.distributed.init_process_group before the run is "
-            "opened, or start one process"
-        )
-    if config.reduce == "ring":
-        require_equal_shares(context.num_units, context.exchange.world_size)
-    context.state.streams.seed = created_options["seed"]
+    context.reduction.require_units(context.settings, world_size)
+    context.live.state.streams.seed = created_options["seed"]
     torch.set_num_threads(created_options["threads"])
 
 
@@ -202,14 +169,14 @@ def scale_batch(context: RunContext, plan: Plan, counters: Counters) -> tuple[st
     The data continues at the first unused sample.
     """
     scaling, world_size = BatchScaling.of(plan.options), context.exchange.world_size
-    if scaling is None or not isinstance(context.source, OrderedSource):
+    if scaling is None or not isinstance(context.live.source, OrderedSource):
         return ()
     units_before = counters.resizes[-1][1] if counters.resizes else scaling.units
-    if context.num_units != units_before:
-        counters.resizes.append([counters.step, context.num_units])
-    context.source.resize(counters.resizes, scaling.unit_size)
-    context.lr_factor = scaling.lr_factor(world_size)
-    return () if context.lr_factor == 1 else (scaling.describe(world_size),)
+    if context.settings.num_units != units_before:
+        counters.resizes.append([counters.step, context.settings.num_units])
+    context.live.source.resize(counters.resizes, scaling.unit_size)
+    context.change_settings(lr_factor=scaling.lr_factor(world_size))
+    return () if context.settings.lr_factor == 1 else (scaling.describe(world_size),)
 
 
 def rules_of(config: RunConfig) -> Rules:

@@ -13,12 +13,14 @@ from unbroken.checkpoint.certificate.replay import Check
 from unbroken.core.errors import Refused
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.records import StepRecord
-from unbroken.core.replay import Replay
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.collectives.global_digests import global_root
+from unbroken.training.connections import Connections
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Applied, Counters
-from unbroken.training.session.context import RunContext
+from unbroken.training.session.generation import Generation
+from unbroken.training.settings import RunSettings
 
 
 class ReplayChecker:
@@ -31,13 +33,22 @@ class ReplayChecker:
     """
 
     def __init__(
-        self, context: RunContext, replay: Replay, step: int, differences: tuple[str, ...]
+        self,
+        settings: RunSettings,
+        connections: Connections,
+        live: LiveState,
+        generation: Generation,
     ) -> None:
-        self._context = context
+        replay = settings.config.replay
+        assert replay is not None
+        self._connections = connections
+        self._live = live
         self._replay = replay
-        self._differences = differences
+        self._differences = generation.differences
         self._check = Check(
-            Repository.open(tier_at(context.directory), replay.source), step, replay.step
+            Repository.open(tier_at(settings.directory), replay.source),
+            generation.plan.step,
+            replay.step,
         )
 
     def stepped(self, step: int, applied: Applied, world_size: int) -> None:
@@ -61,10 +72,10 @@ class ReplayChecker:
         """
         root = None
         if self._check.wants_root(counters.step):
-            self._context.differences.compare_live(items := self._context.pieces(counters))
-            stored = self._context.differences.as_stored(items)
+            self._live.differences.compare_live(items := self._live.pieces(counters))
+            stored = self._live.differences.as_stored(items)
             root = global_root(
-                self._context.exchange, ((item.piece, item.data, "") for item in stored)
+                self._connections.exchange, ((item.piece, item.data, "") for item in stored)
             )
         if not self._check.boundary(counters.step, root):
             self._part()
@@ -77,7 +88,7 @@ class ReplayChecker:
         found = self._check.found
         assert found is not None
         found = msgspec.structs.replace(found, differences=self._differences)
-        if self._context.exchange.rank == 0:
+        if self._connections.exchange.rank == 0:
             with open(self._replay.report, "wb") as file:
                 file.write(msgspec.json.encode(found))
         raise Refused(f"{found}: this is not the run that was recorded, so the result is discarded")

@@ -12,9 +12,9 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Committed, Plan
 from unbroken.loggers.feed import Feed
 from unbroken.loggers.sink import RunInfo
-from unbroken.training.session.context import RunContext
 from unbroken.training.session.journal_client import JournalClient
 from unbroken.training.session.metrics import Metrics
+from unbroken.training.settings import RunSettings
 
 
 class Reporter:
@@ -23,12 +23,14 @@ class Reporter:
     Other ranks only validate their metrics.
     """
 
-    def __init__(self, context: RunContext, plan: Plan, rank: int) -> None:
-        self._clock = context.clock
+    def __init__(self, settings: RunSettings, plan: Plan, rank: int) -> None:
+        self._clock = settings.clock
         self._metrics = Metrics()
-        wanted = context.config.log_to if rank == 0 else ()
+        wanted = settings.config.log_to if rank == 0 else ()
         self._feeds = [
-            Feed(target, RunInfo(plan.run_id, context.directory, plan.step, context.config.lineage))
+            Feed(
+                target, RunInfo(plan.run_id, settings.directory, plan.step, settings.config.lineage)
+            )
             for target in wanted
         ]
         self._told: set[str] = set()

@@ -31,6 +31,8 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.collectives.global_digests import global_root
 from unbroken.training.collectives.together import together
+from unbroken.training.connections import Connections
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.recovery.heap import keep_heap
 from unbroken.training.recovery.memory import check_copied, mismatched, require_sound
@@ -40,7 +42,7 @@ from unbroken.training.recovery.replica_reads import Replicas, broadcast_commit
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders, planned_commit
 from unbroken.training.rewind import RestoreSource
-from unbroken.training.session.context import RunContext
+from unbroken.training.settings import RunSettings
 
 MAX_REASON_CHARS = 4000
 MAX_OBJECTS = 16
@@ -73,13 +75,21 @@ class Restorer:
     so all take the same branch.
     """
 
-    def __init__(self, context: RunContext, resident: Resident | None = None) -> None:
-        self._context = context
+    def __init__(
+        self,
+        settings: RunSettings,
+        connections: Connections,
+        live: LiveState,
+        resident: Resident | None = None,
+    ) -> None:
+        self._settings = settings
+        self._connections = connections
+        self._live = live
         self._resident = resident
         self._verifies_first = False
-        self.exchange = context.exchange
-        self.state = context.state
-        self.nodes = context.nodes
+        self.exchange = connections.exchange
+        self.state = live.state
+        self.nodes = connections.nodes
 
         # The results
         self.counters = Counters()
@@ -127,7 +137,7 @@ class Restorer:
         # A new run must start from the script's own initial state.
         if is_modified:
             raise NoCheckpoint(
-                f"{self._context.directory}: the memory snapshot is damaged, and no checkpoint is "
+                f"{self._settings.directory}: the memory snapshot is damaged, and no checkpoint is "
                 "left to replace it"
             )
         self.source = None  # of a step that another rank could not read
@@ -215,10 +225,11 @@ class Restorer:
 
         Only rank 0 reads the log, and ranks that need the same pieces read a part each.
         """
-        context = self._context
         commit = broadcast_commit(
             self.exchange,
-            lambda: planned_commit(tier_at(context.directory), plan, context.config.lineage),
+            lambda: planned_commit(
+                tier_at(self._settings.directory), plan, self._settings.config.lineage
+            ),
         )
 
         def read() -> tuple[Loaded | None, _Found]:
@@ -244,8 +255,8 @@ class Restorer:
         Damage is returned, so that another plan can be made. Other errors end the start on all
         ranks.
         """
-        config = self._context.config
-        tier = tier_at(self._context.directory)
+        config = self._settings.config
+        tier = tier_at(self._settings.directory)
         rank = self.exchange.rank
         wants = self.state.wants if self.state.is_staged else None
 
@@ -344,7 +355,7 @@ class Restorer:
 
         self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
         self.loader_state = _loader_state(loaded)
-        self._context.done.restore(loaded.pieces)
+        self._live.done.restore(loaded.pieces)
         if not loaded.own:
             self.state.streams.start_anew(plan.generation, self.exchange.rank)
 

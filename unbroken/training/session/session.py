@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -20,10 +21,10 @@ from weakref import WeakValueDictionary
 import torch
 
 from unbroken.agent.heartbeat import Phase
-from unbroken.core.errors import Fenced, Refused, StepLost, UnbrokenError
+from unbroken.core.errors import Fenced, Refused, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.events import STOPPED
 from unbroken.core.faults import arm_from_environment
-from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S
+from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S, LEAVE_WAIT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.optional_part import OptionalPart
@@ -31,22 +32,27 @@ from unbroken.core.ports import position
 from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags
+from unbroken.training.collectives.together import as_step_lost, together
 from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.pace import PaceMeter
 from unbroken.training.recovery import recorded_launch
 from unbroken.training.recovery.attempts import tell_launcher_of_end
 from unbroken.training.recovery.memory import mismatched
-from unbroken.training.rescue.rescuer import Rescuer
+from unbroken.training.rescue.rescuer import Protected, Rescuer
+from unbroken.training.rescue.script_groups import require_intact_groups
 from unbroken.training.session.banner import announce
 from unbroken.training.session.causes import Cause, LostAgent, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.context import RunContext
+from unbroken.training.session.ending import Ending, finish_last_write
 from unbroken.training.session.generation import Generation
-from unbroken.training.session.last_write import wait_now
 from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
+from unbroken.training.session.step_journal import StepJournal
 from unbroken.training.session.trial_course import TrialCourse
+from unbroken.training.snapshots.decision import SaveRequest
+from unbroken.training.snapshots.trailing import BoundaryRecord
 from unbroken.training.timing import total_steps
 from unbroken.worker.preempt import Signalled, StopRequest
 
@@ -92,19 +98,19 @@ class Session:
 
     def __init__(self, context: RunContext, driver: DriverHooks) -> None:
         self.context = context
-        self.heartbeat = context.watchdog.heartbeat
-        self.stop = StopRequest(context.clock)
+        self.heartbeat = context.connections.watchdog.heartbeat
+        self.stop = StopRequest(context.settings.clock)
         self.is_closed = False
         self.is_superseded = False
         self.paused_by = ""
         self._is_cut_short = False
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
-        self.rescuer = Rescuer(context)
-        self._pace = PaceMeter(self.heartbeat, context.clock)
+        self.rescuer = Rescuer(context.connections, context.live, context.settings.clock)
+        self._pace = PaceMeter(self.heartbeat, context.settings.clock)
         self._stages = Stages(context)
         trial = context.config.trial
-        self._trial = None if trial is None else TrialCourse(trial, context.clock)
+        self._trial = None if trial is None else TrialCourse(trial, context.settings.clock)
         self._checkpointer: Checkpointer | None = None
         self._driver = driver
         self._owner = os.getpid()
@@ -124,6 +130,11 @@ class Session:
         """Saves the state. A new one is made whenever the state is loaded or the ranks change."""
         assert self._checkpointer is not None
         return self._checkpointer
+
+    @property
+    def journal(self) -> StepJournal:
+        """That of the generation in progress."""
+        return self.checkpointer.journal
 
     @property
     def is_active(self) -> bool:
@@ -164,7 +175,7 @@ class Session:
                     plan, restorer = stages.load(plan)
                     generation = stages.verify(plan, restorer, generation)
                 stages.open(cause, generation)
-                self.rescuer.enlist(generation.plan)
+                self.rescuer.enlist(self.context.settings, generation.plan)
 
         # The live state travels after the last collective, so that its sender can compute the next
         # step meanwhile.
@@ -181,15 +192,17 @@ class Session:
         gradient_bytes = self._driver.enter(generation)
         self._arm_faults()
         position[:] = [generation.counters.step + 1, generation.plan.generation]
-        context.moments["align"] = context.clock.monotonic()
+        context.moments["align"] = context.settings.clock.monotonic()
         memory = self.checkpointer.reserve(gradient_bytes)
         with OptionalPart("the start-up message", is_own=is_own_fault).guard():
             announce(context, generation, memory)
-        self.checkpointer.start()
-        if not context.policy.continues:  # such a policy handles the launcher's notices itself
+        self.journal.start()
+        if (
+            not context.settings.policy.continues
+        ):  # such a policy handles the launcher's notices itself
             exchange = self.exchange
-            context.launcher.on_notice = lambda notice: exchange.interrupt()
-        context.launcher.report("stays" if context.can_stay() else "leaves")
+            context.connections.launcher.on_notice = lambda notice: exchange.interrupt()
+        context.connections.launcher.report("stays" if context.can_stay() else "leaves")
 
     def open(self, join: Callable[[], None] | None = None) -> None:
         """Recover for the first time, and take over from an earlier session of the same run in this
@@ -198,12 +211,15 @@ class Session:
         A process that enters a running job passes `join`, which calls `regroup` instead.
         """
         key = self.context.run_key
-        wait_now(key)
+        finish_last_write(key)
         earlier = _open_sessions.get(key)
         try:
             if earlier is not None and earlier.is_active:
                 earlier._driver.hand_over()
-            if self.context.is_followed and (policy := self.context.policy).continues:
+            if (
+                self.context.settings.is_followed
+                and (policy := self.context.settings.policy).continues
+            ):
                 raise Refused(
                     f"--policy {policy.name} moves micro-batches between ranks, which needs "
                     "unbroken.Run: use --policy barrier"
@@ -211,17 +227,17 @@ class Session:
             if join is None:
                 self.recover(Start())
                 recorded_launch.run_opened(
-                    self.context.directory,
+                    self.context.settings.directory,
                     self.generation.plan,
                     self.exchange.rank,
-                    is_own_loop=self.context.is_followed,
+                    is_own_loop=self.context.settings.is_followed,
                 )
                 self.stop.install()
                 self.enter()
             else:
                 join()
                 recorded_launch.run_opened(
-                    self.context.directory,
+                    self.context.settings.directory,
                     self.generation.plan,
                     self.exchange.rank,
                     is_own_loop=False,
@@ -240,49 +256,86 @@ class Session:
             earlier._supersede()
         _open_sessions[key] = self
 
-    def boundary(self, flags: list[Flags], *, last: bool, put_off: bool = False) -> bool:
+    def boundary(self, flags: Flags, *, last: bool, put_off: bool = False) -> bool:
         """Take a snapshot if one is due.
 
         Returns True if any rank requested a stop; call `stop_and_exit` then.
 
         Args:
-            flags: What each rank sent with the step just applied.
+            flags: Those of all ranks, from the step just applied.
             last: No step follows, so wait until the snapshot is durable.
             put_off: Postpone a periodic snapshot to the next boundary.
         """
-        trial, step = self._trial, self.counters.step
+        context = self.context
+        trial = self._trial
+        step = self.counters.step
         if trial is not None and trial.saves(step, self.exchange):
-            self.checkpointer.want(milestone=True, wait=True)
-        with (
-            self.heartbeat.within(Phase.SAVE),
-            self.rescuer.at_boundary(self.checkpointer, is_resumable=not put_off),
-        ):
-            stop = self.checkpointer.boundary(flags, last=last, put_off=put_off)
+            self.checkpointer.request(SaveRequest(milestone=True, wait=True))
+        with self._recording(is_resumable=not put_off, early=False) as record:
+            stop = self.checkpointer.boundary(flags, record, last=last, put_off=put_off)
             if trial is not None and self.exchange.rank == 0:
-                trial.copy(step, self.context.directory)
+                trial.copy(step, context.settings.directory)
         if self.exchange.world_size > 1:
-            self._pace.stepped(self.context.device, step, partial(total_steps, self.context))
+            num_steps = partial(total_steps, context.settings, context.live.source)
+            self._pace.stepped(context.settings.device, step, num_steps)
         # Another job owns the run now, so nothing that this one computes can be saved.
-        if self.context.link.fenced:
-            raise Fenced(self.context.link.fenced)
+        if self.context.connections.link.fenced:
+            raise Fenced(self.context.connections.link.fenced)
         return stop or (trial is not None and (last or trial.ends_at(step)))
 
-    def before_evaluation(self, flags: list[Flags]) -> None:
+    def before_evaluation(self, flags: Flags) -> None:
         """Protect the step just applied during its evaluation or save.
 
         The driver must be able to resume there (`core.step_point`).
         """
-        with (
-            self.heartbeat.within(Phase.SAVE),
-            self.rescuer.at_boundary(self.checkpointer, is_resumable=True, early=True),
-        ):
-            self.checkpointer.before_evaluation(flags)
+        with self._recording(is_resumable=True, early=True) as record:
+            self.checkpointer.before_evaluation(flags, record)
         self.heartbeat.has_paused = True
+
+    @contextmanager
+    def _recording(self, *, is_resumable: bool, early: bool) -> Iterator[BoundaryRecord]:
+        """Leave the step record, from which a failure in the next step is rescued."""
+        checkpointer = self.checkpointer
+        settings = self.context.settings
+        protected = Protected(
+            self.counters,
+            checkpointer.snapshots,
+            checkpointer.integrity.is_suspect,
+            self.journal.flush_metrics,
+        )
+        with self.heartbeat.within(Phase.SAVE):
+            if not settings.policy.continues:  # such a policy outlives the script's groups
+                require_intact_groups(settings.device)
+            with self.rescuer.at_boundary(
+                protected,
+                is_milestone=checkpointer.is_milestone,
+                is_resumable=is_resumable,
+                early=early,
+            ) as record:
+                yield record
+
+    def can_store(self) -> bool:
+        """Return False if any rank's state holds a value that cannot be stored. Call on all ranks.
+
+        The final checks read the state as a snapshot does. They are skipped then, so that the
+        script still gets to save its own result.
+        """
+
+        def can_flatten() -> bool:
+            try:
+                self.context.live.stored_pieces(self.counters)
+            except TypeError:
+                return False
+            return True
+
+        with as_step_lost(f"the ranks could not synchronize after step {self.counters.step}"):
+            own = together(self.exchange, lambda: bool(self.context.saving.call(can_flatten)))
+            return all(self.exchange.share(own, bool))
 
     @contextmanager
     def evaluating(self, boundary: int) -> Iterator[None]:
         """Run an evaluation that follows the boundary of step `boundary`. See `Run.eval`."""
-        state, clock = self.context.state, self.context.clock
+        state, clock = self.context.live.state, self.context.settings.clock
         obeying = self.stop.evaluating(lambda: self.checkpointer.num_unsaved)
         began_s = clock.monotonic()
         with (
@@ -294,7 +347,7 @@ class Session:
         ):
             yield
         self.heartbeat.has_paused = True
-        self.checkpointer.evaluations.took(clock.monotonic() - began_s, boundary)
+        self.checkpointer.tuner.evaluations.took(clock.monotonic() - began_s, boundary)
 
     def stop_if_requested(self) -> None:
         """Exit if any rank has a stop request.
@@ -309,21 +362,31 @@ class Session:
         with suppress(ExchangeFailed):
             self.stop.agree(self.exchange.share(self.stop.signalled(), Signalled))
         facts = with_stop_cause(self.stop.facts) if self.exchange.rank == 0 else self.stop.facts
-        self.checkpointer.note(STOPPED.record(self.counters.step, facts), is_last=True)
+        self.checkpointer.stopped(STOPPED.record(self.counters.step, facts))
         self.stop.obeyed()
         self._is_cut_short = True
         self.close()
-        step, committed = self.counters.step, self.context.link.committed
+        step, committed = self.counters.step, self.context.connections.link.committed
         reports = self.exchange.rank == 0 and committed is not None and committed.step == step
         self.stop.exit(
-            (lambda text: logger.info(f"{self.context.directory}: {text}")) if reports else None,
+            (lambda text: logger.info(f"{self.context.settings.directory}: {text}"))
+            if reports
+            else None,
             step,
         )
 
     def hand_over(self) -> None:
-        """See `Checkpointer.hand_over`."""
+        """Try to save this step, so that a later `Run` of this process resumes here."""
         self.rescuer.forget_boundary()
-        self.checkpointer.hand_over()
+        # Other ranks may be waiting for this one to be started again.
+        wait_s = LEAVE_WAIT_S if self.exchange.world_size == 1 else SLOT_WAIT_S
+        try:
+            if self.checkpointer.snapshot(milestone=False, wait_s=wait_s):
+                self.context.connections.agent_phase()  # it has then read all messages
+        except (UnbrokenError, OSError) as error:
+            # Training continues, because an older snapshot exists.
+            text = f"step {self.counters.step} was not kept: {error}"
+            warnings.warn(text, SaveWarning, stacklevel=3)
 
     def leave(self, error: BaseException) -> None:
         """Have the last boundary rescued, then report that this rank is exiting with an error."""
@@ -346,8 +409,8 @@ class Session:
         self.enter()
         if self.exchange.rank == 0:
             logger.info(
-                f"{self.context.directory}: this process keeps running, and rolls back to step "
-                f"{plan.step}"
+                f"{self.context.settings.directory}: this process keeps running, and rolls back "
+                f"to step {plan.step}"
             )
 
     def regroup(self, cause: Regroup) -> Group:
@@ -374,7 +437,7 @@ class Session:
         """
         items = [
             item
-            for item in self.context.pieces(self.counters)
+            for item in self.context.live.pieces(self.counters)
             if item.piece.kind in ("parameter", "frozen")
         ]
         return [
@@ -388,7 +451,7 @@ class Session:
             return
         self.is_closed = True
         atexit.unregister(self._at_exit)
-        self.context.launcher.report("leaves")
+        self.context.connections.launcher.report("leaves")
         try:
             is_whole = self._driver.finish()
             if not is_whole:
@@ -396,7 +459,11 @@ class Session:
             self.rescuer.resign(has_failed=not is_whole)
             if self.paused_by and not self._is_cut_short:
                 self._journal_pause()
-            self.checkpointer.close(timeout_s, whole=is_whole)
+            context = self.context
+            ending = Ending(
+                context.settings, context.connections, self.checkpointer, context.run_key
+            )
+            ending.close(self.counters.step, timeout_s, whole=is_whole)
             if is_whole and not self._is_cut_short:
                 tell_launcher_of_end()
                 if not self.paused_by:
@@ -406,7 +473,9 @@ class Session:
             self._release()
 
     def _journal_pause(self) -> None:
-        self.checkpointer.note(STOPPED.record(self.counters.step, {"paused_by": self.paused_by}))
+        self.checkpointer.journal.note(
+            STOPPED.record(self.counters.step, {"paused_by": self.paused_by})
+        )
         if self.exchange.rank == 0:
             logger.warning(
                 f"{self.paused_by} has paused the unfinished training at step "
@@ -426,8 +495,8 @@ class Session:
         arm_from_environment(
             self.exchange.rank,
             self.generation.plan.generation,
-            context.phase,
-            partial(flip_bit, context.state),
+            context.connections.agent_phase,
+            partial(flip_bit, context.live.state),
         )
 
     def _supersede(self) -> None:
@@ -440,8 +509,8 @@ class Session:
     def _release(self) -> None:
         self._pace.close()
         self.rescuer.resign()
-        self.context.source.close()
-        self.context.close()
+        self.context.live.source.close()
+        self.context.connections.close()
         self.stop.remove()
         self._driver.release()
 

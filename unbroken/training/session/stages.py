@@ -96,7 +96,7 @@ class Stages:
             case Rejoin():
                 self._wait_for_replacements()
                 self._resident = Resident.of(
-                    context.state, previous.counters.step, self._newest_tried
+                    context.live.state, previous.counters.step, self._newest_tried
                 )
                 self._meet_all_ranks()
             case Rollback():
@@ -125,7 +125,7 @@ class Stages:
         try:
             yield
         except (UnbrokenError, OSError) as error:
-            if cause.keeps_state and (link := self._context.close_link()):
+            if cause.keeps_state and (link := self._context.connections.close_link()):
                 link.failures.append(Failed(step=step, generation=0, text=describe(error)))
             raise
 
@@ -136,7 +136,7 @@ class Stages:
         """
         context, keeps_state = self._context, cause.keeps_state
         failures = []
-        if before := context.close_link():
+        if before := context.connections.close_link():
             # A load leaves the non-finite snapshots behind. Other failed saves are reported when
             # the run closes.
             failures = [
@@ -146,13 +146,15 @@ class Stages:
         if not isinstance(cause, Start | Rejoin):
             # A new agent would create a new run in an empty folder.
             on_rank_0(context.exchange, self._require_own_run)
-        context.nodes.discover()
-        context.link = context.nodes.connect(stays=context.can_stay())
-        context.link.compares_replicas = context.compares_replicas
-        context.link.failures += failures
+        context.connections.nodes.discover()
+        context.connections.link = context.connections.nodes.connect(stays=context.can_stay())
+        context.connections.link.compares_replicas = context.settings.compares_replicas(
+            context.exchange.world_size
+        )
+        context.connections.link.failures += failures
         if isinstance(cause, Start | Rejoin) and context.exchange.rank == 0:
             for note in launchers_notes():
-                context.link.send(note)
+                context.connections.link.send(note)
         if not keeps_state:
             self._mark("rendezvous")
 
@@ -169,7 +171,7 @@ class Stages:
 
         # A state that is kept must descend from a checkpoint, whose root is known.
         ask_for_base = partial(self._ask, resume="auto", from_copy=False, from_peers=False)
-        if not context.policy.continues:
+        if not context.settings.policy.continues:
             return ask_for_base()
         # After a regrouping the agent is alive, and may hold snapshots that are not durable.
         on_rank_0(context.exchange, self._wait_for_checkpoint)
@@ -191,8 +193,8 @@ class Stages:
                 "another job has continued this run meanwhile, so this one can commit nothing. "
                 "Restart it"
             )
-            context.link.fenced = f"{context.directory}: {text}"
-            raise Fenced(context.link.fenced)
+            context.connections.link.fenced = f"{context.settings.directory}: {text}"
+            raise Fenced(context.connections.link.fenced)
         if isinstance(cause, Regroup) and cause.is_replacement:
             identity = cause.membership.group.identity
             previous = replace(previous, root=identity.root, origin=identity.origin)
@@ -205,12 +207,16 @@ class Stages:
         A new run loads its `start_from`, if any.
         """
         context = self._context
-        restorer = Restorer(context, self._resident)
+        restorer = Restorer(context.settings, context.connections, context.live, self._resident)
         self._resident = None
-        plan = restorer.load(context.link, plan, partial(adopt_options, context))
+        plan = restorer.load(context.connections.link, plan, partial(adopt_options, context))
         if context.config.start_from is not None:
             plan = take_over(
-                context, restorer, plan, context.config.start_from, is_first=not self._run_id
+                restorer,
+                plan,
+                context.config.start_from,
+                context.settings.clock,
+                is_first=not self._run_id,
             )
         restorer.notes += scale_batch(context, plan, restorer.counters)
         context.record_facts(plan)
@@ -222,7 +228,7 @@ class Stages:
         read (I3, I5).
         """
         context = self._context
-        source = self._context.source
+        source = self._context.live.source
         counters = restorer.counters
         loader_state = restorer.loader_state
         split_change = None
@@ -231,12 +237,12 @@ class Stages:
             # Settings that an older version did not store are not differences.
             known = [
                 i
-                for i in context.facts()
+                for i in context.live.facts()
                 if i.piece.pointer in restorer.stored
                 or not i.piece.pointer.startswith("/environment/")
             ]
             differences = environment_changes(
-                context.exchange, restorer.stored, known, changed_inputs(context.directory)
+                context.exchange, restorer.stored, known, changed_inputs(context.settings.directory)
             )
             if isinstance(source, ExternalSource):
                 differences += source.compare_job(plan, loader_state, context.exchange)
@@ -251,20 +257,22 @@ class Stages:
         if not self._run_id:
             restorer.notes += self._inspect_host()
 
-        pieces = together(context.exchange, lambda: [*context.pieces(counters), *context.facts()])
+        pieces = together(
+            context.exchange, lambda: [*context.live.pieces(counters), *context.live.facts()]
+        )
         # Under a policy that continues, a replacement gets another rank's state, so no rank may
         # have state of its own. An engine that divides the model has said itself which ranks are
         # replicas.
         if (
             context.exchange.world_size > 1
-            and not context.policy.continues
-            and context.state.parts.divider is None
+            and not context.settings.policy.continues
+            and context.live.state.parts.divider is None
         ):
             reducers = source.reducers if isinstance(source, ExternalSource) else None
-            context.differences.begin(context.exchange, reducers, restorer.distrust)
-            context.differences.compare_live(pieces)
+            context.live.differences.begin(context.exchange, reducers, restorer.distrust)
+            context.live.differences.compare_live(pieces)
         if plan.source == "fresh":
-            pieces = context.differences.as_stored(pieces)
+            pieces = context.live.differences.as_stored(pieces)
         return Generation(
             plan=plan,
             counters=counters,
@@ -289,10 +297,10 @@ class Stages:
         if (
             not origin
             and "started_from" in plan.options
-            and isinstance(context.source, ExternalSource)
+            and isinstance(context.live.source, ExternalSource)
         ):
             # A run without a snapshot must start from the same checkpoint again.
-            origin = context.source.origin
+            origin = context.live.source.origin
         opened = Opened(
             generation=plan.generation,
             step=plan.step,
@@ -300,22 +308,22 @@ class Stages:
             differences=differences,
             origin=origin,
         )
-        context.nodes.open_generation(context.link, plan, opened)
-        context.watchdog.start(context.link)
+        context.connections.nodes.open_generation(context.connections.link, plan, opened)
+        context.connections.watchdog.start(context.connections.link)
         if not cause.keeps_state:
             self._mark("rollback")
         if isinstance(cause, Rejoin | Rollback):
             # They name options that the script has set since, which have been put back.
-            context.state.notes.clear()
+            context.live.state.notes.clear()
         match cause:
             case Start() | Rejoin():
                 self._tell_launcher()
                 self._run_id = plan.run_id
                 self._has_saved = plan.source != "fresh"
             case Rollback():
-                context.link.poll()
-                context.link.forget_poison()  # of the generation that was left
-            case _ if context.policy.continues:  # the ranks have changed
+                context.connections.link.poll()
+                context.connections.link.forget_poison()  # of the generation that was left
+            case _ if context.settings.policy.continues:  # the ranks have changed
                 self._tell_launcher()
                 if isinstance(cause, Regroup) and cause.is_replacement:
                     adopt_options(context, plan)
@@ -325,16 +333,27 @@ class Stages:
         self, membership: Membership, generation: Generation, checkpointer: Checkpointer | None
     ) -> Generation:
         """Bring the ranks that are behind, and the replacements, to the newest live state."""
-        context, donors = self._context, membership.group.donors
+        context = self._context
+        donors = membership.group.donors
+        timeout_s = context.config.collective_timeout
         if context.exchange.rank in donors:
-            counters, handover = receive_state(context, membership.store)
+            counters, handover = receive_state(
+                context.live, membership.store, context.exchange.rank, timeout_s=timeout_s
+            )
         else:
             assert checkpointer is not None
             counters, handover = generation.counters, checkpointer.handover()
             if receivers := [
                 receiver for receiver, donor in donors.items() if donor == context.exchange.rank
             ]:
-                send_state(context, counters, handover, membership.store, receivers)
+                send_state(
+                    context.live,
+                    counters,
+                    handover,
+                    membership.store,
+                    receivers,
+                    timeout_s=timeout_s,
+                )
         plan = structs.replace(generation.plan, last_step=0)  # no step is recomputed
         return replace(generation, plan=plan, counters=counters, handover=handover)
 
@@ -342,20 +361,25 @@ class Stages:
         """A hot standby follows the run's checkpoints here, until it is needed."""
         context = self._context
         if (parked := parking()) is not None:
-            folder, lineage = locate(context.directory, context.config.lineage)
+            folder, lineage = locate(context.settings.directory, context.config.lineage)
             self._resident = follow_until_promoted(
-                parked, folder, lineage, context.state, device=context.device, clock=context.clock
+                parked,
+                folder,
+                lineage,
+                context.live.state,
+                device=context.settings.device,
+                clock=context.settings.clock,
             )
             self._mark("process")
         end_set_up()
 
     def _wait_for_replacements(self) -> None:
         context = self._context
-        context.launcher.report("joining")
-        context.close()
-        leave_world(context.device)
+        context.connections.launcher.report("joining")
+        context.connections.close()
+        leave_world(context.settings.device)
         # The launcher ends this process if no node arrives.
-        while (notice := context.launcher.wait(STAY_S, started=True)) is None:
+        while (notice := context.connections.launcher.wait(STAY_S, started=True)) is None:
             pass
         self._mark("process")
         for name, value in notice.env.items():
@@ -366,16 +390,19 @@ class Stages:
         context = self._context
         context.connect_ranks()
         config = context.config
-        require_apart(config.copies_to, context.directory)
+        require_apart(config.copies_to, context.settings.directory)
         together(context.exchange, partial(require_sound_parts, context))
-        tier_at(context.directory)  # raises for a bad URL or a missing extra
+        tier_at(context.settings.directory)  # raises for a bad URL or a missing extra
         self._options = new_run_options(context)
         if config.lineage != MAIN_LINEAGE:
             on_rank_0(context.exchange, partial(require_place, context))
 
     def _require_own_run(self) -> None:
         try:
-            is_own = Repository.open(tier_at(self._context.directory)).facts.run_id == self._run_id
+            is_own = (
+                Repository.open(tier_at(self._context.settings.directory)).facts.run_id
+                == self._run_id
+            )
         except NoCheckpoint:
             is_own = False
         if not is_own:
@@ -383,29 +410,29 @@ class Stages:
 
     def _ask(self, *, from_peers: bool = True, **terms: Any) -> Plan:
         context = self._context
-        restarts, elsewhere = must_find(context.directory, attempt(), opened_so_far())
+        restarts, elsewhere = must_find(context.settings.directory, attempt(), opened_so_far())
         begin = Begin(
             world_size=context.exchange.world_size,
             options=self._options,
             restart_count=restarts,
             rules=rules_of(context.config),
-            followers=tuple(context.nodes.followers) if from_peers else (),
+            followers=tuple(context.connections.nodes.followers) if from_peers else (),
             from_peers=from_peers,
             **terms,
         )
-        return context.nodes.plan(context.link, begin, elsewhere)
+        return context.connections.nodes.plan(context.connections.link, begin, elsewhere)
 
     def _wait_for_checkpoint(self) -> None:
-        clock = self._context.clock
+        clock = self._context.settings.clock
         deadline_s = clock.monotonic() + PERSIST_WAIT_S
-        while self._context.phase() != "idle" and clock.monotonic() < deadline_s:
+        while self._context.connections.agent_phase() != "idle" and clock.monotonic() < deadline_s:
             clock.sleep(PERSIST_POLL_S)
 
     def _require_finite(self, counters: Counters) -> None:
         """Raise ValueError if the initial state has non-finite values, which would later be treated
         as an anomaly.
         """
-        found = first_poison(self._context.pieces(counters))
+        found = first_poison(self._context.live.pieces(counters))
         if found:
             raise ValueError(
                 f"{found} before the first step: fix its initialization or, if this is intended, "
@@ -419,14 +446,16 @@ class Stages:
         Returns notes on nondeterministic kernels.
         """
         context = self._context
-        if context.exchange.rank == 0 and not is_object(context.directory):
-            context.room = look_around(context.directory, 0)
-        return nondeterminism(context.device, context.state.parts.models.values())
+        if context.exchange.rank == 0 and not is_object(context.settings.directory):
+            context.room = look_around(context.settings.directory, 0)
+        return nondeterminism(context.settings.device, context.live.state.parts.models.values())
 
     def _tell_launcher(self) -> None:
         tell_launcher(
-            self._context.directory, self._context.config.lineage, self._context.nodes.first_rank
+            self._context.settings.directory,
+            self._context.config.lineage,
+            self._context.connections.nodes.first_rank,
         )
 
     def _mark(self, moment: str) -> None:
-        self._context.moments[moment] = self._context.clock.monotonic()
+        self._context.moments[moment] = self._context.settings.clock.monotonic()

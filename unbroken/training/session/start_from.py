@@ -15,12 +15,11 @@ from unbroken.core.ports import Clock
 from unbroken.state.training_state import TrainingState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.together import within_memory
-from unbroken.training.session.context import RunContext
 from unbroken.training.session.restore import Restorer
 
 
 def take_over(
-    context: RunContext, restorer: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool
+    restorer: Restorer, plan: Plan, spec: StartFrom, clock: Clock, *, is_first: bool
 ) -> Plan:
     """Load `start_from` into a new run, and return the plan with its origin.
 
@@ -33,7 +32,7 @@ def take_over(
         )
         restorer.notes += (ignored,) if is_first else ()
         return plan
-    report = load_source(context.exchange, context.state, spec, context.clock)
+    report = load_source(restorer.exchange, restorer.state, spec, clock)
     restorer.origin = report.facts()
     restorer.notes += tuple(report.lines())
     return structs.replace(plan, options=plan.options | {"started_from": restorer.origin})

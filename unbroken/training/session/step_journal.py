@@ -5,18 +5,24 @@ its end.
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping
+from typing import Any
 
 from unbroken.core.errors import SaveWarning
 from unbroken.core.events import CLOSED, DIVERGED, EVALUATION, STARTED_FROM, Closed, StartedFrom
 from unbroken.core.inexact import is_inexact
 from unbroken.core.log import logger
+from unbroken.core.messages import Plan
+from unbroken.core.records import EventRecord, StepRecord
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.progress import Applied
 from unbroken.training.recomputed import PartedDigest, RecomputedSteps
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
-from unbroken.training.session.saver import Saver
+from unbroken.training.session.journal_client import JournalClient
+from unbroken.training.session.reporter import Reporter
+from unbroken.training.snapshots.snapshotter import Taken
 from unbroken.training.timing import EvaluationTimer, latest_moments, start_facts
 from unbroken.worker.attach.trainings import nearest_training
 
@@ -27,26 +33,48 @@ NOT_CHECKED = (
 
 
 class StepJournal:
-    """Writes into whichever journal the `Saver` has at the time."""
+    """Owns the generation's journal and its metrics.
 
-    def __init__(self, context: RunContext, generation: Generation, saver: Saver) -> None:
+    Under a policy that continues, the survivors of a loss are *detached*: their generation has
+    ended, and they keep their records in memory. They open a new one when a snapshot is due or
+    replacements join. It starts at the newest checkpoint, and repeats the records since.
+
+    Attributes:
+        plan: That of the generation in progress. A new agent replaces it.
+    """
+
+    def __init__(self, context: RunContext, generation: Generation) -> None:
+        exchange = context.exchange
+        self.plan = generation.plan
         self._context = context
         self._counters = generation.counters
-        self._saver = saver
-        self._timer = EvaluationTimer(context.watchdog.heartbeat, context.clock.monotonic())
+        self._client = JournalClient(
+            context.connections.link, self.plan, exchange.rank, exchange.world_size
+        )
+        self._client.keeps_backlog |= (
+            context.settings.policy.continues
+        )  # any rank may become rank 0
+        self._reporter = Reporter(context.settings, self.plan, exchange.rank)
+        self._timer = EvaluationTimer(
+            context.connections.watchdog.heartbeat, context.settings.clock.monotonic()
+        )
         self._digest_parts = _digest_parts(context, generation)
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
             self._recomputed = RecomputedSteps(
-                tier_at(context.directory), context.config.lineage, generation.plan, context.clock
+                tier_at(context.settings.directory),
+                context.config.lineage,
+                generation.plan,
+                context.settings.clock,
             )
 
     def start(self) -> None:
         """Journal the startup. Call on all ranks."""
-        plan = self._saver.plan
-        journal = self._saver.journal
+        context = self._context
+        plan = self.plan
         origin = plan.options.get("started_from")
-        journal.start(latest_moments(self._context), **start_facts(self._context, origin))
+        moments = latest_moments(context.moments, context.connections, context.settings.clock)
+        self._client.start(moments, **start_facts(context.settings, context.live.source, origin))
         if plan.source == "fresh" and origin:
             facts: StartedFrom = {
                 "taken": ", ".join(origin["taken"]),
@@ -55,43 +83,94 @@ class StepJournal:
                 "source_step": str(origin["step"]),
                 "root": origin["root"],
             }
-            journal.event(STARTED_FROM.record(0, facts))
+            self.note(STARTED_FROM.record(0, facts))
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
-        """Journal a step that all ranks applied.
-
-        Raises Refused if a step of `unbroken materialize` differs from its record.
-        """
+        """Journal a step that all ranks applied."""
         context = self._context
-        saver = self._saver
         step = self._counters.step
-        if saver.replay is not None:
-            saver.replay.stepped(step, applied, context.exchange.world_size)
 
         # A checkpoint needs the step's record, but not its timing. A bug in either turns off only
         # its own part.
         context.recording.call(lambda: self._time_step(now_s))
-        context.saving.call(lambda: saver.journal.step(step, attempt, applied, now_s))
-        saver.schedule.step_done()
+        context.saving.call(lambda: self._client.step(step, attempt, applied, now_s))
         context.recording.call(lambda: self._compare_recomputed(applied))
 
     def end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
-        now_s = self._context.clock.monotonic()
+        now_s = self._context.settings.clock.monotonic()
         facts: Closed = {"evaluation_s": self._timer.lap(now_s)}
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", SaveWarning)  # the loss of the agent no longer matters
-            self._saver.journal.write(CLOSED.record(self._counters.step, facts, at={"end": now_s}))
+            self.write(CLOSED.record(self._counters.step, facts, at={"end": now_s}))
+
+    # Events
+
+    def write(self, event: EventRecord) -> None:
+        """Journal an event as it is."""
+        self._client.write(event)
+
+    def note(self, event: EventRecord) -> None:
+        """Journal an event whose facts are texts. Long ones are cut."""
+        self._client.event(event)
+
+    def record(self, event: EventRecord) -> None:
+        """Journal an event with its step, even while detached."""
+        self._client.record(event)
+
+    def captured(self, taken: Taken) -> None:
+        """Journal a snapshot."""
+        self._client.captured(taken)
+
+    # Metrics
+
+    def log(self, metrics: Mapping[str, Any]) -> None:
+        """Add metrics for the step just completed."""
+        self._context.recording.call(lambda: self._reporter.add(self._counters.step, metrics))
+
+    def flush_metrics(self) -> None:
+        """Journal the metrics of the step just completed, even if that must wait for the device."""
+        step = self._counters.step
+        self._context.recording.call(lambda: self._reporter.send(self._client, step, wait=True))
+
+    def report(self) -> None:
+        """Journal the metrics that have arrived, and pass the committed ones to the sinks."""
+        self._reporter.send(self._client, self._counters.step, wait=False)
+        self._reporter.committed(self._context.connections.link.committed)
+
+    def close_sinks(self, *, complete: bool = True) -> None:
+        """See `Reporter.end`."""
+        self._reporter.end(complete=complete)
+
+    # From one generation to the next
+
+    @property
+    def is_detached(self) -> bool:
+        return self._client.is_muted
+
+    def backlog(self) -> list[StepRecord | EventRecord]:
+        """Return the records that no checkpoint is known to cover."""
+        self.flush_metrics()
+        return self._client.backlog
+
+    def detach(self, backlog: list[StepRecord | EventRecord]) -> None:
+        """Take over another journal's `backlog`, and keep all records until `continue_in`."""
+        self._client.inherit(backlog)
+        self._client.is_muted = True
+
+    def continue_in(self, plan: Plan) -> None:
+        """Repeat the backlog in a generation that has just been opened."""
+        self.plan = plan
+        self._client = self._client.continued(self._context.connections.link, plan)
 
     def _time_step(self, now_s: float) -> None:
-        self._saver.tuner.timings.ends_s.append(now_s)
         seconds = self._timer.lap(now_s)
         if seconds:
-            self._saver.journal.write(EVALUATION.record(self._counters.step, {"seconds": seconds}))
+            self.write(EVALUATION.record(self._counters.step, {"seconds": seconds}))
 
     def _compare_recomputed(self, applied: Applied) -> None:
         if self._recomputed is None:
-            is_first_step = 1 < self._counters.step == self._saver.plan.step + 1
+            is_first_step = 1 < self._counters.step == self.plan.step + 1
             if (
                 is_first_step
                 and self._digest_parts is not None
@@ -102,8 +181,8 @@ class StepJournal:
         difference = self._recomputed.compare(self._counters.step, applied, self._digest_parts)
         if not difference:
             return
-        self._saver.journal.event(DIVERGED.record(self._counters.step, {"reason": difference}))
-        steps = 2 * max(1, self._saver.plan.step)
+        self.note(DIVERGED.record(self._counters.step, {"reason": difference}))
+        steps = 2 * max(1, self.plan.step)
         attached = nearest_training()
         if attached is None:
             advice = (
@@ -127,8 +206,8 @@ def _digest_parts(context: RunContext, generation: Generation) -> list[str] | No
     The first release of `--loops` stored no names, and its digests cannot be compared.
     """
     if (
-        not isinstance(context.source, ExternalSource)
-        or context.source.facts().get("loader") != "loops"
+        not isinstance(context.live.source, ExternalSource)
+        or context.live.source.facts().get("loader") != "loops"
     ):
         return None
     return str(generation.loader_state.get(PartedDigest.NAMES, "")).splitlines()

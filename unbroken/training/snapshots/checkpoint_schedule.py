@@ -1,4 +1,4 @@
-"""Decide when a snapshot is due."""
+"""Decide when a checkpoint is due."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unbroken.worker.preempt import EVALUATION_S
 
 
 class CheckpointSchedule:
-    """Decides when a snapshot is due.
+    """Decides when a snapshot for storage is due.
 
     A due snapshot waits for a free slot, so that `lose_at_most` holds. If that wait times out,
     storage is too slow: the user is warned, and snapshots are taken as soon as a slot is free,
@@ -34,6 +34,15 @@ class CheckpointSchedule:
         now = self._clock.monotonic()
         self._step_s = max(now - self._done_s, 0.9 * self._step_s)
         self._done_s = now
+
+    def set_due(self, is_due: bool) -> None:
+        """Say whether the coming boundary takes one. All ranks must pass the same value."""
+        self.due = is_due
+
+    def take_over(self, saved_s: float, *, is_owed: bool) -> None:
+        """Continue the schedule of an earlier group of ranks."""
+        self.saved_s = saved_s
+        self.due |= is_owed
 
     def saved(self) -> None:
         """Record that a snapshot was taken."""

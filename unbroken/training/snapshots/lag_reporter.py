@@ -13,7 +13,8 @@ from unbroken.core.lag import LAG, Lag, LagCause
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
 from unbroken.core.messages import Note
-from unbroken.training.session.context import RunContext
+from unbroken.training.connections import Connections
+from unbroken.training.settings import RunSettings
 
 LAG_S = 30.0
 LAG_STEPS = 3
@@ -34,9 +35,10 @@ class _Gap:
 class LagReporter:
     """Sends a message only when the cause changes. Uses no collectives."""
 
-    def __init__(self, context: RunContext, step: int) -> None:
-        self._context = context
-        self._snapshots = self._records = _Gap(step, context.clock.monotonic())
+    def __init__(self, settings: RunSettings, connections: Connections, step: int) -> None:
+        self._settings = settings
+        self._connections = connections
+        self._snapshots = self._records = _Gap(step, settings.clock.monotonic())
         self._snapshot_lag: Lag | None = None
         self._sent: tuple[int, LagCause] | None = None
         self._logged: set[LagCause] = set()
@@ -59,7 +61,7 @@ class LagReporter:
             obstacle: What keeps this rank from taking the next, if anything does.
             refusal: Why this boundary has no step record, or "".
         """
-        now_s = self._context.clock.monotonic()
+        now_s = self._settings.clock.monotonic()
         is_long = self._snapshots.is_long(step, now_s)
         if snapshot_step > self._snapshots.step:
             self._snapshots = _Gap(snapshot_step, now_s)
@@ -78,13 +80,13 @@ class LagReporter:
 
     def _lag(self, cause: LagCause, reason: str) -> Lag:
         return Lag(
-            rank=self._context.exchange.rank,
+            rank=self._connections.exchange.rank,
             cause=cause,
             reason=reason[:MAX_REASON_CHARS].rstrip("."),
         )
 
     def _warn(self, lag: Lag, step: int, now_s: float) -> None:
-        if lag.cause in self._logged or lag.rank != self._context.nodes.first_rank:
+        if lag.cause in self._logged or lag.rank != self._connections.nodes.first_rank:
             return
         self._logged.add(lag.cause)
         work = f"{step - self._snapshots.step} steps ({now_s - self._snapshots.began_s:.0f} s)"
@@ -95,12 +97,12 @@ class LagReporter:
 
     def _send(self, lag: Lag | None, generation: int) -> None:
         state = None if lag is None else (generation, lag.cause)
-        if state == self._sent or self._context.link.lost is not None:
+        if state == self._sent or self._connections.link.lost is not None:
             return
-        facts = {"rank": self._context.exchange.rank} if lag is None else asdict(lag)
+        facts = {"rank": self._connections.exchange.rank} if lag is None else asdict(lag)
         # The next agent has another generation, and is told then.
         with contextlib.suppress(AgentLost):
-            self._context.link.send(
+            self._connections.link.send(
                 Note(name=LAG, at={}, facts={"generation": generation, **facts})
             )
             self._sent = state

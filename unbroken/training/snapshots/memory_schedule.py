@@ -166,19 +166,13 @@ class MemorySchedule:
             cost_s / EARLY_BUDGET, GAP_PER_NODE_S * (self._num_nodes - 1)
         )
 
-    def is_due(self, step: int, *, is_deferred: bool) -> bool:
-        """Return True to take a snapshot at the boundary of `step`.
-
-        `is_deferred` tells whether any rank could not afford one.
-        """
+    def reached_boundary(self) -> None:
+        """Call at each boundary, before its snapshot."""
         now_s = self._clock.monotonic()
         if self._on_accelerator and self._step_kind != "other":
             self._slowdown.add(now_s - self._boundary_s, was_trailed=self._step_kind == "trailed")
         self._boundary_s = now_s
         self._step_kind = "plain"
-        if self._every is None:
-            return not is_deferred
-        return self._every != "off" and step % self._every == 0
 
     def took(self, step: int, stall_s: float, *, trails: bool = False) -> None:
         """Record a snapshot whose stall has just ended."""

@@ -23,8 +23,8 @@ from unbroken.state.optimizer_pieces import OptimizerPieces
 from unbroken.state.optimizer_state import NAME_LISTS
 from unbroken.state.training_state import group_items
 from unbroken.training.differences.groups import Member
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
-from unbroken.training.session.context import RunContext
 
 VERSION = attrgetter("_version")
 """Code that runs for each tensor at each step uses `map`, which takes a third of the time of a
@@ -59,9 +59,9 @@ class Outline:
         classify: See `Differences.classifier`.
     """
 
-    def __init__(self, context: RunContext) -> None:
-        self._context = context
-        state = context.state
+    def __init__(self, live: LiveState) -> None:
+        self._live = live
+        state = live.state
         self._optimizers = state.optimizer_views()
         self._arrange = state.arrangement(self._optimizers)
         self._optimizer_pieces = OptimizerPieces(
@@ -72,13 +72,13 @@ class Outline:
         self.fixed = [
             *(item for item in model if isinstance(item.data, bytes)),
             *self._name_lists(),
-            *context.facts(),
+            *live.facts(),
         ]
         pieces = (item.piece for item in (*self.model_tensors, *self.optimizer_state()))
         self.layout = text_digest(
             *(f"{piece.pointer}{piece.dtype}{piece.shape}{piece.offsets}" for piece in pieces)
         )
-        self.classify = context.differences.classifier()
+        self.classify = live.differences.classifier()
         self._classified: list[Piece] = []
         self._members: dict[str, Member] = {}
 
@@ -122,7 +122,7 @@ class Outline:
         if (pieces := [item.piece for item in lasting]) != self._classified:
             self._members = self.classify(lasting)
             self._classified = pieces
-        return self._context.differences.as_stored(
+        return self._live.differences.as_stored(
             [*lasting, *moving], members=self._members | self.classify(moving)
         )
 
@@ -133,7 +133,7 @@ class Outline:
         options = [
             item for item in self._options() if not item.piece.pointer.endswith(_ENDS_OF_NAME_LISTS)
         ]
-        return self._arrange([*options, *self._context.loop_pieces(counters)])
+        return self._arrange([*options, *self._live.loop_pieces(counters)])
 
     def optimizer_state(self) -> list[Item]:
         """Return the optimizers' state.
@@ -203,7 +203,7 @@ class Outline:
         return [member for registry in self._registries if registry for member in registry.values()]
 
     def _read_marker(self, values: Values) -> list[Any]:
-        state = self._context.state
+        state = self._live.state
         groups = [group for view in self._optimizers.values() for group in view.live_groups()]
         with self._directly():
             # Keeping the tuples would start a garbage collection.
@@ -227,7 +227,7 @@ class Outline:
             len(values.tensors),
             _strides(values.tensors),
             state.models.changed_options(),
-            environment.kernel_settings(self._context.device),
+            environment.kernel_settings(self._live.device),
         ]
 
 

@@ -17,7 +17,8 @@ from unbroken.core.events import UNPROTECTED
 from unbroken.core.log import logger
 from unbroken.core.messages import Failed, Note
 from unbroken.core.unprotected import STORAGE, Unprotected
-from unbroken.training.session.context import RunContext
+from unbroken.training.connections import Connections
+from unbroken.training.settings import RunSettings
 
 MAX_REASON_CHARS = 1000
 
@@ -30,26 +31,26 @@ class Protection:
     """Watches the outcomes of one rank's snapshots. Uses no collectives.
 
     Args:
-        context: The run's connections and options.
         base_step: The step that this generation began with.
     """
 
-    def __init__(self, context: RunContext, base_step: int) -> None:
-        self._context = context
+    def __init__(self, settings: RunSettings, connections: Connections, base_step: int) -> None:
+        self._settings = settings
+        self._connections = connections
         self._base_step = base_step
         self._problem: Unprotected | None = None
-        self._newest_failure: Failed | None = next(reversed(context.link.failures), None)
+        self._newest_failure: Failed | None = next(reversed(connections.link.failures), None)
         self._unconfirmed: tuple[Failed, int] | None = None
         """A failure that the agent has reported, and the step at which this rank heard of it."""
 
     def reject(self, step: int, reason: str, remedy: str) -> None:
         """Report that the state of `step` cannot be saved."""
-        link, is_new = self._context.link, self._problem is None
+        link, is_new = self._connections.link, self._problem is None
         since = self._base_step if link.committed is None else link.committed.step
         self._problem = Unprotected(
             since=since, step=step, reason=reason[:MAX_REASON_CHARS].rstrip("."), remedy=remedy
         )
-        if is_new or self._context.exchange.rank == 0:
+        if is_new or self._connections.exchange.rank == 0:
             logger.warning(f"WARNING: {self._problem}")
         if link.lost is None:
             # The log has it, and the next snapshot tries a new agent.
@@ -58,25 +59,25 @@ class Protection:
 
     def review(self, step: int, *, last: bool) -> None:
         """Take in the agent's news at the boundary of `step`."""
-        if self._context.exchange.rank == 0:  # all ranks hear the same from the agent
+        if self._connections.exchange.rank == 0:  # all ranks hear the same from the agent
             self._review_failures(step, last=last)
-        committed = self._context.link.committed
+        committed = self._connections.link.committed
         if (
             self._problem is not None
             and committed is not None
             and committed.step >= self._problem.step
         ):
             self._problem = None
-            if self._context.exchange.rank == 0:
+            if self._connections.exchange.rank == 0:
                 logger.info(f"protected again: step {committed.step} is committed")
 
     def stop_if_asked(self) -> None:
         """Raise GaveUp if the run is not protected and must not continue so."""
-        if self._problem is not None and self._context.config.if_unprotected == "stop":
+        if self._problem is not None and self._settings.config.if_unprotected == "stop":
             raise GaveUp(str(self._problem))
 
     def _review_failures(self, step: int, *, last: bool) -> None:
-        link = self._context.link
+        link = self._connections.link
         newest = next(reversed(link.failures), None)
         if self._unconfirmed is None and newest is not None and newest != self._newest_failure:
             self._newest_failure = newest

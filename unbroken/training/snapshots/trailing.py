@@ -12,23 +12,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import structs
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import failpoint
-from unbroken.core.records import Piece, SlotIndex
+from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import SlotLayout, is_frozen
 from unbroken.snapshot.capture.device_copy import beside_training, follow_training
-from unbroken.snapshot.capture.frozen import FrozenSlot
-from unbroken.snapshot.capture.pinning import SlotPages
-from unbroken.snapshot.capture.trailing import Destination, Reading, Trailing, Work
+from unbroken.snapshot.capture.slot_writer import SlotWriter
+from unbroken.snapshot.capture.trailing import Reading, TrailingThread, Work
 from unbroken.snapshot.slots import Hashes, Slot
 from unbroken.state.flatten import Item
-
-if TYPE_CHECKING:
-    import torch
+from unbroken.training.snapshots.outline import Outline
+from unbroken.training.snapshots.slot_pool import SlotPool
 
 
 class Recorded(Protocol):
@@ -45,6 +43,25 @@ class Recorded(Protocol):
     def require_unchanged(self, touched: set[str], fingerprints: Mapping[str, bytes]) -> None: ...
 
 
+class BoundaryRecord(NamedTuple):
+    """What the step record of a boundary offers to its snapshot.
+
+    Attributes:
+        outline: Lists the pieces without a traversal, for as long as it is current.
+        recorded: The record, if a snapshot may trail it.
+        refusal: Why there is no record although records are on, or "".
+        cost_s: What records have taken from the snapshots' budget since the last one.
+    """
+
+    outline: Outline | None = None
+    recorded: Recorded | None = None
+    refusal: str = ""
+    cost_s: float = 0.0
+
+
+NO_RECORD = BoundaryRecord()
+
+
 class Discarded(UnbrokenError):
     """The snapshot cannot be completed in the background."""
 
@@ -58,10 +75,9 @@ class TrailingSnapshot:
 
     Args:
         recorded: The boundary.
-        slot: A claimed slot, with its `pages`.
-        frozen: The slot of the frozen tensors.
+        slot: A slot that has been claimed from `slots`.
         layout_for: Returns the layout for the items.
-        publish: Marks the slot READY, given its index, checksums and fingerprints.
+        publish: Tells the agent of the READY slot, given its fingerprints.
         digest: Gets the fingerprints after that, to spare the training thread a pass over them.
 
     Attributes:
@@ -73,15 +89,12 @@ class TrailingSnapshot:
         self,
         recorded: Recorded,
         slot: Slot,
-        pages: SlotPages,
-        frozen: FrozenSlot,
+        slots: SlotPool,
         *,
-        generation: int,
         early: bool,
-        device: torch.device | None,
         is_polite: bool,
         layout_for: Callable[[Sequence[Item]], SlotLayout],
-        publish: Callable[[SlotIndex, Mapping[Piece, bytes], dict[Piece, bytes]], None],
+        publish: Callable[[SlotWriter, dict[Piece, bytes]], None],
         digest: Callable[[Mapping[Piece, bytes]], None],
     ) -> None:
         self.step = recorded.step
@@ -90,17 +103,17 @@ class TrailingSnapshot:
         self.size_bytes = 0
         self._recorded = recorded
         self._slot = slot
-        self._pages = pages
-        self._frozen = frozen
-        self._generation = generation
-        self._device = device
+        self._pages = slots.pages[slot]
+        self._frozen = slots.frozen
+        self._generation = slots.generation
+        self._device = slots.device
         self._layout_for = layout_for
         self._publish = publish
         self._digest = digest
         self._began_s = time.monotonic()
         list_items = recorded.keep()
-        follow_training(device)  # after `keep`, which queues copies
-        self.work = Trailing(self._take(list_items), device, is_polite=is_polite)
+        follow_training(slots.device)  # after `keep`, which queues copies
+        self.work = TrailingThread(self._take(list_items), slots.device, is_polite=is_polite)
 
     def _take(self, list_items: Callable[[], list[Item]]) -> Work:
         failpoint("trail.begin")
@@ -125,9 +138,9 @@ class TrailingSnapshot:
         if not self._pages.prepare() and self._device is not None:
             raise Discarded("the slot is not pinned")
 
-        destination = Destination(self._slot, index, self._frozen.id)
+        writer = SlotWriter(self._slot, index, self._frozen.id)
         reading = Reading(
-            [item for item in items if item.piece not in staged], destination, self._device
+            [item for item in items if item.piece not in staged], writer, self._device
         )
         yield from self._read(reading)
         failpoint("trail.copied")
@@ -140,7 +153,7 @@ class TrailingSnapshot:
             audited = self._recorded.audit.get(pointer)
             if (
                 audited
-                and destination.memory(item.piece) is None
+                and writer.memory(item.piece) is None
                 and fingerprints.get(pointer) == audited.fingerprint
             ):
                 constant[pointer] = fingerprints.pop(pointer)
@@ -150,7 +163,9 @@ class TrailingSnapshot:
 
         checksums = reading.checksums() | {piece: one.checksum for piece, one in staged.items()}
         complete = reading.fingerprints | {piece: one.fingerprint for piece, one in staged.items()}
-        self._publish(index, checksums, complete)
+        # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
+        writer.finish({piece: (checksums[piece], found) for piece, found in complete.items()})
+        self._publish(writer, complete)
         self.capture_s = time.monotonic() - self._began_s
         if not self.early:  # the ranks compare one snapshot of each step
             self._digest(complete)

@@ -15,7 +15,8 @@ from unbroken.core.limits import SMALL_PIECE_BYTES
 from unbroken.core.os import memory_file
 from unbroken.core.ports import arm
 from unbroken.core.records import SlotIndex
-from unbroken.snapshot.capture.copying import fingerprints, plan_slot, write_slot
+from unbroken.snapshot.capture.copying import fingerprints, plan_slot
+from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.slots import Slot, checksum, slot_bytes
 from unbroken.state.tree import Item, flatten, rebuild
 

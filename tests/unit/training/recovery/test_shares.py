@@ -23,7 +23,8 @@ from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import Damaged
 from unbroken.core.messages import Plan
 from unbroken.core.records import CommitEntry, Piece
-from unbroken.snapshot.capture.copying import plan_slot, write_slot
+from unbroken.snapshot.capture.copying import plan_slot
+from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.slots import checksum, slot_bytes
 from unbroken.state.flatten import view
 from unbroken.state.tensors import name_of

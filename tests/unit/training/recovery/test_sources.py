@@ -20,7 +20,8 @@ from tests.rigs.step_rank import raw, stack_of
 from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.messages import Error, Plan, SlotSource
 from unbroken.core.records import CommitEntry
-from unbroken.snapshot.capture.copying import Replicas, left_to_others, plan_slot, write_slot
+from unbroken.snapshot.capture.copying import Replicas, left_to_others, plan_slot
+from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.slots import slot_bytes
 from unbroken.state.rebuild import rebuild
 from unbroken.state.training_state import TrainingState

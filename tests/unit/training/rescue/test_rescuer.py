@@ -141,12 +141,10 @@ def test_a_steps_error_is_recorded_before_the_rescue_in_which_the_process_may_be
 def test_nothing_is_copied_once_a_rank_without_a_replica_is_gone(
     directory, monkeypatch, gone, resumed
 ):
-    monkeypatch.setattr(
-        rescuer, "pair_nodes", lambda context, address: Pairing(None, frozenset({7}))
-    )
+    monkeypatch.setattr(rescuer, "pair_nodes", lambda *_: Pairing(None, frozenset({7})))
 
     def ask_as_the_launcher(job):
-        with contextlib.closing(rescuer._connect(job.run._loop._session.context)) as link:
+        with contextlib.closing(job.run._loop.session.rescuer._client._connect()) as link:
             link.ask(Rescue(gone=gone), Rescue, 60)
 
     train(directory, fail_in=5, before_failing=ask_as_the_launcher)
@@ -290,7 +288,7 @@ def test_a_rescued_state_with_nan_does_not_replace_the_last_sound_one(directory)
 
 def test_a_rank_that_is_suspected_of_corruption_gives_nothing(directory):
     def blame(job):
-        integrity = job.run._loop._session.checkpointer.integrity
+        integrity = job.run._loop.session.checkpointer.integrity
         integrity.record = SimpleNamespace(
             last=SimpleNamespace(step=1, devices=(integrity.device(),))
         )
@@ -305,7 +303,7 @@ def test_a_milestone_whose_snapshot_was_interrupted_is_still_made(directory, mon
 
     def crash_in_the_snapshot(job):
         monkeypatch.setattr(
-            job.run._loop._session.checkpointer,
+            job.run._loop.session.checkpointer,
             "boundary",
             lambda *_, **__: (_ for _ in ()).throw(OutOfMemory),
         )

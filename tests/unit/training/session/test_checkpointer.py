@@ -36,16 +36,19 @@ from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.config import configure
+from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Applied, Counters
 from unbroken.training.run_loop.policies.barrier import ask_to_retry
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.context import RunContext
+from unbroken.training.session.ending import Ending
 from unbroken.training.session.generation import Generation
 from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule, LongEvaluations
+from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.worker.preempt import EVALUATION_S
 
 STEP = Applied(loss=1.0, loss_bits="0" * 16, status="applied", num_samples=8, units=("0" * 32,))
-QUIET, LOST, STOP = [Flags()], [Flags(agent_lost=True)], [Flags(stop=True)]
+QUIET, LOST, STOP = Flags(), Flags(agent_lost=True), Flags(stop=True)
 
 
 def committing(message: Message) -> Iterable[Said]:
@@ -81,13 +84,11 @@ class CheckpointerRig:
         self.context = RunContext(
             "run",
             configure(interval, "auto", {"log_to": None}),
-            stack,
-            data,
-            CPU,
+            LiveState(stack, data, CPU),
             self.clock,
-            {"align": 1.0},
         )
-        self.context.link = self.agent.link
+        self.context.moments["align"] = 1.0
+        self.context.connections.link = self.agent.link
         self.second: AgentEnd | None = None
         self.generation = Generation(Plan(generation=2, step=step, source=source), self.counters)
         self.context.record_facts(self.generation.plan)
@@ -98,8 +99,12 @@ class CheckpointerRig:
     def reattach(self) -> Plan:
         if self.second is None:
             raise UnbrokenError("no other agent")
-        self.context.link = self.second.link
+        self.context.connections.link = self.second.link
         return Plan(generation=3, step=0, source="disk")
+
+    def close(self, *timeout_s):
+        ending = Ending(self.context.settings, self.context.connections, self.checkpointer, "run")
+        ending.close(self.counters.step, *timeout_s)
 
     def step(self) -> None:
         self.counters.step += 1
@@ -136,7 +141,7 @@ def make_rig() -> Iterator[Callable[..., CheckpointerRig]]:
 
     yield new
     for one in made:
-        one.checkpointer._snapshots.close()
+        one.checkpointer.snapshots.close()
         one.agent.close()
         if one.second is not None:
             one.second.close()
@@ -219,7 +224,7 @@ def test_with_two_long_evaluations_ten_steps_apart_the_next_one_finds_a_snapshot
         asked.append((step + 1, one.checkpointer.flags(False).snapshot_next))
         one.step()
         if step % 10 == 0:
-            one.checkpointer.evaluations.took(EVALUATION_S, one.counters.step - 1)
+            one.checkpointer.tuner.evaluations.took(EVALUATION_S, one.counters.step - 1)
     assert [boundary for boundary, is_due in asked if is_due] == [29, 39]
 
 
@@ -250,7 +255,7 @@ def test_the_initial_state_is_saved_and_a_resumed_step_is_not_saved_again(
     assert not born.checkpointer.boundary(QUIET, last=False)
     assert born.saved(1) == [(0, False)]
     resumed = make_rig(interval="100 steps", source="disk", step=7)
-    resumed.checkpointer.close()
+    resumed.close()
     assert resumed.saved(0) == []
 
 
@@ -264,7 +269,7 @@ def test_rank_0s_word_decides_about_the_boundary_after_next(
         words.append(word.snapshot_next)
         one.step()
         before = len([m for m in one.agent.heard if isinstance(m, Ready)])
-        one.checkpointer.boundary([word, Flags(snapshot_next=True)], last=False)
+        one.checkpointer.boundary(word, last=False)
         one.agent.link.send(Status())
         one.agent.wait_for(Status, step)
         if len([m for m in one.agent.heard if isinstance(m, Ready)]) > before:
@@ -284,10 +289,10 @@ def test_another_rank_than_0_decides_nothing(make_rig: Callable[..., Checkpointe
 
 @pytest.mark.parametrize(
     ("told", "last", "stops"),
-    [(STOP, False, True), (QUIET, True, False), ([Flags(), Flags(stop=True)], False, True)],
+    [(STOP, False, True), (QUIET, True, False)],
 )
 def test_a_request_to_stop_and_the_last_step_are_saved_whatever_the_interval(
-    make_rig: Callable[..., CheckpointerRig], told: list[Flags], last: bool, stops: bool
+    make_rig: Callable[..., CheckpointerRig], told: Flags, last: bool, stops: bool
 ) -> None:
     one = make_rig(interval="100 steps")
     one.step()
@@ -300,8 +305,8 @@ def test_requests_to_save_are_merged_and_served_at_the_next_boundary(
 ) -> None:
     one = make_rig(interval="100 steps")
     one.step()
-    one.checkpointer.want(True, False)
-    one.checkpointer.want(False, True)
+    one.checkpointer.request(SaveRequest(milestone=True))
+    one.checkpointer.request(SaveRequest(wait=True))
     assert one.saved(0) == []
     one.checkpointer.boundary(QUIET, last=False)
     one.step()
@@ -315,8 +320,8 @@ def test_a_step_is_saved_once_but_a_milestone_of_it_again(
     one = make_rig()
     one.step()
     for milestone in (False, False, True):
-        one.checkpointer.save(milestone, True)
-    one.checkpointer.close()
+        one.checkpointer.save(SaveRequest(milestone=milestone, wait=True))
+    one.close()
     assert one.saved(2) == [(1, False), (1, True)]
 
 
@@ -361,7 +366,7 @@ def test_I9_a_save_that_is_waited_for_raises_the_cause(
         pytest.warns(SaveWarning),
         pytest.raises(SaveFailed, match="step 1 was not saved: OSError: no space"),
     ):
-        one.checkpointer.save(False, True)
+        one.checkpointer.save(SaveRequest(wait=True))
 
 
 @pytest.mark.filterwarnings("ignore:no agent could be started")
@@ -371,7 +376,7 @@ def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(
     """An older checkpoint that is durable must not stand in for it."""
     one = make_rig()
     one.step()
-    one.checkpointer.save(False, True)
+    one.checkpointer.save(SaveRequest(wait=True))
     one.agent.hang_up()
     with pytest.warns(SaveWarning, match="agent has gone"):
         one.step()
@@ -379,10 +384,10 @@ def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(
         pytest.warns(SaveWarning, match="no snapshot at step 2"),
         pytest.raises(SaveFailed, match=r"step 2"),
     ):
-        one.checkpointer.save(False, True)
+        one.checkpointer.save(SaveRequest(wait=True))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SaveWarning)
-        one.checkpointer.save(False, False)
+        one.checkpointer.save(SaveRequest())
 
 
 def test_I9_an_unstorable_value_costs_automatic_snapshots_and_ends_only_a_save_that_was_asked_for(
@@ -397,9 +402,9 @@ def test_I9_an_unstorable_value_costs_automatic_snapshots_and_ends_only_a_save_t
         one.checkpointer.boundary(QUIET, last=True)
     assert len(caught) == 1
     with pytest.raises(TypeError, match=r"held.*note"):
-        one.checkpointer.save(False, False)
+        one.checkpointer.save(SaveRequest())
     one.extras["note"] = "y"
-    one.checkpointer.save(False, True)
+    one.checkpointer.save(SaveRequest(wait=True))
     assert one.saved(1) == [(1, False)]
     assert [name for name in one.journalled() if name != "caught_up"] == [
         "1",
@@ -414,13 +419,13 @@ def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(
 ) -> None:
     one = make_rig()
     one.step()
-    one.checkpointer.close()
+    one.close()
     assert one.saved(1) == [(1, False)]
     lost = make_rig()
     lost.step()
     lost.agent.hang_up()
     with pytest.warns(SaveWarning, match="no snapshot at step 1"):
-        lost.checkpointer.close()
+        lost.close()
 
 
 def test_a_run_resumed_from_memory_is_durable_before_it_closes(
@@ -437,7 +442,7 @@ def test_a_run_resumed_from_memory_is_durable_before_it_closes(
 
     one = make_rig(answer, source="memory", step=4)
     with pytest.warns(SaveWarning) as caught:
-        one.checkpointer.close(5.0)
+        one.close(5.0)
     assert (
         str(caught[-1].message)
         == "the checkpoint of step 4 was not saved: no space; older checkpoints are untouched"
@@ -457,7 +462,7 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
 
     def reattach() -> Plan:
         joined.append(one.counters.step)
-        one.context.link = second.link
+        one.context.connections.link = second.link
         return Plan(generation=3, step=0, source="disk")
 
     one.reattach = reattach
@@ -470,7 +475,7 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
     assert joined == [], "not before it is needed"
     one.checkpointer._schedule.due = True
     position[1] = 2
-    one.checkpointer.boundary([Flags(), Flags(agent_lost=True)], last=False)
+    one.checkpointer.boundary(LOST, last=False)
     assert (joined, one.checkpointer.generation, position[1]) == ([2], 3, 3)
     (ready,) = second.wait_for(Ready)
     assert (ready.step, ready.generation) == (2, 3)
@@ -478,7 +483,7 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
         r.step for m in second.wait_for(Journal) for r in m.records if isinstance(r, StepRecord)
     ]
     assert steps == [1, 2]
-    one.checkpointer.close()
+    one.close()
     second.close()
 
 
@@ -500,13 +505,13 @@ def test_I9_a_save_that_is_waited_for_outlives_the_agent(
     one.step()
     threading.Timer(0.2, one.agent.hang_up).start() if moment != "before" else one.agent.hang_up()
     if is_asked:
-        one.checkpointer.want(True, True)
+        one.checkpointer.request(SaveRequest(milestone=True, wait=True))
         one.checkpointer.boundary(QUIET, last=False)
     else:
-        one.checkpointer.save(True, True)
+        one.checkpointer.save(SaveRequest(milestone=True, wait=True))
     (ready,) = one.second.wait_for(Ready)
     assert (ready.step, ready.generation, ready.milestone) == (1, 3, True)
-    assert one.context.link.has_committed(1, True)
+    assert one.context.connections.link.has_committed(1, True)
     one.step()
     one.checkpointer._schedule.due = True
     one.checkpointer.boundary(QUIET, last=False)
@@ -522,10 +527,10 @@ def test_I9_a_stop_outlives_an_agent_that_dies_after_the_last_look(
     one.step()
     assert one.checkpointer.boundary(STOP, last=False)
     one.agent.hang_up()
-    one.checkpointer.note(STOPPED.record(1, {"signal": "SIGTERM"}), is_last=True)
+    one.checkpointer.stopped(STOPPED.record(1, {"signal": "SIGTERM"}))
     (ready,) = one.second.wait_for(Ready)
     assert ready.step == 1
-    one.checkpointer.close()
+    one.close()
     told = [
         r
         for m in one.second.heard
@@ -547,9 +552,9 @@ def test_I9_closing_alone_outlives_the_agent(
     one.step()
     if is_taken:
         one.agent._answer = dying
-        one.checkpointer._saver.snapshot(milestone=False, wait_s=1.0)
+        one.checkpointer.snapshot(milestone=False, wait_s=1.0)
     one.agent.hang_up()
-    one.checkpointer.close()
+    one.close()
     assert [r.step for r in one.second.wait_for(Ready)] == [1]
 
 
@@ -559,9 +564,9 @@ def test_I9_what_is_durable_is_not_saved_again_because_the_agent_has_gone(
     one = make_rig()
     one.second = AgentEnd(committing)
     one.step()
-    one.checkpointer.save(False, True)
+    one.checkpointer.save(SaveRequest(wait=True))
     one.agent.hang_up()
-    one.checkpointer.close()
+    one.close()
     assert one.second.heard == []
 
 
@@ -604,13 +609,15 @@ def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(
     )
     attempt = 0
     for expected in range(1, MAX_ATTEMPTS):
-        attempt = ask_to_retry(one.context, 2, 5, attempt, RuntimeError("x" * 5000)).attempt
+        attempt = ask_to_retry(
+            one.context.connections, 2, 5, attempt, RuntimeError("x" * 5000)
+        ).attempt
         assert attempt == expected
     refused = one.agent.wait_for(Refuse, MAX_ATTEMPTS - 1)
     assert {(r.generation, r.step, r.rank) for r in refused} == {(2, 5, 0)}
     assert all(len(r.reason) <= 1000 for r in refused)
     with pytest.raises(StepLost, match=f"step 5 was refused {MAX_ATTEMPTS} times in place: y"):
-        ask_to_retry(one.context, 2, 5, attempt, RuntimeError("y"))
+        ask_to_retry(one.context.connections, 2, 5, attempt, RuntimeError("y"))
 
 
 # -- the start -------------------------------------------------------------------------------------
@@ -621,9 +628,9 @@ def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(
 ) -> None:
     one = make_rig()
     slot_bytes = one.checkpointer.reserve(0).snapshot_bytes // 2
-    one.checkpointer.start()
+    one.checkpointer.journal.start()
     assert slot_bytes == one.agent.table.need(0, 4096, 2)[0].size_bytes
-    one.checkpointer.note(STOPPED.record(0, {"signal": "SIGTERM"}))
+    one.checkpointer.journal.note(STOPPED.record(0, {"signal": "SIGTERM"}))
     one.agent.link.send(Status())
     one.agent.wait_for(Status)
     one.agent.wait_for(Status, 2)
@@ -634,7 +641,7 @@ def test_a_snapshot_stays_due_while_no_slot_is_free(
     make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = make_rig(interval="2 steps")
-    monkeypatch.setattr(one.checkpointer._snapshots, "has_room", lambda: False)
+    monkeypatch.setattr(one.checkpointer.snapshots.slots, "has_room", lambda: False)
     assert one.checkpointer.flags(False).snapshot_next
 
 
@@ -654,16 +661,16 @@ def test_auto_lengthens_the_interval_and_journals_why(
     make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = make_rig(interval="Auto", source="disk", step=10_000)  # two restarts in 10,000 s
-    pieces = one.checkpointer._saver.pieces
+    pieces = one.context.live.stored_pieces
     monkeypatch.setattr(
-        one.checkpointer._saver, "pieces", lambda **_: one.clock.sleep(0.01) or pieces()
+        one.context.live, "stored_pieces", lambda at, **_: one.clock.sleep(0.01) or pieces(at)
     )
     taken = []
     for _ in range(40):
         flags = one.checkpointer.flags(False)
         one.clock.sleep(1)
         one.step()
-        one.checkpointer.boundary([flags], last=False)
+        one.checkpointer.boundary(flags, last=False)
         taken += [one.counters.step] * (one.checkpointer.num_unsaved == 0)
     one.saved(len(taken))
     records = [

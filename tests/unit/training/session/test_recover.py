@@ -14,6 +14,7 @@ from unbroken.core.errors import CheckFailed
 from unbroken.core.messages import Begin, Hello, Opened
 from unbroken.core.order.deal import NO_STATE, Report
 from unbroken.training.config import configure
+from unbroken.training.live_state import LiveState
 from unbroken.training.session.causes import LostAgent, Regroup, Rollback
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.stages import Stages
@@ -93,16 +94,14 @@ def test_a_replacement_leaves_a_divergence_to_the_rollback_as_the_survivors_do(m
         context = RunContext(
             "run",
             configure("60s", "auto", {"verify": "2%"}),
-            None,
-            None,
-            exchange.device,
+            LiveState(None, None, exchange.device),
             SimpleNamespace(monotonic=int),
         )
-        context.exchange = exchange
-        context.nodes = SimpleNamespace(
+        context.connections.exchange = exchange
+        context.connections.nodes = SimpleNamespace(
             discover=lambda: None, connect=lambda stays: AgentClient(None, None)
         )
         Stages(context).attach_agent(Regroup(None, Report(NO_STATE)))
-        return context.link.compares_replicas
+        return context.connections.link.compares_replicas
 
     assert all_ranks(3, rank) == [True] * 3

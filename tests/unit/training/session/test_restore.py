@@ -28,7 +28,8 @@ from unbroken.core.errors import CheckFailed, LayoutMismatch, NoCheckpoint, Unbr
 from unbroken.core.messages import Bad, Begin, Error, Message, Opened, Plan, SnapshotPart
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry
-from unbroken.snapshot.capture.copying import plan_slot, write_slot
+from unbroken.snapshot.capture.copying import plan_slot
+from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.memory_source import MemorySource
 from unbroken.snapshot.slots import slot_bytes
 from unbroken.snapshot.transfer import SnapshotServer
@@ -37,12 +38,13 @@ from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import configure
+from unbroken.training.live_state import LiveState, fact_items
 from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.session.causes import LostAgent, Start
-from unbroken.training.session.context import RunContext, fact_items
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.environment_changes import (
     MAX_DIFFERENCE_CHARS,
     MAX_DIFFERENCES,
@@ -96,9 +98,7 @@ def context_of(
     context = RunContext(
         str(directory),
         configure("60s", resume, {}),
-        stack,
-        OwnLoopData({}, per_step=4),
-        CPU,
+        LiveState(stack, OwnLoopData({}, per_step=4), CPU),
         SystemClock(),
     )
     context.use_group(exchange)
@@ -108,14 +108,18 @@ def context_of(
 def starting(
     exchange: Exchange, stack: TrainingState, directory: Path | str = "nowhere"
 ) -> Restorer:
-    return Restorer(context_of(exchange, stack, directory))
+    context = context_of(exchange, stack, directory)
+    return Restorer(context.settings, context.connections, context.live)
 
 
 def stages_of(
     exchange: Exchange, link: AgentClient, stack: TrainingState | None = None, resume: str = "auto"
 ) -> Stages:
     context = context_of(exchange, stack or stack_of(Job()), resume=resume)
-    context.link, context.watchdog = link, WatchdogClient(None, context.clock)
+    context.connections.link, context.connections.watchdog = (
+        link,
+        WatchdogClient(None, context.settings.clock),
+    )
     return Stages(context)
 
 

@@ -14,7 +14,8 @@ import unbroken
 from unbroken.agent import persist, write_gate
 from unbroken.agent.write_gate import WriteGate
 from unbroken.planner.tuning import Observed, paced_interval_s
-from unbroken.training.session import ending, last_write
+from unbroken.training.session import ending
+from unbroken.training.session.interval_tuner import IntervalTuner
 
 SEEN = Observed(stall_s=1.0, write_s=1.0, step_s=1.0, restarts=0, trained_s=3600.0, nodes=4)
 
@@ -52,12 +53,12 @@ class Job:
         self.model = torch.nn.Linear(2, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
         self.run = unbroken.follow(folder, model=self.model, optimizer=self.optimizer, **options)
-        self.session = self.run._loop._session
+        self.session = self.run._loop.session
 
     def train(self, num_steps, after_step=lambda step: None):
         for step, _ in enumerate(self.run.steps(num_steps), 1):
             if step == 1 and 0 not in self.held:
-                self.session.context.link.wait_for_step(0, 30)
+                self.session.context.connections.link.wait_for_step(0, 30)
             self.model(torch.ones(2)).backward()
             self.optimizer.step()
             self.run.step()
@@ -65,7 +66,7 @@ class Job:
 
     def exit(self):
         self.held.clear()
-        last_write.wait_now(self.session.context.run_key)
+        ending.finish_last_write(self.session.context.run_key)
         return self.stored()
 
     def stored(self):
@@ -85,7 +86,7 @@ def test_a_slow_first_write_lengthens_the_interval_and_the_user_is_told(
     job.exit()
     assert (
         job.session.checkpointer._schedule.interval.seconds
-        >= 4 * job.session.checkpointer._tuner.write_s
+        >= 4 * job.session.checkpointer.tuner.write_s
         > 400
     )
     assert "Losing the memory snapshots costs up to 60 s" in caplog.text
@@ -107,16 +108,16 @@ def test_the_script_continues_during_the_last_write_and_its_exit_waits(tmp_path,
 
 
 def test_no_checkpoint_is_queued_behind_an_unmeasured_write(tmp_path, monkeypatch):
-    monkeypatch.setattr(ending, "SLOW_WRITE_S", 0.0)
+    monkeypatch.setattr(IntervalTuner, "time_until_slow_s", lambda _: 0.0)
     job = Job(tmp_path / "run", monkeypatch, write_s=0.1, held=[0])
     saved = []
 
     def let_time_pass(step):
         job.session.checkpointer._schedule.saved_s -= 100
-        saved.append(job.session.checkpointer._saver.saved_step)
+        saved.append(job.session.checkpointer.snapshots.saved_step)
 
     job.train(6, lambda step: job.is_waiting.wait(30) and let_time_pass(step))
-    last_write.wait_now(job.session.context.run_key)
+    ending.finish_last_write(job.session.context.run_key)
     assert (saved, job.exit()) == ([0] * 6, [6])
 
 
@@ -127,15 +128,15 @@ def test_a_write_that_ends_during_a_step_is_measured_before_the_next_is_due(tmp_
         if job.run.completed == 3:
             job.session.checkpointer._schedule.saved_s -= 100
             job.held.clear()
-            assert select.select([job.session.context.link._channel], [], [], 30)[0], (
+            assert select.select([job.session.context.connections.link._channel], [], [], 30)[0], (
                 "the commit is reported"
             )
             # As once the agent has released the slot.
-            job.session.checkpointer._snapshots.is_writing = lambda: False
+            job.session.checkpointer.snapshots.slots.is_writing = lambda: False
 
     job.optimizer.register_step_post_hook(end_write_in_step_4)
     saved = set()
-    job.train(8, lambda step: saved.add(job.session.checkpointer._saver.saved_step))
+    job.train(8, lambda step: saved.add(job.session.checkpointer.snapshots.saved_step))
     job.exit()
     assert saved == {0}
 
@@ -150,7 +151,7 @@ def test_the_last_checkpoint_cancels_an_older_write(tmp_path, monkeypatch):
             else step < 3 or job.is_waiting.wait(30)
         ),
     )
-    last_write.wait_now(job.session.context.run_key)
+    ending.finish_last_write(job.session.context.run_key)
     assert job.exit() == [0, 4]
     assert not any(
         b"save_failed" in path.read_bytes()
@@ -169,7 +170,7 @@ def test_the_trainers_own_save_starts_no_checkpoint_on_slow_storage(
         if step == 3:
             job.run._loop.save()
         elif step == 4 and 3 in steps:
-            job.session.context.link.wait_for_step(3, 30)
+            job.session.context.connections.link.wait_for_step(3, 30)
 
     job.train(5, save_at_3)
     assert job.exit() == steps

@@ -25,12 +25,14 @@ from unbroken.health.doctor.capacity import Capacity
 from unbroken.state.tree import rebuild
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import configure
+from unbroken.training.live_state import LiveState, device_of
 from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.progress import Counters
+from unbroken.training.run_loop.reduction import RunReduction
 from unbroken.training.run_loop.run import refuse_sync_batch_norm
 from unbroken.training.schedulers import refuse_metric_schedulers
 from unbroken.training.session.banner import announce
-from unbroken.training.session.context import RunContext, device_of
+from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.options import adopt_options, new_run_options
 from unbroken.training.snapshots.memory_plan import RankMemory, plan_memory
@@ -50,13 +52,12 @@ def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: 
     made = RunContext(
         "runs/x",
         configure("60s", "auto", options),
-        stack_of(nn.Linear(2, 2), seed=9),
-        source,
-        CPU,
-        SystemClock(),
-    )  # type: ignore[arg-type]
+        LiveState(stack_of(nn.Linear(2, 2), seed=9), source, CPU),
+        SimpleNamespace(monotonic=lambda: 1.4),
+        began_s=1.0,
+        reduction=RunReduction,
+    )
     made.use_group(exchange or Exchange(CPU))
-    made.clock, made.moments = SimpleNamespace(monotonic=lambda: 1.4), {"process": 1.0}
     return made
 
 
@@ -94,7 +95,11 @@ def test_creation_options_are_the_arguments_or_good_defaults() -> None:
 def test_a_resumed_run_keeps_what_it_was_created_with() -> None:
     made = startup()
     adopt_options(made, born(units=8, seed=77, threads=2))
-    assert (made.num_units, made.state.streams.seed, torch.get_num_threads()) == (8, 77, 2)
+    assert (made.settings.num_units, made.live.state.streams.seed, torch.get_num_threads()) == (
+        8,
+        77,
+        2,
+    )
 
 
 @pytest.mark.parametrize(
@@ -110,11 +115,11 @@ def test_an_argument_that_contradicts_the_creation_options_is_refused_by_name(
     given: dict[str, Any], words: str
 ) -> None:
     made = startup(**given)
-    seed = made.state.streams.seed
+    seed = made.live.state.streams.seed
     with pytest.raises(LayoutMismatch, match=words) as caught:
         adopt_options(made, born(units=8, seed=77, threads=2))
     assert any(words in text for text in caught.value.mismatched)
-    assert (made.num_units, made.state.streams.seed) == (0, seed), (
+    assert (made.settings.num_units, made.live.state.streams.seed) == (0, seed), (
         "nothing may have been taken over"
     )
 
@@ -162,7 +167,7 @@ def test_ring_keeps_its_world_size_and_equal_shares() -> None:
 
 
 def test_the_position_in_the_data_is_counted_in_samples() -> None:
-    items = startup().pieces(Counters(step=5, samples=40, applied=4, skipped=1))
+    items = startup().live.pieces(Counters(step=5, samples=40, applied=4, skipped=1))
     pieces = {i.piece.pointer: (i.piece, raw(i)) for i in items}
     assert rebuild(pieces, "/data") == {"step": 5, "consumed_samples": 40, "seed": 9}
     assert rebuild(pieces, "/counters") == {"step": 5, "samples": 40, "applied": 4, "skipped": 1}
@@ -171,7 +176,7 @@ def test_the_position_in_the_data_is_counted_in_samples() -> None:
 def test_the_fact_sheet_says_what_is_compared_and_what_only_recorded() -> None:
     made = startup()
     made.record_facts(born())
-    items = made.facts()
+    items = made.live.facts()
     roles = {i.piece.pointer.split("/")[1]: (i.piece.role, i.piece.scope) for i in items}
     assert roles == {
         "model": ("compared", "logical"),
@@ -185,7 +190,7 @@ def test_the_fact_sheet_says_what_is_compared_and_what_only_recorded() -> None:
     }
     assert all(i.piece.captured == "start" for i in items)
     assert not {i.piece.pointer for i in items} & {
-        i.piece.pointer for i in startup().pieces(Counters())
+        i.piece.pointer for i in startup().live.pieces(Counters())
     }
 
 
@@ -193,7 +198,7 @@ def test_each_moment_is_the_last_ranks() -> None:
     def rank(exchange: Exchange) -> dict[str, float]:
         made = startup(exchange)
         made.moments = {"process": float(exchange.rank), "align": 10.0 - exchange.rank}
-        return latest_moments(made)
+        return latest_moments(made.moments, made.connections, made.settings.clock)
 
     assert all_ranks(3, rank) == [{"process": 2.0, "align": 10.0}] * 3
 
@@ -209,7 +214,7 @@ def test_the_start_is_told_once_with_everything_that_limits_the_claim(
 ) -> None:
     def rank(exchange: Exchange) -> None:
         made = startup(exchange)
-        made.num_units = 4
+        made.change_settings(num_units=4)
         plan = Plan(
             generation=1,
             step=4,
@@ -246,7 +251,7 @@ def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(
     err = capsys.readouterr().err
     assert "unbroken: needs up to 4.0 MiB on disk for 4 checkpoints" in err
     assert "does not fit" not in err
-    made.num_units = 1
+    made.change_settings(num_units=1)
     announce(
         made,
         Generation(Plan(generation=1, step=4, source="memory", options={"threads": 1})),
@@ -279,8 +284,10 @@ def test_peer_copies_are_part_of_the_memory_that_is_reported(
 
 def test_what_the_script_does_not_show_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     made = startup()
-    made.config = replace(
-        made.config, origins=("keep=5 from UNBROKEN_KEEP", "units=2 from /a/unbroken.toml:3")
+    made.change_settings(
+        config=replace(
+            made.config, origins=("keep=5 from UNBROKEN_KEEP", "units=2 from /a/unbroken.toml:3")
+        )
     )
     announce(
         made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY
@@ -302,10 +309,9 @@ def test_I10_a_fresh_start_says_that_it_is_one(capsys: pytest.CaptureFixture[str
 
 def test_a_followed_loop_gets_two_plain_lines(capsys):
     made = startup()
-    made.source, made.config = (
-        OwnLoopData({}, per_step=1),
-        replace(made.config, origins=("keep=3 from UNBROKEN_KEEP",)),
-    )
+    made.live.source = OwnLoopData({}, per_step=1)
+    config = replace(made.config, origins=("keep=3 from UNBROKEN_KEEP",))
+    made.change_settings(config=config, is_followed=True)
     made.room = Capacity(available_bytes=2 << 20, held_bytes=0, free_bytes=9 << 20, stored_bytes=0)
     announce(made, Generation(Plan(generation=3, step=12, source="disk")), MEMORY)
     assert capsys.readouterr().err.splitlines() == [
@@ -339,10 +345,13 @@ def test_I13_each_difference_is_a_warning(capsys: pytest.CaptureFixture[str]) ->
 def test_what_was_never_opened_can_be_closed() -> None:
     source = as_source(Batches(TensorDataset(torch.zeros(8)), global_batch=4))
     made = RunContext(
-        "x", configure("60s", "auto", {}), stack_of(nn.Linear(1, 1)), source, CPU, SystemClock()
+        "x",
+        configure("60s", "auto", {}),
+        LiveState(stack_of(nn.Linear(1, 1)), source, CPU),
+        SystemClock(),
     )
-    made.close()
-    made.close()
+    made.connections.close()
+    made.connections.close()
 
 
 # -- what is refused -------------------------------------------------------------------------------
@@ -381,7 +390,7 @@ def test_a_scheduler_that_needs_a_metric_is_refused_with_the_remedy() -> None:
 def test_grades_that_limit_the_claim_are_explained(capsys: pytest.CaptureFixture[str]) -> None:
     made = startup()
     loader = torch.utils.data.DataLoader(TensorDataset(torch.zeros(8)), batch_size=2)
-    made.source = as_source(loader, units=2)
+    made.live.source = as_source(loader, units=2)
     announce(
         made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY
     )
@@ -419,7 +428,7 @@ def test_a_restart_says_how_many_steps_it_repeats_and_why(capsys, tmp_path, even
     run.train(33)
     run.event(event, reason="the update had begun")
     made = startup()
-    made.directory = str(tmp_path)
+    made.change_settings(directory=str(tmp_path))
     announce(
         made,
         Generation(

@@ -45,7 +45,7 @@ class Async(Policy):
         return self._context.exchange.rank == 0 and self._membership.has_replacements()
 
     def open(self) -> FirstAttempt | None:
-        self._context.launcher.on_notice = self._membership.on_notice
+        self._context.connections.launcher.on_notice = self._membership.on_notice
         end_setup()
         if not environment(REPLACED_VARIABLE):
             self._session.open()
@@ -57,8 +57,8 @@ class Async(Policy):
         return firsts[0]
 
     def step_failed(self, step: int, attempt: int, error: Exception) -> None:
-        self._failed_s = self._context.clock.monotonic()
-        self._context.launcher.report("stalled")
+        self._failed_s = self._context.settings.clock.monotonic()
+        self._context.connections.launcher.report("stalled")
         self._count_failure(step, error)
 
     def regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
@@ -71,11 +71,11 @@ class Async(Policy):
                 "compensation": self.options.compensate,
                 "units": list(deal.dropped),
             }
-            self._session.checkpointer.record(APPROXIMATED.record(step, facts))
+            self._session.journal.record(APPROXIMATED.record(step, facts))
 
     def _regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
         """Try until a group has survived its own formation."""
-        session, began_s = self._session, self._failed_s or self._context.clock.monotonic()
+        session, began_s = self._session, self._failed_s or self._context.settings.clock.monotonic()
         while True:
             try:
                 group = session.regroup(Regroup(self._membership, report, admit))
@@ -95,12 +95,12 @@ class Async(Policy):
         )
         self._announce(group.joined, num_kept, began_s)
         self._failed_s = None
-        self._context.launcher.report("stays")
+        self._context.connections.launcher.report("stays")
         return first
 
     def _deal_first(self, reports: list[Report], finished: Finished | None) -> FirstAttempt:
         replay = self.options.compensate == "replay"
-        num_units = self._context.num_units
+        num_units = self._context.settings.num_units
         replica_size = self._membership.replica_size
         if replica_size > 1:
             return FirstAttempt(
@@ -120,9 +120,9 @@ class Async(Policy):
         world_size = self._membership.world_size
         step = self._session.counters.step + 1
         absent = sorted(set(range(world_size)) - set(ranks))
-        at = {"begin": began_s, "end": self._context.clock.monotonic()}
+        at = {"begin": began_s, "end": self._context.settings.clock.monotonic()}
         facts: Regrouped = {"absent": absent, "joined": joined, "kept_units": num_kept}
-        self._session.checkpointer.record(REGROUPED.record(step, facts, at=at))
+        self._session.journal.record(REGROUPED.record(step, facts, at=at))
         if self._context.exchange.rank == 0 and (absent or joined):
             which = (
                 f"rank{'s' * (len(joined or absent) > 1)} {', '.join(map(str, joined or absent))}"

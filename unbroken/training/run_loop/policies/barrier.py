@@ -8,9 +8,9 @@ from unbroken.core.errors import StepLost
 from unbroken.core.limits import MAX_ATTEMPTS, REPLACE_WAIT_S
 from unbroken.core.messages import Refuse, Verdict
 from unbroken.core.order.deal import Report
+from unbroken.training.connections import Connections
 from unbroken.training.run_loop.policies.base import Policy
 from unbroken.training.run_loop.step.update import Finished
-from unbroken.training.session.context import RunContext
 
 
 class Barrier(Policy):
@@ -20,8 +20,14 @@ class Barrier(Policy):
         self._session.open()
 
     def step_failed(self, step: int, attempt: int, error: Exception) -> int | None:
+        session = self._session
         verdict = ask_to_retry(
-            self._session.context, self._session.checkpointer.generation, step, attempt, error
+            session.context.connections,
+            session.checkpointer.generation,
+            step,
+            attempt,
+            error,
+            can_stay=session.context.can_stay(),
         )
         return None if verdict.rejoin else verdict.attempt
 
@@ -30,7 +36,13 @@ class Barrier(Policy):
 
 
 def ask_to_retry(
-    context: RunContext, generation: int, step: int, attempt: int, why: Exception
+    connections: Connections,
+    generation: int,
+    step: int,
+    attempt: int,
+    why: Exception,
+    *,
+    can_stay: bool = False,
 ) -> Verdict:
     """Report a failed step and return the agent's verdict, or the launcher's.
 
@@ -38,15 +50,15 @@ def ask_to_retry(
     """
     if attempt + 1 >= MAX_ATTEMPTS:
         raise StepLost(f"step {step} was refused {attempt + 1} times in place: {why}") from why
-    link, launcher = context.link, context.launcher
+    link, launcher = connections.link, connections.launcher
     refuse = Refuse(
         generation=generation,
         step=step,
         attempt=attempt,
-        rank=context.exchange.rank,
+        rank=connections.exchange.rank,
         reason=str(why)[:1000],
     )
-    if not context.can_stay():
+    if not can_stay:
         launcher.report("leaves")
         return link.retry(refuse, why)
     launcher.report("stalled")

@@ -23,7 +23,7 @@ class Policy(ABC):
     """One rank's side of a recovery policy. All ranks make the same calls."""
 
     def __init__(self, session: Session) -> None:
-        self.options = session.context.policy
+        self.options = session.context.settings.policy
         self._session = session
 
     @property

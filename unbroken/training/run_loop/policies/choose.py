@@ -6,14 +6,16 @@ from unbroken.core.errors import Refused
 from unbroken.core.ports import environment
 from unbroken.data.loader import OrderedSource
 from unbroken.state import sharded
+from unbroken.training.connections import Connections
+from unbroken.training.live_state import LiveState
 from unbroken.training.run_loop.policies.asynchronous import Async
 from unbroken.training.run_loop.policies.barrier import Barrier
 from unbroken.training.run_loop.policies.base import Policy
 from unbroken.training.run_loop.policies.shadow import Shadow
 from unbroken.training.run_loop.step.extrapolation import has_momentum
 from unbroken.training.run_loop.step.sharded import max_shards
-from unbroken.training.session.context import RunContext
 from unbroken.training.session.session import Session
+from unbroken.training.settings import RunSettings
 from unbroken.worker.standby.parking import end_set_up, parking
 
 
@@ -23,26 +25,28 @@ def choose_policy(session: Session) -> Policy:
     A hot standby waits here. Raises Refused, naming the alternative.
     """
     context = session.context
-    if not context.policy.continues:
+    if not context.settings.policy.continues:
         return Barrier(session)
     if (parked := parking()) is not None:  # a peer's live state will be newer than any checkpoint
-        parked.report(f"at Run, and holds no state under --policy {context.policy.name}")
+        parked.report(f"at Run, and holds no state under --policy {context.settings.policy.name}")
         parked.is_promoted.wait()
-        context.moments["process"] = context.clock.monotonic()
+        context.moments["process"] = context.settings.clock.monotonic()
     end_set_up()
-    options, shards = context.policy, max_shards(context.state)
-    if reason := _obstacle(context) or (
-        _sharded_obstacle(context, shards) if context.state.is_sharded else ""
+    options, shards = context.settings.policy, max_shards(context.live.state)
+    if reason := _obstacle(context.settings, context.connections, context.live) or (
+        _sharded_obstacle(context.settings, context.live, shards)
+        if context.live.state.is_sharded
+        else ""
     ):
         raise Refused(f"--policy {options.name} {reason}")
     return (Shadow if options.name == "shadow" else Async)(session, shards)
 
 
-def _obstacle(context: RunContext) -> str:
-    config, options = context.config, context.policy
-    if not context.launcher.is_connected:
+def _obstacle(settings: RunSettings, connections: Connections, live: LiveState) -> str:
+    config, options = settings.config, settings.policy
+    if not connections.launcher.is_connected:
         return "needs the launcher: start the script with `unbroken run`, or unset UNBROKEN_POLICY"
-    if not isinstance(context.source, OrderedSource):
+    if not isinstance(live.source, OrderedSource):
         return (
             "needs data that any rank can load: use unbroken.Batches or unbroken.Sampler, or "
             "--policy barrier"
@@ -60,7 +64,7 @@ def _obstacle(context: RunContext) -> str:
     if options.shadows and config.verify:
         return "verifies gradients by itself: remove verify=, or use --policy async"
     if options.compensate == "extrapolate" and not all(
-        map(has_momentum, context.state.parts.optimizers.values())
+        map(has_momentum, live.state.parts.optimizers.values())
     ):
         return (
             "with --compensate extrapolate needs an optimizer with momentum, such as AdamW: use "
@@ -69,8 +73,8 @@ def _obstacle(context: RunContext) -> str:
     return ""
 
 
-def _sharded_obstacle(context: RunContext, shards: int) -> str:
-    state, world_size = context.state, int(environment("WORLD_SIZE"))
+def _sharded_obstacle(settings: RunSettings, live: LiveState, shards: int) -> str:
+    state, world_size = live.state, int(environment("WORLD_SIZE"))
     owned = {
         id(p)
         for _, module in sharded.named_fsdp_modules(state.parts.models)
@@ -87,7 +91,7 @@ def _sharded_obstacle(context: RunContext, shards: int) -> str:
             "supports sharded models on one (replicas, shards) mesh, without tensor parallelism: "
             "use --policy barrier"
         )
-    if (shadows := context.policy.shadows) >= (replicas := world_size // shards):
+    if (shadows := settings.policy.shadows) >= (replicas := world_size // shards):
         return (
             f"with --shadows {shadows} needs more than the {replicas} replicas of this mesh: use "
             f"--shadows {replicas - 1} or fewer"

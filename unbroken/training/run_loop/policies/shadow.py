@@ -20,5 +20,5 @@ class Shadow(Async):
         replica_size = self._membership.replica_size
         primaries = self._membership.world_size - self.options.shadows * replica_size
         return shadow_deal(
-            step, self._context.num_units, len(regular.units), primaries, replica_size
+            step, self._context.settings.num_units, len(regular.units), primaries, replica_size
         )

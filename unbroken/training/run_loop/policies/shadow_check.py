@@ -15,12 +15,13 @@ from xxhash import xxh3_64_intdigest
 from unbroken.core.codec.digest import MODULUS
 from unbroken.core.corruption import Corruption
 from unbroken.core.order.deal import Deal
+from unbroken.training.connections import Connections
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.integrity.verdicts import judge_replay
+from unbroken.training.live_state import LiveState
 from unbroken.training.run_loop.step.micro import Micro
 from unbroken.training.run_loop.step.update import Update
 from unbroken.training.run_loop.verification.tap import GradientTap
-from unbroken.training.session.context import RunContext
 
 NUM_REPLAYS = 3
 
@@ -30,10 +31,12 @@ class ShadowCheck:
     `must_repeat` after the reduction.
     """
 
-    def __init__(self, context: RunContext, monitor: IntegrityMonitor, update: Update) -> None:
-        self._context = context
+    def __init__(
+        self, connections: Connections, live: LiveState, monitor: IntegrityMonitor, update: Update
+    ) -> None:
+        self._connections = connections
         self._monitor = monitor
-        self._tap = GradientTap(context.state, update)
+        self._tap = GradientTap(live.state, update)
         self._owners: dict[int, int] = {}  # by shadow
         self._weight = self._digest = 0
         self._is_enabled = True
@@ -56,7 +59,7 @@ class ShadowCheck:
 
     def begin(self, deal: Deal) -> None:
         """Start an attempt."""
-        rank = self._context.exchange.rank
+        rank = self._connections.exchange.rank
         self._owners = (
             {shadow: deal.units.index(units) for shadow, units in deal.mirrored.items()}
             if self._is_enabled
@@ -94,7 +97,7 @@ class ShadowCheck:
             return False
         if self._pair is None and self._monitor.inspect():  # corrupt weights would also explain it
             return True
-        digests = self._context.exchange.share(self._digest, int)
+        digests = self._connections.exchange.share(self._digest, int)
         self._pair = self._pair or next(
             pair for pair in self._owners.items() if digests[pair[0]] != digests[pair[1]]
         )

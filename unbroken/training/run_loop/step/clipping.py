@@ -21,8 +21,7 @@ from torch.utils._foreach_utils import _group_tensors_by_device_and_dtype
 from unbroken.state import sharded
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.run_loop.step.gather import Place, ShardGatherer
-
-TORCH_NORM, INTEGER_NORM = 2, 3
+from unbroken.training.settings import INTEGER_NORM, TORCH_NORM
 
 _PEAK = 2.0**28 - 2.0**20
 """The largest element is scaled to this value, so that `_ROW` squares fit into an int64."""

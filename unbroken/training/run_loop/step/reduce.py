@@ -5,7 +5,7 @@ whichever ranks computed them (I14).
         N: samples of a full step
 
 The shift s_u is 0 if a unit's weight is its sample count. For token weights, see
-`training.run_loop.step.partial`. Half-precision gradients are summed in float32, others in their own dtype.
+`partial.py`. Half-precision gradients are summed in float32, others in their own dtype.
 A missing gradient counts as +0.0. If no unit has one, `.grad` stays None.
 
 A rank adds tree neighbours among its own units immediately. Then the ranks exchange, in this order:

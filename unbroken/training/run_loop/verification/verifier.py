@@ -27,14 +27,15 @@ from unbroken.core.order.streams import stream_seed
 from unbroken.core.ports import failpoint
 from unbroken.data.source import Unit
 from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.connections import Connections
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.integrity.verdicts import Verdict, judge_replay
+from unbroken.training.live_state import LiveState
 from unbroken.training.run_loop.step.micro import Micro
 from unbroken.training.run_loop.step.roles import Roles
 from unbroken.training.run_loop.step.update import Update
 from unbroken.training.run_loop.verification.tap import GradientTap
 from unbroken.training.run_loop.verification.unit_codec import decode_unit, encode_unit
-from unbroken.training.session.context import RunContext
 
 NUM_REPLAYS = 4
 _NOT_COMPUTED = -1
@@ -75,7 +76,6 @@ class Verifier:
     For each pass over a batch, call `begin`, `keep` and `computed` per unit, then `recompute`.
 
     Args:
-        context: The run.
         monitor: Receives what is found.
         coverage: Updated in place.
         update: The step's transaction.
@@ -86,7 +86,8 @@ class Verifier:
 
     def __init__(
         self,
-        context: RunContext,
+        connections: Connections,
+        live: LiveState,
         monitor: IntegrityMonitor,
         coverage: Coverage,
         update: Update,
@@ -95,14 +96,15 @@ class Verifier:
         deal: Deal,
         padding: Callable[[int], Unit],
     ) -> None:
-        self._context = context
+        self._connections = connections
+        self._live = live
         self._monitor = monitor
         self._coverage = coverage
         self._update = update
         self._roles = roles
         self._blocks = deal.units
         self._padding = padding
-        self._tap = GradientTap(context.state, update)
+        self._tap = GradientTap(live.state, update)
         self._most_units = max(map(len, deal.units))
         self._positions: list[int] = []
         self._has_warned = False
@@ -118,7 +120,7 @@ class Verifier:
     def begin(self, step: int, turn: int = 0, *, skip: bool = False) -> None:
         """Choose the units to verify in this pass over the batch. With `skip`, choose none."""
         coverage = self._coverage
-        state = self._context.state
+        state = self._live.state
         self._positions = []
         self._tap.close()
         if (
@@ -178,7 +180,7 @@ class Verifier:
         try:
             yield from self._check()
         except ExchangeFailed:
-            self._context.exchange.abandon()
+            self._connections.exchange.abandon()
         self._update.start_unit()
 
     def _check(self) -> Iterator[Micro]:
@@ -251,7 +253,7 @@ class Verifier:
         cannot choose other kernels since.
         """
         is_known = any(
-            self._context.exchange.share(
+            self._connections.exchange.share(
                 self._monitor.device() in self._monitor.record.evicted, bool
             )
         )
@@ -291,10 +293,10 @@ class Verifier:
         """Yield one micro-batch whose gradients are discarded, and append their digest to
         `results`. Empty `data` means padding.
         """
-        context, unit = self._context, None
+        unit = None
         results.append(_NOT_COMPUTED)
         try:
-            unit = decode_unit(data, context.device) if data else None
+            unit = decode_unit(data, self._live.device) if data else None
         except TypeError as error:
             self._cannot_send(error)
         is_padding = unit is None
@@ -308,18 +310,18 @@ class Verifier:
             self._tap.backward(loss, micro.weight, len(micro.ids))
             results[-1] = _NOT_COMPUTED if is_padding else self._result(micro, loss)
 
-        context.watchdog.heartbeat.mark(Phase.UNIT, unit.unit)
+        self._connections.watchdog.heartbeat.mark(Phase.UNIT, unit.unit)
         self._update.start_unit()
         self._tap.open(discard=True)
-        context.state.streams.enter(unit.step, unit.unit, self._turn)
+        self._live.state.streams.enter(unit.step, unit.unit, self._turn)
         yield Micro(
             unit,
             backward,
-            is_collective=context.state.is_sharded,
+            is_collective=self._live.state.is_sharded,
             is_padding=is_padding,
             is_check=True,
         )
-        context.state.streams.leave()
+        self._live.state.streams.leave()
         self._tap.close()
 
     def _result(self, micro: Micro, loss: torch.Tensor | None) -> int:
@@ -336,9 +338,9 @@ class Verifier:
 
         Call on all ranks.
         """
-        world = self._context.exchange
+        world = self._connections.exchange
         exchange, ranks = world.part(self._roles.members(world.rank)), range(self._roles.world_size)
-        self._context.watchdog.heartbeat.mark(Phase.COLLECTIVE)
+        self._connections.watchdog.heartbeat.mark(Phase.COLLECTIVE)
         sizes = exchange.gather_rows(np.array(len(data)))
         frames = torch.from_numpy(
             np.tile(np.frombuffer(bytearray(data), np.uint8), len(targets))
@@ -350,8 +352,8 @@ class Verifier:
         return out.cpu().numpy().tobytes()
 
     def _gather(self, values: Sequence[Any]) -> NDArray[np.int64]:
-        self._context.watchdog.heartbeat.mark(Phase.COLLECTIVE)
-        return self._context.exchange.gather_rows(np.array(values, np.int64))
+        self._connections.watchdog.heartbeat.mark(Phase.COLLECTIVE)
+        return self._connections.exchange.gather_rows(np.array(values, np.int64))
 
     def _cannot_send(self, error: TypeError) -> None:
         if not self._has_warned:

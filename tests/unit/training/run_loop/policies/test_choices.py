@@ -45,7 +45,7 @@ def test_run_refuses_what_cannot_work(tmp_path, monkeypatch, variables, options,
     for name, value in ({"UNBROKEN_POLICY": "async"} | variables).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(
-        "unbroken.training.session.context.launcher_link",
+        "unbroken.training.connections.launcher_link",
         lambda: SimpleNamespace(is_connected=True),
     )
     model = torch.nn.Linear(4, 1)

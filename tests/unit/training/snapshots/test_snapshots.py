@@ -1,4 +1,4 @@
-"""Snapshots into real memory slots: the newest whole one is never given up, and nothing that goes
+"""Snapshotter into real memory slots: the newest whole one is never given up, and nothing that goes
 wrong ends training (I4, I9).
 """
 
@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from tests.rigs.agent_end import AgentEnd, HandClock
+from tests.rigs.snapshotters import snapshotter
 from unbroken.core.errors import SaveWarning
 from unbroken.core.limits import MILESTONE_WAIT_S
 from unbroken.core.messages import Committed, Error, Failed, NeedSlots, Ready
@@ -20,7 +21,7 @@ from unbroken.snapshot.capture import copying
 from unbroken.snapshot.capture.copying import plan_slot
 from unbroken.snapshot.slots import Slot, slot_bytes
 from unbroken.state.tree import Item, flatten
-from unbroken.training.snapshots.snapshotter import Snapshots, Taken
+from unbroken.training.snapshots.snapshotter import Snapshotter, Taken
 
 
 @pytest.fixture
@@ -31,8 +32,8 @@ def agent() -> Iterator[AgentEnd]:
 
 
 @pytest.fixture
-def snapshots(agent: AgentEnd) -> Iterator[Snapshots]:
-    made = Snapshots(agent.link, HandClock(), 0, 1, 2)
+def snapshots(agent: AgentEnd) -> Iterator[Snapshotter]:
+    made = snapshotter(agent.link, HandClock(), 0, 1, 2)
     yield made
     made.close()
 
@@ -60,7 +61,9 @@ def value_in(slot: Slot) -> float:
         data.release()
 
 
-def test_I4_a_snapshot_is_announced_when_it_is_whole(agent: AgentEnd, snapshots: Snapshots) -> None:
+def test_I4_a_snapshot_is_announced_when_it_is_whole(
+    agent: AgentEnd, snapshots: Snapshotter
+) -> None:
     taken = snapshots.take(state(3.0), 7, milestone=True, wait_s=0.0)
     assert taken == Taken(
         7,
@@ -82,10 +85,10 @@ def test_I4_a_snapshot_is_announced_when_it_is_whole(agent: AgentEnd, snapshots:
 
 
 def test_I4_two_slots_take_turns_and_the_older_one_is_overwritten(
-    agent: AgentEnd, snapshots: Snapshots
+    agent: AgentEnd, snapshots: Snapshotter
 ) -> None:
     for step in range(1, 6):
-        assert snapshots.has_room()
+        assert snapshots.slots.has_room()
         assert snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
     ready = agent.wait_for(Ready, 5)
     assert len({(r.slot, r.step % 2) for r in ready}) == 2
@@ -94,16 +97,16 @@ def test_I4_two_slots_take_turns_and_the_older_one_is_overwritten(
 
 
 def test_I4_I9_a_slot_that_is_being_written_to_disk_is_waited_for_then_passed_over(
-    agent: AgentEnd, snapshots: Snapshots
+    agent: AgentEnd, snapshots: Snapshotter
 ) -> None:
     clock = HandClock()
-    snapshots._clock = clock
+    snapshots._clock = snapshots.slots._clock = clock
     for step in (1, 2):
         snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
     agent.wait_for(Ready, 2)
     first, second = slot_of(agent, 0), slot_of(agent, 1)
     assert first.hold(2, 1) and second.hold(2, 2)
-    assert not snapshots.has_room()
+    assert not snapshots.slots.has_room()
     began = clock.now
     with pytest.warns(
         SaveWarning, match="no snapshot at step 3: the one before is still being written"
@@ -113,21 +116,21 @@ def test_I4_I9_a_slot_that_is_being_written_to_disk_is_waited_for_then_passed_ov
     assert 1.5 <= clock.now - began < 1.6, "as long as was said, no longer"
     assert (value_in(first), value_in(second)) == (1.0, 2.0)
     first.release()
-    assert snapshots.has_room()
+    assert snapshots.slots.has_room()
     assert snapshots.take(state(4.0), 4, milestone=False, wait_s=0.0)
     assert (value_in(first), value_in(second)) == (4.0, 2.0)
 
 
 @pytest.mark.parametrize("fate", ["committed", "failed", "overtaken"])
 def test_I9_a_milestone_is_not_overwritten_before_it_is_known_what_became_of_it(
-    agent: AgentEnd, snapshots: Snapshots, fate: str
+    agent: AgentEnd, snapshots: Snapshotter, fate: str
 ) -> None:
     """The agent is busy and has not held it yet: newer snapshots take the other slot until it is
     told.
     """
     snapshots.take(state(1.0), 1, milestone=True, wait_s=0.0)
     for step in (2, 3, 4):
-        assert snapshots.has_room()
+        assert snapshots.slots.has_room()
         assert snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
     agent.wait_for(Ready, 4)
     assert sorted(value_in(slot_of(agent, n)) for n in range(2)) == [1.0, 4.0]
@@ -139,18 +142,18 @@ def test_I9_a_milestone_is_not_overwritten_before_it_is_known_what_became_of_it(
         )
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SaveWarning)
-        snapshots._link.poll()
+        snapshots.slots.link.poll()
     assert snapshots.take(state(5.0), 5, milestone=False, wait_s=0.0)
     assert sorted(value_in(slot_of(agent, n)) for n in range(2)) == [4.0, 5.0]
 
 
 def test_a_candidate_for_keep_best_survives_an_agent_that_is_late(
-    agent: AgentEnd, snapshots: Snapshots
+    agent: AgentEnd, snapshots: Snapshotter
 ) -> None:
     """The agent still holds step 1 and has not seen step 2, whose slot is therefore the only one
     that step 3 could take.
     """
-    snapshots.persists_all = True
+    snapshots.slots._persists_all = True
     for step in (1, 2):
         snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
     first, second = (slot_of(agent, ready.slot) for ready in agent.wait_for(Ready, 2))
@@ -164,39 +167,39 @@ def test_a_candidate_for_keep_best_survives_an_agent_that_is_late(
 
 
 def test_I11_a_milestone_of_which_nothing_is_told_is_given_up_at_last(
-    agent: AgentEnd, snapshots: Snapshots
+    agent: AgentEnd, snapshots: Snapshotter
 ) -> None:
     """Another rank has none of it, so there is nothing to be told: this rank must not stand in the
     way of the next snapshot.
     """
     clock = HandClock()
-    snapshots._clock = clock
+    snapshots._clock = snapshots.slots._clock = clock
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
     snapshots.take(state(2.0), 2, milestone=True, wait_s=0.0)
     (first, _) = agent.wait_for(Ready, 2)
     assert slot_of(agent, first.slot).hold(2, 1)
-    assert not snapshots.has_room()
+    assert not snapshots.slots.has_room()
     with pytest.warns(SaveWarning, match="no snapshot at step 3"):
         assert snapshots.take(state(3.0), 3, milestone=False, wait_s=1.0) is None
     clock.sleep(MILESTONE_WAIT_S)
-    assert snapshots.has_room()
+    assert snapshots.slots.has_room()
     assert snapshots.take(state(4.0), 4, milestone=False, wait_s=0.0)
 
 
 def test_I4_the_only_whole_snapshot_is_not_given_up_while_the_other_slot_is_unusable(
-    agent: AgentEnd, snapshots: Snapshots
+    agent: AgentEnd, snapshots: Snapshotter
 ) -> None:
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
     agent.wait_for(Ready)
     other = next(slot for slot in (slot_of(agent, 0), slot_of(agent, 1)) if not slot.is_ready)
     other._words[6] = 1  # held
-    assert not snapshots.has_room()
+    assert not snapshots.slots.has_room()
     with pytest.warns(SaveWarning, match="step 2"):
         assert snapshots.take(state(2.0), 2, milestone=False, wait_s=0.0) is None
 
 
 def test_a_state_that_has_grown_gets_larger_slots_with_room_to_spare(
-    agent: AgentEnd, snapshots: Snapshots
+    agent: AgentEnd, snapshots: Snapshotter
 ) -> None:
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
     old = slot_of(agent, 0).size_bytes
@@ -210,7 +213,7 @@ def test_a_state_that_has_grown_gets_larger_slots_with_room_to_spare(
 
 @pytest.mark.parametrize("when", ["before", "when it is told"])
 def test_I9_an_agent_that_has_gone_costs_the_snapshot_and_one_warning(
-    agent: AgentEnd, snapshots: Snapshots, when: str
+    agent: AgentEnd, snapshots: Snapshotter, when: str
 ) -> None:
     if when != "before":
         snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
@@ -229,13 +232,13 @@ def test_I9_memory_that_cannot_be_had_costs_the_snapshot_and_one_warning(kind: s
     refusing._slots = lambda message: [
         Error(kind=kind, text="needs 3 bytes, 2 are available", code=1)
     ]  # type: ignore[method-assign]
-    snapshots = Snapshots(refusing.link, SystemClock(), 0, 1, 0)
+    snapshots = snapshotter(refusing.link, SystemClock(), 0, 1, 0)
     with pytest.warns(SaveWarning, match="no snapshot at step 1.*needs 3 bytes"):
         assert snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0) is None
     refusing.close()
 
 
-def test_I9_another_agent_gives_slots_of_its_own(agent: AgentEnd, snapshots: Snapshots) -> None:
+def test_I9_another_agent_gives_slots_of_its_own(agent: AgentEnd, snapshots: Snapshotter) -> None:
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
     agent.hang_up()
     second = AgentEnd()
@@ -250,7 +253,7 @@ def test_I9_another_agent_gives_slots_of_its_own(agent: AgentEnd, snapshots: Sna
 
 def test_no_descriptor_is_left_behind(agent: AgentEnd) -> None:
     before = len(os.listdir("/proc/self/fd"))
-    snapshots = Snapshots(agent.link, HandClock(), 0, 1, 0)
+    snapshots = snapshotter(agent.link, HandClock(), 0, 1, 0)
     for step, numel in enumerate((10, 100_000, 300_000)):
         assert snapshots.take(state(1.0, numel), step, milestone=False, wait_s=0.0)
     agent.wait_for(Ready, 3)

@@ -5,7 +5,7 @@ import threading
 import pytest
 import torch
 
-from tests.unit.training.step.test_sharded import stack_of
+from tests.unit.training.run_loop.step.test_sharded import stack_of
 from unbroken.training.integrity.digests import combined, tensor_fingerprints
 from unbroken.training.run_loop.verification import tap
 

@@ -44,7 +44,7 @@ def test_a_snapshot_trails_the_first_step_after_a_restart(directory, monkeypatch
     trailed = {}
 
     def before(job, step):
-        trailed[step - 1] = job.run._loop._session.checkpointer.memory._trailing is not None
+        trailed[step - 1] = job.run._loop.session.checkpointer.snapshots._trailing is not None
 
     assert train(directory, before=before, snapshot_every="auto") == (3, plain())
     assert trailed[4]
@@ -65,7 +65,7 @@ def test_slots_and_scratch_in_huge_pages_hold_the_same_state(directory, monkeypa
 
 def test_a_term_is_prepared_with_its_snapshot_and_used_only_under_the_same_assumptions(directory):
     def after(job, step):
-        checkpointer = job.run._loop._session.checkpointer
+        checkpointer = job.run._loop.session.checkpointer
         monitor = checkpointer.integrity
         monitor._is_comparing = True
         if step != 5:
@@ -128,7 +128,7 @@ def test_I18_a_snapshot_whose_state_was_written_is_not_used(directory, write):
         attributes = set(vars(job))
         do(job)
         arm("trail.copied", undo and (lambda: undo(job)))
-        trailing = job.run._loop._session.checkpointer.memory._trailing
+        trailing = job.run._loop.session.checkpointer.snapshots._trailing
         with contextlib.suppress(Exception):  # lets the copy run while the write is in effect
             job.release()
             trailing.work.result.result(30)
@@ -164,7 +164,7 @@ def test_a_complete_step_exists_while_a_checkpoint_is_written_and_the_next_step_
     def before(job, step):
         complete[step] = max(
             slot.step
-            for slot in job.run._loop._session.checkpointer._snapshots._slots
+            for slot in job.run._loop.session.checkpointer.snapshots.slots._slots
             if slot.is_ready
         )
         if step == 6:
@@ -199,10 +199,10 @@ def test_a_frozen_weight_that_a_replica_stores_is_read_once_per_snapshot(directo
     request.addfinalizer(monkeypatch.undo)
 
     def after(job, step):
-        snapshots = job.run._loop._session.checkpointer._snapshots
+        snapshots = job.run._loop.session.checkpointer.snapshots
         if step == 4:
             snapshots._layouts.clear()
-            snapshots._frozen.close()
+            snapshots.slots.frozen.close()
             monkeypatch.setattr(
                 copying,
                 "left_to_others",

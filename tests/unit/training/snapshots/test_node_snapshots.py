@@ -12,6 +12,7 @@ import torch
 from msgspec import structs
 
 from tests.rigs.agent_end import AgentEnd, HandClock, flip_bit
+from tests.rigs.snapshotters import snapshotter
 from tests.rigs.step_rank import raw
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import Damaged, SaveWarning, UnbrokenError
@@ -21,13 +22,12 @@ from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.snapshot.slots import RESERVE_BYTES, Slot
 from unbroken.state.tree import Item, flatten
-from unbroken.training.snapshots.snapshotter import Snapshots
 
 TENSOR_BYTES = 1 << 20
 
 
 class Node:
-    """Takes each snapshot with new `Snapshots` objects, as restarted workers would."""
+    """Takes each snapshot with new `Snapshotter` objects, as restarted workers would."""
 
     def __init__(self, directory: Path) -> None:
         self.agent, self.directory, self.step = AgentEnd(), str(directory), 0
@@ -37,7 +37,7 @@ class Node:
         self.step += 1
         for rank, items in enumerate(states):
             self.agent.rank = rank
-            snapshots = Snapshots(
+            snapshots = snapshotter(
                 self.agent.link, HandClock(), rank, len(states), 0, directory=self.directory
             )
             snapshots.replicas = Replicas.among(rank, dict(enumerate(map(layout_of, states))))
@@ -186,7 +186,7 @@ def test_memory_that_disappears_before_the_allocation_costs_only_the_snapshot(
     monkeypatch.setattr("unbroken.snapshot.slots.available_memory_bytes", lambda: RESERVE_BYTES)
     with pytest.warns(SaveWarning, match="another process took the memory"):
         assert (
-            Snapshots(node.agent.link, HandClock(), 0, 1, 0).take(
+            snapshotter(node.agent.link, HandClock(), 0, 1, 0).take(
                 tensors(4), 1, milestone=False, wait_s=0
             )
             is None
@@ -201,8 +201,8 @@ def test_a_resume_does_not_wait_for_new_slots_and_a_snapshot_needs_no_background
     monkeypatch.setattr(
         Slot, "allocate", lambda *args: (is_background() and proceed.wait(60), allocate(*args))
     )
-    snapshots = Snapshots(node.agent.link, HandClock(), 0, 1, 0)
-    snapshots.reserve(5 * TENSOR_BYTES, wait=False)
+    snapshots = snapshotter(node.agent.link, HandClock(), 0, 1, 0)
+    snapshots.slots.reserve(5 * TENSOR_BYTES, wait=False)
     slots = node.agent.table.need(0, 5 * TENSOR_BYTES, 2)
     assert all(slot.unallocated_bytes for slot in slots)
     assert snapshots.take(tensors(4), 0, milestone=False, wait_s=0)

@@ -28,8 +28,8 @@ def shown(snapshots, *, step_s=2.0, unrecorded=(), new_agent_at=1000):
         lost=None, send=lambda note: notes.append(table.note(note.facts, generation))
     )
     reporter = LagReporter(
+        SimpleNamespace(clock=clock),
         SimpleNamespace(
-            clock=clock,
             link=link,
             exchange=SimpleNamespace(rank=0),
             nodes=SimpleNamespace(first_rank=0),
@@ -72,7 +72,7 @@ def test_paused_step_records_are_reported_while_snapshots_go_on():
 def test_the_gaps_that_the_user_has_asked_for_are_no_lag(directory, monkeypatch, capsys):
     monkeypatch.setattr(lag_reporter, "LAG_S", 0)
     monkeypatch.setattr(
-        "unbroken.training.snapshots.snapshotter.Snapshots.is_pinning", lambda self: True
+        "unbroken.training.snapshots.slot_pool.SlotPool.is_pinning", lambda self: True
     )
     train(directory, snapshot_every="100 steps")
     assert "are behind" not in capsys.readouterr().err

@@ -15,12 +15,9 @@ def watch():
     notes = []
     link = AgentClient(SimpleNamespace(send=lambda note, _: notes.append(note.facts)), None)
     link._note(Committed(step=10, generation=0, milestone=False, state_root="", seconds=0.0))
-    context = SimpleNamespace(
-        link=link,
-        exchange=SimpleNamespace(rank=0),
-        config=configure("1s", "auto", {"if_unprotected": "stop"}),
-    )
-    return Protection(context, 0), link, notes
+    settings = SimpleNamespace(config=configure("1s", "auto", {"if_unprotected": "stop"}))
+    connections = SimpleNamespace(link=link, exchange=SimpleNamespace(rank=0))
+    return Protection(settings, connections, 0), link, notes
 
 
 @pytest.mark.parametrize(

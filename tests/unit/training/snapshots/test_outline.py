@@ -51,7 +51,7 @@ def move_state(job):
 
 
 def models(job):
-    return job.run._loop._session.context.state.models
+    return job.run._loop.session.context.live.state.models
 
 
 CHANGES = {
@@ -82,10 +82,12 @@ def pairs(monkeypatch):
     """For each boundary that has a current outline: its pieces, and those of a walk."""
     found, boundary = [], Checkpointer.boundary
 
-    def comparing(self, *args, **options):
-        if outlined := self.memory._outlined_pieces():
-            found.append((contents(outlined), contents(self._saver.pieces())))
-        return boundary(self, *args, **options)
+    def comparing(self, flags, record, **options):
+        self._take_in(record)
+        if outlined := self._outlined_pieces():
+            walked = self._context.live.stored_pieces(self._counters)
+            found.append((contents(outlined), contents(walked)))
+        return boundary(self, flags, record, **options)
 
     monkeypatch.setattr(Checkpointer, "boundary", comparing)
     return found
@@ -123,7 +125,7 @@ def test_memory_snapshots_neither_walk_the_state_nor_keep_replaced_tensors(direc
                 optimizer_pieces, "_state_items", counted(optimizer_pieces._state_items)
             )
         if step == STEPS - 1:
-            assert job.run._loop._session.checkpointer._snapshots.fingerprints[0] > 1
+            assert job.run._loop.session.checkpointer.snapshots.fingerprints[0] > 1
             replaced.append(weakref.ref(moments(job)["exp_avg"]))
             moments(job)["exp_avg"] = torch.zeros(4, 4)
             assert (walks, replaced[0]()) == ([], None)

@@ -5,7 +5,9 @@ import random
 import pytest
 
 from tests.rigs.agent_end import HandClock
+from unbroken.training.collectives.flags import Flags
 from unbroken.training.config import configure
+from unbroken.training.snapshots.decision import BoundaryState, Snapshot, decide
 from unbroken.training.snapshots.memory_schedule import (
     BUDGET,
     FIRST_AFTER_S,
@@ -25,8 +27,10 @@ def simulate(stalls_s, *, step_s, steps=2000, hidden_cpu_s=0.0, record_s=0.0, ev
         clock.sleep(step_s)
         ranks[0].charge(record_s)
         is_deferred = not all(rank.can_afford() for rank in ranks)
-        (is_due,) = {rank.is_due(step, is_deferred=is_deferred) for rank in ranks}
-        if is_due:
+        for rank in ranks:
+            rank.reached_boundary()
+        state = BoundaryState(step, snapshot_every=every)
+        if decide(state, Flags(memory_deferred=is_deferred), None).snapshot is Snapshot.MEMORY:
             clock.sleep(max(stalls_s))
             for rank, stall_s in zip(ranks, stalls_s, strict=True):
                 rank.took(step, stall_s)
@@ -141,7 +145,8 @@ def trail_for_an_hour(*, waits_s=(), device_s=0.0, noise_s=0.0, **job):
     schedule, count = MemorySchedule(None, clock, **job), 0
     for step in range(1, 1801):
         clock.sleep(2 + dice.uniform(-noise_s, noise_s))
-        is_due = schedule.is_due(step, is_deferred=not schedule.can_afford(trails=True))
+        is_due = schedule.can_afford(trails=True)
+        schedule.reached_boundary()
         if step % 30 == 0:
             schedule.took(step, 0.1)
         elif is_due:

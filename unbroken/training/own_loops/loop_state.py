@@ -1,0 +1,257 @@
+"""The state of an external loop beside its models and optimizers, and the order of its restore.
+
+LoopState()    looks at the script's own values
+               (the session then loads the tensors)
+resume()       takes over the rest of this rank's stored state
+               (the stack's start-up hooks run again, and create further objects)
+settle()       puts the held values into those objects, and cuts the logs
+begin()        restores the named variables, and starts to look for changes
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from unbroken.core.events import DIVERGED
+from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.log import logger
+from unbroken.core.messages import Plan
+from unbroken.core.ports import Clock
+from unbroken.data.split import SplitChange
+from unbroken.state.rng import Streams
+from unbroken.state.training_state import Parts, TrainingState, keyed_parts
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.config import RunConfig
+from unbroken.training.live_state import device_of
+from unbroken.training.own_loops.ddp_buckets import (
+    BucketOrder,
+    can_replay,
+    ddp_wrappers,
+    skip_next_sync,
+    unsynced,
+)
+from unbroken.training.own_loops.deepspeed_engines import adopt_engines
+from unbroken.training.own_loops.held.held_state import HeldState
+from unbroken.training.own_loops.held.roots import Roots
+from unbroken.training.own_loops.held.trial import write_fingerprints
+from unbroken.training.own_loops.identity.job import Job, JobCheck
+from unbroken.training.own_loops.named_state import NamedState
+from unbroken.training.own_loops.own_data import OwnLoopData, ranks_per_batch
+from unbroken.training.own_loops.replica_buffers import track_buffers
+from unbroken.training.own_loops.resized_streams import reseed_like, share_host_streams
+from unbroken.training.recovery.recorded_launch import JobLogs
+from unbroken.training.rewind import Rewind
+from unbroken.training.session.session import Session
+from unbroken.worker.attach.trainings import has_trained
+
+
+class _LoopRewind(Rewind):
+    """Also undoes what repeated code has done to the loop itself."""
+
+    undo_more: Callable[[], None]
+
+    def apply(self) -> None:
+        super().apply()
+        self.undo_more()
+
+
+class LoopState:
+    """Held values, named variables, DDP's buckets, the job's logs and its identity.
+
+    See `OwnLoop` for the arguments.
+
+    Attributes:
+        training: The models, optimizers and generators, with those that engines bring.
+        ranks_per_batch: How many ranks compute the same samples.
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        data: OwnLoopData,
+        config: RunConfig,
+        clock: Clock,
+        *,
+        wrapped: tuple[Any, ...],
+        holds: Callable[[], Roots] | None,
+    ) -> None:
+        self.parts = parts
+        self._data = data
+        self._config = config
+        self._clock = clock
+        adopt_engines(parts, wrapped)
+        self.device = device_of(parts.models)
+        self._held = None if holds is None else self._track_held(holds)
+        self.training = TrainingState(parts, Streams(config.seed or 0, self.device))
+        if has_trained():  # the notes are about arguments, and an attached job passes none
+            self.training.notes.clear()
+
+        self.ranks_per_batch = ranks_per_batch(parts)
+        if self.ranks_per_batch > 1:
+            data.given = {**data.given, "ranks_per_batch": self.ranks_per_batch}
+        self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
+        data.reducers = tuple(self._wrappers.values())
+        data.buckets = {
+            key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)
+        }
+
+    @property
+    def has_stages(self) -> bool:
+        """Whether the model is a pipeline."""
+        return self.parts.stages is not None
+
+    def identify(self, job: Job, directory: str, *, has_loaded: bool) -> None:
+        """Sample the script's weights and data, to compare them with the run's."""
+        self._data.job = JobCheck(
+            job,
+            directory,
+            self.training.models.tensor_items,
+            self._clock,
+            continues=self._config.if_changed == "continue" or self._config.trial is not None,
+            has_loaded=has_loaded,
+        )
+
+    def adopt_options(self, plan: Plan, exchange: Exchange) -> None:
+        """A run keeps the rules that it was created with. Call on all ranks."""
+        self.version: int = plan.options.get("loop_version", 1)
+        """See `LOOP_VERSION`."""
+        self.start_from = self._config.start_from if plan.source == "fresh" else None
+        """The imported checkpoint, if this start created the run from one."""
+        self.buffers = None
+        if self.version == 1:
+            self.buffers = track_buffers(self.training, exchange, self._wrappers.values())
+
+    def resume(
+        self, session: Session, seeded: dict[str, Any], completed: Callable[[], int]
+    ) -> None:
+        """Call on all ranks, also in a new run.
+
+        Args:
+            seeded: The random streams as the script's set-up has left them.
+            completed: Returns the number of finished steps.
+        """
+        generation = session.generation
+        self._session = session
+        self._completed = completed
+        self._saved = generation.loader_state
+        is_resumed = generation.plan.source != "fresh"
+        self._is_unchecked = is_resumed
+        if self._data.job is not None:
+            self._data.job.end()
+        if self._held is not None and is_resumed:
+            self._resume_held(self._held, generation.split_change)
+        self._follow_split(seeded, generation.split_change)
+        self._resume_ddp(generation.split_change)
+
+        objects = dict if self._held is None else self._held.objects
+        names = self._config.variables.saved
+        self._named = NamedState(self.parts, self._wrappers, names, objects, self.device)
+        lengths = self._saved.get("log_lengths", b"")
+        self.logs = JobLogs(lengths, generation.plan, session.exchange, completed)
+        self._data.log_lengths = self.logs.state
+
+    def hold(self, on_rewind: Callable[[], None]) -> Rewind:
+        """Remember the state, to undo the effects of code that a restart runs a second time."""
+        if self._held is not None:
+            self._held.scan({})
+        rewind = _LoopRewind(self.training, self._session.generation.current_source())
+        skipping = unsynced(self._wrappers)
+
+        def undo_more() -> None:
+            skip_next_sync(self._wrappers, skipping)
+            on_rewind()
+
+        rewind.undo_more = undo_more
+        return rewind
+
+    def settle(self) -> None:
+        self.logs.resume()
+        if self._held is not None:
+            self._held.settle()
+
+    def begin(self) -> None:
+        if self._held is not None:
+            self._held.begin()
+        self._named.restore(self._saved.pop("named", {}))
+        self._data.named_state = lambda: self._named.state(has_stepped=self._completed() > 0)
+        self.logs.resume()
+
+    def check_restore(self) -> None:
+        """Lower the certificate's grade if any rank could not reproduce its data or held state.
+
+        Call on all ranks in each step. Only the first one after a restart has a collective.
+        """
+        if not self._is_unchecked:
+            return
+        self._is_unchecked = False
+        own_reason = self._data.mismatch() or self._named.mismatch
+        if not own_reason and self._held is not None:
+            own_reason = self._held.mismatch
+        session = self._session
+        if reason := max(session.exchange.share(own_reason, str)):
+            step = session.counters.step
+            session.journal.note(DIVERGED.record(step, {"reason": f"{INEXACT_RESUME}: {reason}"}))
+
+    def before_boundary(self, *, last: bool) -> None:
+        if self._held is not None:
+            trial = self._config.trial
+            self._held.is_thorough = last or trial is not None
+            write_fingerprints(self._held, trial, self._completed(), self._session.exchange.rank)
+
+    def warn_if_finished_before(self) -> None:
+        """Call when a trainer ends at a boundary. It may not have made a single step."""
+        step = self._completed()
+        job = self._data.job
+        was_finished = self._is_unchecked and step > 0 and not self._data.pause
+        if was_finished and job is not None and job.may_refuse and self._session.exchange.rank == 0:
+            logger.warning(
+                f"WARNING: this run is already finished at step {step}, so nothing is left to "
+                "train. The script continues with its stored result. To train anew, use a new run "
+                "folder."
+            )
+
+    def close(self) -> None:
+        """Let go of the script's objects."""
+        if self._held is not None:
+            self._held.close()
+
+    def _track_held(self, holds: Callable[[], Roots]) -> HeldState:
+        held = HeldState(self.parts, holds, self.device, self._clock, self._config.variables)
+        self.parts.held = held
+        self._data.held = held
+        return held
+
+    def _resume_held(self, held: HeldState, change: SplitChange | None) -> None:
+        is_resharded = (
+            change is not None and change.before["world_size"] != change.now["world_size"]
+        )
+        # The release that began to save held state also began to store the job's identity, which
+        # the first rank keeps.
+        lacks_identity = self._session.exchange.rank == 0 and "job" not in self._saved
+        held.resume(
+            self._saved.get("held", b""),
+            is_resharded=is_resharded,
+            is_from_older=lacks_identity and self._completed() > 0,
+        )
+
+    def _resume_ddp(self, change: SplitChange | None) -> None:
+        """Restore DDP's buckets, which decide the order of additions, and its next broadcast."""
+        saved_buckets = self._saved.get("buckets", {})
+        if self.has_stages and change is not None:  # they may be another stage's
+            saved_buckets = {}
+        for key, order in self._data.buckets.items():
+            order.start(saved_buckets.get(key))
+        if self.version > 1:
+            self._data.wrappers = self._wrappers
+            skip_next_sync(self._wrappers, self._saved.get("unsynced", []))
+
+    def _follow_split(self, seeded: dict[str, Any], change: SplitChange | None) -> None:
+        exchange = self._session.exchange
+        if change is not None and self.ranks_per_batch > 1:
+            generation = self._session.checkpointer.generation
+            reseed_like(seeded, self.training.streams, exchange, generation)
+        if change is not None and change.keeps_steps:
+            share_host_streams(seeded, exchange)
+        if exchange.rank == 0:
+            self._data.announce_batch(change, self._config, exchange.world_size)

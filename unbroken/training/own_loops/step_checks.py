@@ -1,0 +1,180 @@
+"""The checks that observe an external loop's steps, in their order:
+
+    before_forward    the gradient norm, then the operator check, begin to record
+    judge             the operator check, then the rules for NaN, spikes and divergence
+    after_step        the replicas' comparison, the agent's scan for NaN, steering's distrust
+    before_commit     the operator check, the replicas and a scan, all on the live state
+
+The hardware comes first each time, so that no data is dropped for a faulty device. A check that
+fails raises StepLost or GaveUp, because only a restart can rewind such a loop.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from unbroken.core.codec.losses import NO_LOSS
+from unbroken.core.corruption import SILENT_CORRUPTION
+from unbroken.core.errors import StepLost
+from unbroken.state.finite import first_poison
+from unbroken.training.collectives.flags import Flags
+from unbroken.training.collectives.together import as_connection_lost, as_step_lost
+from unbroken.training.own_loops.gradient_norm import GradientNorm
+from unbroken.training.own_loops.joins import JoinWatcher
+from unbroken.training.own_loops.operator_check import OperatorCheck
+from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies
+from unbroken.training.own_loops.rank_step import RankStep
+from unbroken.training.own_loops.safeguard import Safeguard, guarded
+from unbroken.training.own_loops.spike_watch import StepValues
+from unbroken.training.own_loops.step_report import StepTotal
+from unbroken.training.progress import Applied
+from unbroken.training.recomputed import batches_of
+from unbroken.training.session.session import Session
+
+
+class StepChecks:
+    """All ranks make the same calls, except for `before_forward` and `suspend`.
+
+    Args:
+        abandon: Makes sure that nothing of the live state is saved any more.
+        is_state_guessed: See `OwnLoopData`.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        safeguard: Safeguard,
+        joins: JoinWatcher,
+        abandon: Callable[[], None],
+        *,
+        is_state_guessed: bool,
+    ) -> None:
+        self.safeguard = safeguard
+        self._session = session
+        self._joins = joins
+        self._abandon = abandon
+        self._live = session.context.live
+        self._checks_nan = session.context.config.anomalies.nan != "ignore"
+        with as_connection_lost("at the start,"):
+            self._anomalies = OwnAnomalies(session, abandon, is_state_guessed=is_state_guessed)
+        self._operators = OperatorCheck(session, self._anomalies.spikes.repeated_step)
+        exchange = session.exchange
+        self._norm = GradientNorm(self._live.state, exchange.rank, exchange.world_size)
+        if self._anomalies.is_watching:
+            self._norm.install()
+
+    def before_forward(self, step: int) -> None:
+        self._norm.begin()
+        self._operators.begin(step)
+
+    def take_norm(self) -> torch.Tensor | None:
+        """Return this rank's gradient norm of the step, without waiting for the device."""
+        return self._norm.take(self._session.exchange.device)
+
+    def judge(self, applied: Applied, own: RankStep, total: StepTotal) -> None:
+        """Check a step before it is counted and journalled."""
+        self._require_intact(lambda: self._operators.end(self._completed + 1))
+        self._operators.steer(total.flags.verify_ppm)
+        loss = None if applied.loss_bits == NO_LOSS else applied.loss
+        if applied.status != "applied":
+            self._anomalies.dropped(loss, own.own_loss)
+            return
+        # The step includes an update that was dropped.
+        has_overflowed = total.norm == math.inf and self._live.state.parts.scaler is not None
+        norm = None if has_overflowed else total.norm
+        values = StepValues(batches_of(total.units), applied.num_samples, loss, norm)
+        self._anomalies.judge(values, own.own_loss)
+
+    def after_step(self, flags: Flags) -> None:
+        """Act on what the step's flags say about earlier states."""
+        self._require_intact(lambda: self._session.checkpointer.integrity.check(flags))
+        if self._checks_nan and flags.poisoned:
+            self._anomalies.poisoned()
+        if flags.distrusted:
+            self._anomalies.distrusted(flags.distrusted)
+
+    def before_commit(self, *, last: bool) -> None:
+        """Check a state that the script will wait for.
+
+        Usually the next step's flags carry these results.
+        """
+        session = self._session
+        is_final = last and session.can_store()
+        if not self._completed:
+            return
+        if is_final:
+            self._require_intact(lambda: self._operators.conclude(self._completed))
+            self._require_intact(session.checkpointer.integrity.inspect)
+        must_scan = self._checks_nan and (is_final or session.checkpointer.must_wait)
+        if must_scan and (found := first_poison(self._live.pieces(session.counters))):
+            self._anomalies.found_alone(found)
+
+    def suspend(self) -> None:
+        """Stop recomputing operators, because this step will not be judged."""
+        self._operators.stop()
+
+    def close(self) -> None:
+        self._norm.close()
+        self.suspend()
+
+    # What only some drivers can see
+
+    @guarded
+    def on_any_shard(self, found: bool) -> bool:
+        """Return True if any rank has found something in its part of the weights.
+
+        Call on all ranks. Replicas need no collective.
+        """
+        if not self._live.state.is_sharded or self._joins.is_inside:
+            return found
+        with as_connection_lost(f"in step {self._completed + 1},"):
+            return any(self._session.exchange.share(found, bool))
+
+    @guarded
+    def report_unprotected(self, reason: str, remedy: str) -> None:
+        """Report that the work in progress cannot be saved.
+
+        Raises GaveUp if the run must stop then.
+        """
+        protection = self._session.checkpointer.protection
+        protection.reject(self._completed + 1, reason, remedy)
+        protection.stop_if_asked()
+
+    @guarded
+    def expect_differences(self) -> None:
+        """Save each rank's weights from now on, because the loop updates them with unreduced
+        gradients. Call on all ranks.
+        """
+        with as_connection_lost(f"in step {self._completed + 1},"):
+            self._session.checkpointer.integrity.expect_differences()
+
+    @guarded
+    def keeps_overflowing(self, losses: Sequence[Any]) -> None:
+        """Report that a GradScaler has dropped `MAX_DROPPED` updates inside this step, with this
+        rank's losses. Call on all ranks.
+        """
+        if not self._joins.is_inside:
+            num_bad = sum(not math.isfinite(float(loss)) for loss in losses)
+            self._anomalies.trace_dropped(self._completed + 1, is_suspect=num_bad >= MAX_DROPPED)
+
+    @property
+    def _completed(self) -> int:
+        return self._session.counters.step
+
+    def _require_intact(self, finds_corruption: Callable[[], bool]) -> None:
+        """After a corruption, discard the suspect snapshots and raise StepLost, because only a
+        restart can rewind the loop.
+        """
+        with as_step_lost(f"the replicas could not be compared after step {self._completed}"):
+            if not finds_corruption():
+                return
+        self._abandon()
+        self._session.leave_corruption()
+        step = self._session.generation.plan.step
+        raise StepLost(
+            f"{SILENT_CORRUPTION} was detected. A restart resumes from the verified step {step}"
+        )

@@ -1,0 +1,62 @@
+"""Go back to before a bad number. Each driver decides when, by its own rules.
+
+All ranks call each function together.
+"""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from unbroken.core.errors import StepLost
+from unbroken.core.events import ROLLBACK
+from unbroken.state.finite import first_poison
+from unbroken.training.collectives.together import as_step_lost, together
+from unbroken.training.session.causes import Rollback
+from unbroken.training.session.session import Session
+
+DISTRUSTED = "steering: a device has reported memory errors"
+KEEP_MORE = "Raise keep= to retain older checkpoints"
+
+
+def find_poison(session: Session, known: str = "") -> str:
+    """Describe the non-finite state on the lowest rank that has any, or return "".
+
+    Costs two small gathers, and a scan unless this rank's answer is `known`.
+    """
+    live = session.context.live
+    counters = session.generation.counters
+    # A state_dict of the user's may raise.
+    own = together(session.exchange, lambda: known or first_poison(live.pieces(counters)))
+    texts = session.exchange.share(own, str)
+    for rank, text in enumerate(texts):
+        if text:
+            return text if all(texts) else f"{text} on rank {rank}"
+    return ""
+
+
+def roll_back(session: Session, seen: int, at_most: int, reason: str, *, scans: bool) -> int:
+    """Load the newest state up to step `at_most` in a new generation, and return its step.
+
+    Args:
+        seen: The step in which the anomaly has shown.
+        scans: Go further back while the state is not finite. The agent does not scan a snapshot
+            that stays in memory.
+
+    Raises:
+        NoCheckpoint: No such state is left.
+    """
+    session.journal.note(ROLLBACK.record(seen, {"reason": reason, "at_most": str(at_most)}))
+    step = session.recover(Rollback(max(at_most, 0))).plan.step
+    while scans and step and find_poison(session):
+        step = session.recover(Rollback(step - 1)).plan.step
+    return step
+
+
+def try_elsewhere(session: Session, step: int, reason: str, *, is_suspect: bool) -> NoReturn:
+    """Fail as a bad sample would, so that the launcher finds out whether a device is to blame."""
+    with as_step_lost(f"step {step} is tried again"):
+        # The launcher may end this process as soon as a peer exits.
+        session.exchange.share(None, None)
+    if is_suspect:
+        raise FloatingPointError(f"step {step}: {reason}")
+    raise StepLost(f"step {step} is tried again: {reason}")

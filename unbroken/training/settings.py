@@ -1,0 +1,41 @@
+"""What a session's parts must know about the run, and never change."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+
+from unbroken.core.policy_options import PolicyOptions
+from unbroken.core.ports import Clock
+from unbroken.training.config import RunConfig
+
+TORCH_NORM = 2
+INTEGER_NORM = 3
+"""The stored numbers of the two ways to compute a gradient norm."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSettings:
+    """A recovery replaces these whole, once it knows the run's folder, branch and stored options.
+
+    Attributes:
+        is_followed: An external loop divides the work and reduces the gradients.
+        num_units, clip_version, stored_interleave, lr_factor: Taken from the options that the run
+            was created with.
+    """
+
+    directory: str
+    config: RunConfig
+    device: torch.device
+    clock: Clock
+    policy: PolicyOptions
+    is_followed: bool
+    num_units: int = 0
+    clip_version: int = TORCH_NORM
+    stored_interleave: int = 0
+    lr_factor: float = 1.0
+
+    def compares_replicas(self, world_size: int) -> bool:
+        """Return True if the ranks compare their snapshots, and roll back if they differ."""
+        return world_size > 1 and self.config.verify is not None

@@ -1,0 +1,365 @@
+"""One rank's slots: getting them from the agent, and choosing the one to overwrite."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+from msgspec import structs
+
+from unbroken.agent.client import AgentClient, Patience
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.limits import MILESTONE_WAIT_S, NUM_SLOTS
+from unbroken.core.log import logger
+from unbroken.core.messages import NeedSlots, Ready, Slots
+from unbroken.core.os import available_memory_bytes
+from unbroken.core.ports import Clock
+from unbroken.core.records import SlotIndex
+from unbroken.snapshot.capture.frozen import FrozenSlot
+from unbroken.snapshot.capture.pinning import SlotPages, allocate_in_background, pin_in_background
+from unbroken.snapshot.slots import Slot, pick, writable
+from unbroken.state.tree import Item
+from unbroken.training.snapshots.memory_plan import MemoryPlan, must_give_back, spare_bytes
+from unbroken.training.snapshots.memory_plan import on_disk as plan_on_disk
+
+_MAX_UNUSED_BYTES = 1 << 20
+_MEMORY_CHECK_S = 2.0
+_POLL_S = 0.002
+
+
+class SlotPool:
+    """Uses no collectives. Only `publish` is called outside the training thread.
+
+    Args:
+        directory: Takes the slots that do not fit in memory.
+        persists_all: No snapshot that was meant for storage may be superseded, as `keep_best`
+            requires.
+        unwritten_step: The step that the run has resumed from if the agent has yet to persist it.
+
+    Attributes:
+        memory: Where the slots go. By default they are in memory if the agent finds room.
+        device: The accelerator for which they are pinned, if any.
+        frozen: The slot of the frozen tensors.
+    """
+
+    def __init__(
+        self,
+        link: AgentClient,
+        clock: Clock,
+        rank: int,
+        generation: int,
+        *,
+        directory: str = "",
+        persists_all: bool = False,
+        unwritten_step: int = -1,
+    ) -> None:
+        self.link = link
+        self.rank = rank
+        self.generation = generation
+        self.memory = MemoryPlan(ranks=(), available_bytes=0)
+        self.device: torch.device | None = None
+        self.pages: dict[Slot, SlotPages] = {}
+        self.frozen = FrozenSlot(rank, self._request_frozen)
+        self._clock = clock
+        self._directory = directory
+        self._persists_all = persists_all
+        self._slots: list[Slot] = []
+        self._slot_bytes = 0
+        self._has_opened_frozen = False
+        self._agent_cpu_ms = 0
+        self._memory_check_s = 0.0
+
+        # What the slots hold.
+        self._newest: Ready | None = None
+        self._unwritten_step = unwritten_step
+        self._incomplete_step = -1
+        self._awaited_until: dict[Slot, float] = {}
+        """For the slots whose snapshot is meant for storage."""
+
+    # Getting and returning slots
+
+    def follow_plan(self, memory: MemoryPlan, size_bytes: int) -> None:
+        """Get the planned slots. Their pages are allocated in the background."""
+        self.memory = memory
+        self.reserve(size_bytes, wait=False)
+
+    def pin_for(self, items: Sequence[Item]) -> None:
+        """Pin the slots, now and when they are replaced, if any of these items is on an
+        accelerator.
+        """
+        if self.device is not None:
+            return
+        live = (item.data for item in items if not isinstance(item.data, bytes))
+        self.device = next((tensor.device for tensor in live if not tensor.is_cpu), None)
+        if self.device is not None:
+            self._prepare_pages()
+
+    def reserve(self, size_bytes: int, *, shrink: bool = False, wait: bool = True) -> None:
+        """Get slots of at least this size, reusing those of an earlier process.
+
+        Args:
+            size_bytes: The size of a snapshot.
+            shrink: Replace slots that are much larger.
+            wait: If False, allocate the pages of new slots in the background. A snapshot then waits
+                only for its own slot.
+        """
+        most_bytes = size_bytes + size_bytes // 25 + _MAX_UNUSED_BYTES if shrink else None
+        if self._slots and size_bytes <= self._slot_bytes <= (most_bytes or self._slot_bytes):
+            return
+        is_growing = 0 < self._slot_bytes < size_bytes
+        self._close_slots()
+        spare = spare_bytes(size_bytes) * (4 if is_growing else 1)
+        on_disk = self.memory.slots_on_disk
+        request = NeedSlots(
+            size_bytes=size_bytes,
+            num=self.memory.num_slots,
+            spare_bytes=spare,
+            most_bytes=most_bytes,
+            on_disk=on_disk,
+        )
+        self._slots = self._request(request, wait=wait)
+        self._agent_cpu_ms = self._slots[0].agent_cpu_ms
+        self._slot_bytes = min(slot.size_bytes for slot in self._slots)
+        self._prepare_pages()
+
+    def must_give_back(self, *, is_copying: bool) -> bool:
+        """Return True if the job is about to run out of host memory, and the slots can go (I23)."""
+        now_s = self._clock.monotonic()
+        if now_s < self._memory_check_s or not self._slots:
+            return False
+        self._memory_check_s = now_s + _MEMORY_CHECK_S
+        if not must_give_back(self.memory, available_memory_bytes()):
+            return False
+        if is_copying or any(map(self._is_outstanding, self._slots)):
+            self._memory_check_s = now_s
+            return False
+        return True
+
+    def move_to_disk(self) -> None:
+        """The agent keeps the newest snapshot until the next one."""
+        logger.warning(
+            f"rank {self.rank}: host memory is running out, so snapshots are now staged on disk, "
+            "which is slower"
+        )
+        self.memory = plan_on_disk(self.memory)
+        self._close_slots()
+        self.reserve(self._slot_bytes)
+
+    def use_agent(self, link: AgentClient, generation: int) -> None:
+        """Call after `close`. The new agent supplies slots at the next `reserve`."""
+        self.link = link
+        self.generation = generation
+        self._has_opened_frozen = False
+
+    def close(self) -> None:
+        """Unmap the slots. Their content stays with the agent."""
+        self._close_slots()
+        self.frozen.close()
+
+    # Questions, which claim nothing
+
+    def has_room(self) -> bool:
+        """Return True if a snapshot for storage could start now."""
+        return not self._is_storage_full() and self._has_slot(self._is_awaited)
+
+    def has_spare(self) -> bool:
+        """Return True if a memory-only snapshot could start now."""
+        return not self._is_newest_on_its_way() and self._has_slot(self._is_needed)
+
+    def is_pinning(self) -> bool:
+        """Return True if a memory-only snapshot would wait for its slot to be pinned."""
+        if not any(pages.is_queued for pages in self.pages.values()):
+            return False
+        return any(
+            self.pages[slot].is_queued for slot in writable(self._slots, self._is_needed)[:1]
+        )
+
+    def is_writing(self) -> bool:
+        """Return True while the agent persists one of this rank's snapshots, or is about to."""
+        return any(map(self._is_being_written, self._slots))
+
+    def take_agent_cpu_s(self) -> float:
+        """Return the agent's CPU time since the last call, which it writes into the slots."""
+        before_ms = self._agent_cpu_ms
+        if self._slots:
+            self._agent_cpu_ms = self._slots[0].agent_cpu_ms
+        return (self._agent_cpu_ms - before_ms) % (1 << 32) / 1000
+
+    # A slot's way from claimed to published
+
+    def claim(self, wait_s: float, *, memory_only: bool) -> Slot | None:
+        """Give up a slot's snapshot, and return the slot. None if all are needed for `wait_s`."""
+        deadline_s = self._clock.monotonic() + wait_s
+        patience = Patience(
+            self.link, self._clock, "for memory: earlier snapshots are still being written", wait_s
+        )
+        while (slot := self._pick(memory_only=memory_only)) is None:
+            if self._clock.monotonic() >= deadline_s or self.link.lost is not None:
+                return None
+            self.link.poll()
+            patience.look()
+            self._clock.sleep(_POLL_S)
+        self._awaited_until.pop(slot, None)
+        if self._is_newest(slot):
+            self._newest = None
+        return slot
+
+    def claim_for_thread(self) -> Slot | None:
+        """Like `claim`, for a trailing snapshot, whose thread cannot ask the agent for anything."""
+        if not self._has_opened_frozen:
+            self.frozen.open()
+            self._has_opened_frozen = True
+        return self.claim(0.0, memory_only=True)
+
+    def publish(self, slot: Slot, index: SlotIndex, *, memory_only: bool) -> None:
+        """Tell the agent that a slot is READY."""
+        ready = Ready(
+            generation=index.generation,
+            step=index.step,
+            rank=index.rank,
+            slot=self._slots.index(slot),
+            milestone=index.milestone,
+            memory_only=memory_only,
+            early=index.early,
+        )
+        self.link.send(ready)
+        self._newest = ready
+
+    def keep_for_storage(self, slot: Slot) -> None:
+        """Protect a slot until the agent has reported the outcome of its checkpoint."""
+        self._awaited_until[slot] = self._clock.monotonic() + MILESTONE_WAIT_S
+
+    def promote(self, step: int) -> bool:
+        """Have the memory-only snapshot of this boundary persisted. False if there is none."""
+        newest = self._newest
+        if newest is None or newest.step != step or newest.early or not newest.memory_only:
+            return False
+        self._newest = structs.replace(newest, memory_only=False)
+        self.link.send(self._newest)
+        self.keep_for_storage(self._slots[newest.slot])
+        return True
+
+    def mark_incomplete(self, step: int) -> None:
+        """Some rank has no part of this step's memory snapshot, so ours need not be kept."""
+        self._incomplete_step = step
+
+    def _prepare_pages(self) -> None:
+        self.pages = {slot: SlotPages(slot, self.device) for slot in self._slots}
+        if self.device is not None and self._slots:
+            # The order in which snapshots will use them.
+            free_first = sorted(self._slots, key=lambda slot: (slot.is_ready, slot.held))
+            pin_in_background([self.pages[slot] for slot in free_first], self.device)
+
+    def _close_slots(self) -> None:
+        for slot in self._slots:
+            self.pages.pop(slot).close()
+            slot.close()
+        self._slots = []
+        self._newest = None
+        self._awaited_until = {}
+
+    def _request_frozen(self, size_bytes: int, num: int) -> list[Slot]:
+        return self._request(
+            NeedSlots(
+                size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True
+            )
+        )
+
+    def _request(self, request: NeedSlots, *, wait: bool = True) -> list[Slot]:
+        answer, fds = self.link.ask(
+            structs.replace(
+                request, directory=self._directory, keeps_copies=self.memory.keeps_copies
+            ),
+            Slots,
+        )
+        slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+        if sum(slot.is_on_disk for slot in slots) > request.on_disk:
+            logger.warning(
+                f"rank {self.rank}: host memory is short, so snapshots are staged on disk, which "
+                "is slower"
+            )
+        if not wait:
+            allocate_in_background(slots)
+            return slots
+        try:
+            for slot in slots:
+                slot.allocate()
+        except (UnbrokenError, OSError):
+            for slot in slots:
+                slot.close()
+            raise
+        return slots
+
+    # Which snapshots must stay
+
+    def _pick(self, *, memory_only: bool) -> Slot | None:
+        if memory_only:
+            return pick(self._slots, self._is_needed)
+        return None if self._is_storage_full() else pick(self._slots, self._is_awaited)
+
+    def _is_newest(self, slot: Slot) -> bool:
+        return self._newest is not None and self._slots[self._newest.slot] is slot
+
+    def _has_slot(self, is_kept: Callable[[Slot], bool]) -> bool:
+        """Return True if `pick` would find a slot, or if there are none yet."""
+        num_ready = sum(slot.is_ready for slot in self._slots)
+        unheld = [slot for slot in self._slots if not slot.held]
+        return not self._slots or any(
+            not slot.is_ready or (num_ready > 1 and not is_kept(slot)) for slot in unheld
+        )
+
+    def _is_outstanding(self, slot: Slot) -> bool:
+        """Return True for a snapshot that is meant for storage and has no outcome yet.
+
+        The agent may not have held it.
+
+        This times out: if another rank lacks the snapshot, no outcome arrives until a newer one,
+        which needs this slot.
+        """
+        is_recent = self._clock.monotonic() < self._awaited_until.get(slot, 0.0)
+        return is_recent and not self.link.knows_outcome(slot.step, slot.milestone)
+
+    def _is_awaited(self, slot: Slot) -> bool:
+        """Return True for a snapshot that not even the next checkpoint may replace."""
+        return (slot.milestone or self._persists_all) and self._is_outstanding(slot)
+
+    def _is_needed(self, slot: Slot) -> bool:
+        """Return True for a snapshot that a memory-only one must not replace.
+
+        The newest must get the time to be held and copied to a peer.
+        """
+        if self._is_outstanding(slot):
+            return True
+        return self._is_newest(slot) and not self._newest_gives_way()
+
+    def _newest_gives_way(self) -> bool:
+        """Return True for a memory-only snapshot that is incomplete, or that the agent does not
+        hold because it is in the last slot.
+        """
+        if self._newest is None or not self._newest.memory_only:
+            return False
+        is_in_last_slot = sum(map(self._is_being_written, self._slots)) >= len(self._slots) - 1
+        return is_in_last_slot or self._newest.step == self._incomplete_step
+
+    def _is_newest_on_its_way(self) -> bool:
+        """Return True until all nodes have the newest memory snapshot and its copies.
+
+        If others overtook it, no copy might ever end.
+        """
+        if self._newest is None or not self._newest.memory_only or self._newest_gives_way():
+            return False
+        slot = self._slots[self._newest.slot]
+        return slot.is_ready and not slot.held
+
+    def _is_storage_full(self) -> bool:
+        """Return True if one checkpoint is being written and another waits.
+
+        A third would put more than `lose_at_most` at risk.
+        """
+        return sum(map(self._is_being_written, self._slots)) >= NUM_SLOTS
+
+    def _is_being_written(self, slot: Slot) -> bool:
+        step = slot.point.last_boundary
+        is_base = step == self._unwritten_step and slot.stamp[0] < self.generation
+        is_for_storage = slot in self._awaited_until or is_base
+        return slot.held and is_for_storage and not self.link.knows_outcome(step, slot.milestone)
