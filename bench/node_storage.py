@@ -37,6 +37,7 @@ from msgspec.structs import replace
 
 from tests.rigs.fake_trainer import run_folder
 from tests.rigs.lossy_proxy import lossy_proxy
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.persist_jobs import job_of
 from tests.rigs.ranks import run_ranks
 from tests.rigs.s3_server import s3_server, weed
@@ -56,7 +57,6 @@ from unbroken.store.packs.parts import Part
 from unbroken.store.pipeline import side_by_side
 from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.direct import BlockWriter
-from unbroken.store.tiers.memory import MemoryTier
 
 RANKS, NODES = 8, 3
 SHARDS = {"aligned": (256, 8192), "unaligned": (459, 4104)}

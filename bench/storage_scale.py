@@ -31,6 +31,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from tests.rigs.lossy_proxy import LossyProxy, lossy_proxy  # noqa: E402
+from tests.rigs.memory_tier import MemoryTier  # noqa: E402
 from tests.rigs.s3_server import S3Server, s3_server, weed  # noqa: E402
 from unbroken.checkpoint.committer import Committer, LiveJournal  # noqa: E402
 from unbroken.checkpoint.node_state import NodeState  # noqa: E402
@@ -45,7 +46,6 @@ from unbroken.store.logs.journal import first_chain  # noqa: E402
 from unbroken.store.packs.packs import Origin  # noqa: E402
 from unbroken.store.repository import Part, Repository  # noqa: E402
 from unbroken.store.tiers.disk import DiskTier  # noqa: E402
-from unbroken.store.tiers.memory import MemoryTier  # noqa: E402
 from unbroken.store.tiers.object import ObjectTier  # noqa: E402
 
 RANKS_PER_NODE = 8

@@ -31,7 +31,7 @@ from tests.rigs.tiny_run import Tiny, commits, open_run, samples
 from tests.rigs.torture_runs import launch, reference
 from unbroken.state.environment import kernel_settings, versions
 from unbroken.state.finite import fault_of
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.tensors import DTYPES
 from unbroken.store.packs import loading
 from unbroken.training.bad_steps import BadSteps
@@ -107,7 +107,7 @@ def test_I7_a_unit_has_random_numbers_of_its_own_on_its_own_device(
 
     others = [torch.empty(1, device=f"{device.type}:{index}") for index in range(device.index)]
     before = [torch.get_device_module(device).get_rng_state(other.device) for other in others]
-    streams = Streams(7, device)
+    streams = RngState(7, device)
     state = streams.read()
     own = [drawn(), drawn()]
     streams.write(state)

@@ -16,6 +16,7 @@ import pytest
 import torch
 
 import unbroken
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.stripped import Stripped
 from unbroken.core.errors import (
     CheckpointWarning,
@@ -31,7 +32,6 @@ from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.tiers.choose import tier_at
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.single_writer import LOWER_LEVEL, SingleWriterTier, settled
 
 pytest.importorskip("obstore", reason="obstore is not installed: pip install 'unbroken[object]'")

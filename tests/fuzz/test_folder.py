@@ -26,6 +26,7 @@ from tests.rigs.fuzzing import (
     outcome,
     values,
 )
+from tests.rigs.memory_tier import MemoryTier, Snapshot
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, start
 from tests.rigs.writing_nodes import spread
 from unbroken.core.codec.digest import digest, text_digest
@@ -40,7 +41,6 @@ from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.packs import audit_pack
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import seal, squeeze, unseal
-from unbroken.store.tiers.memory import MemoryTier, Snapshot
 
 LAST = 5
 """The newest step whose checkpoint is whole."""

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.rigs.fuzzing import broken, changed, dumped, fuzz, outcome
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.quantised_run import LOSSY, moved
 from tests.rigs.store_run import load
 from unbroken.core.codec.digest import text_digest
@@ -24,7 +25,6 @@ from unbroken.core.records import Loss
 from unbroken.store.commits.audit import verify
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "v4" / "run"
 NUM = 16_500

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from tests.rigs.fuzzing import broken, changed, dumped, fuzz, outcome
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import with_objects
 from tests.rigs.writing_nodes import bytes_of, contents, golden_state
 from unbroken.checkpoint import dcp_state
@@ -28,7 +29,6 @@ from unbroken.core.records import ManifestRef
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import seal
-from unbroken.store.tiers.memory import MemoryTier
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from unbroken.core.order.units import blocks
 from unbroken.core.records import Piece
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.state.tree import Item, write_item
 from unbroken.training.collectives.exchange import Exchange
@@ -43,7 +43,7 @@ def stack_of(
         scaler=scaler,
         extras=extras,
     )
-    return TrainingState(parts, Streams(seed, CPU))
+    return TrainingState(parts, RngState(seed, CPU))
 
 
 def run_units(

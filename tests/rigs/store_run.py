@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 import numpy as np
 
+from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.ports import Nonces, Tier
@@ -32,7 +33,6 @@ from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.log import Log
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Part, Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 WRITER = Writer(host="host", pid=7, boot_id="boot", since="2026-01-01T00:00:00.000Z")
 FACTS = RunFacts(run_id="run", created="2026-01-01T00:00:00.000Z", options={"units": 4, "seed": 7})

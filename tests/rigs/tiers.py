@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.fault_tier import Fault, FaultTier
+from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.ports import SystemNonces, Tier
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.limit import LimitTier
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.retry import RetryTier
 
 KINDS = ("disk", "memory", "object-memory", "object-s3")

@@ -8,6 +8,7 @@ import random
 
 from msgspec.structs import replace
 
+from tests.rigs.memory_tier import MemoryTier
 from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState, action_for
 from unbroken.cluster.leader.membership import Membership
@@ -17,7 +18,6 @@ from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import Options
 from unbroken.diagnosis.errors import kind_of
 from unbroken.store.logs.register import TierRegister
-from unbroken.store.tiers.memory import MemoryTier
 
 CONFIG = {"unbroken version": "1", "--rdzv-id": "job"}
 STOPPED = Failure(at_s=0, codes=(), rank=-1, error="", step=7)

@@ -28,6 +28,7 @@ from typing import Any
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier, Snapshot
 from tests.rigs.store_run import FACTS, WRITER, CountedNonces, StillClock, Trainer, opened, part
 from unbroken.core.errors import Damaged, Fenced, Transient
 from unbroken.core.ports import Buffer
@@ -47,7 +48,6 @@ from unbroken.store.logs.log import Log, visible
 from unbroken.store.packs.packs import read_chunk
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import unseal
-from unbroken.store.tiers.memory import MemoryTier, Snapshot
 
 CLOCK = StillClock()
 Call = tuple[Any, ...]

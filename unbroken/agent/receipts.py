@@ -21,7 +21,7 @@ from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import SaveFailed, UnbrokenError, Unsound, describe
 from unbroken.core.hosts import own_node_name
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.ownership import ShardMap
 from unbroken.snapshot.memory_source import Diverged, Key, MemorySource, first_few
 from unbroken.snapshot.node_snapshot import Verifier
@@ -146,9 +146,9 @@ class ReceiptBox:
         A lost or silent follower gets a report with an error.
         """
         with self._changed:
-            self._changed.wait_for(lambda: not self._awaited, DRAIN_TIMEOUT_S)
+            self._changed.wait_for(lambda: not self._awaited, PERSIST_TIMEOUT_S)
             late = {
-                node: Report(error=f"node {node} sent no receipt within {DRAIN_TIMEOUT_S:g} s")
+                node: Report(error=f"node {node} sent no receipt within {PERSIST_TIMEOUT_S:g} s")
                 for node in self._awaited
             }
             return self._reports | late

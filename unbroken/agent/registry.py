@@ -25,7 +25,7 @@ from unbroken.core import unprotected
 from unbroken.core.errors import StoreError, describe
 from unbroken.core.events import CLOSED, CONTINUED, MEMORY_ONLY, UNPROTECTED
 from unbroken.core.lag import LagTable
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.messages import Committed, Failed, Ready
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.records import EventRecord, Record
@@ -152,7 +152,7 @@ class SnapshotRegistry:
         self._prompt_sync.stop()
         if self._current is not None:
             self.persister.sync(self._current)
-        stopped = self.persister.stop(0.0 if self._draining is not None else DRAIN_TIMEOUT_S)
+        stopped = self.persister.stop(0.0 if self._draining is not None else PERSIST_TIMEOUT_S)
         self.table.memory.close()
         if stopped:
             self.table.close()

@@ -29,7 +29,7 @@ from unbroken.core.events import (
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry, EventRecord
-from unbroken.store.copies.copier import Abandoned, Ends
+from unbroken.store.copies.copier import Abandoned, CopyRoute
 from unbroken.store.copies.copying import Cadence
 
 IDLE_WAIT_S = 60.0
@@ -51,7 +51,7 @@ class Copier:
         self._turn = threading.Condition()
         self._woken = self._ending = self._at_once = False
         self._is_settled = self._is_refused = False
-        self._ends: Ends | None = None
+        self._route: CopyRoute | None = None
         self._events: deque[EventRecord] = deque(maxlen=MAX_EVENTS)
         self._thread = threading.Thread(target=self._work, name="copies", daemon=True)
         self._last: CommitEntry | None = None
@@ -160,45 +160,51 @@ class Copier:
         # The run was removed, or is not to be copied any more.
         if not self._folder.is_open or not self._folder.rules.copy_to:
             return False
-        rules, ends = self._folder.rules, self._reach()
-        commit = ends.due(Cadence(rules.copy_steps, rules.copy_s), at_once=self._at_once)
+        rules, route = self._folder.rules, self._reach()
+        commit = route.due(Cadence(rules.copy_steps, rules.copy_s), at_once=self._at_once)
         if commit is None:
-            self._last = ends.newest
+            self._last = route.newest
             return False
         began_s = self._clock.monotonic()
         self._copying = commit.step
-        sent_bytes = ends.carry(commit, lambda: self._ending)
+        sent_bytes = route.copy(commit, lambda: self._ending)
         if sent_bytes is not None:
-            self._copied(ends, commit, sent_bytes, self._clock.monotonic() - began_s)
+            self._copied(route, commit, sent_bytes, self._clock.monotonic() - began_s)
         return True
 
-    def _reach(self) -> Ends:
+    def _reach(self) -> CopyRoute:
         folder = self._folder
         repository = self._folder.repository
         url = self._folder.rules.copy_to
-        if self._ends is None or self._ends.repository is not repository or self._ends.url != url:
-            self._ends = Ends(
+        if (
+            self._route is None
+            or self._route.repository is not repository
+            or self._route.url != url
+        ):
+            self._route = CopyRoute(
                 folder.directory, repository, url, writer=folder.writer, clock=folder.clock
             )
-            if self._ends.note and url not in self._warned:
+            if self._route.note and url not in self._warned:
                 self._warned.add(url)
-                self._tell(COPY_LOWER_LEVEL, self._ends.note)
-        return self._ends
+                self._tell(COPY_LOWER_LEVEL, self._route.note)
+        return self._route
 
-    def _copied(self, ends: Ends, commit: CommitEntry, sent_bytes: int, seconds: float) -> None:
-        facts: Copied = {"to": ends.url, "bytes": sent_bytes, "seconds": round(seconds, 3)}
+    def _copied(
+        self, route: CopyRoute, commit: CommitEntry, sent_bytes: int, seconds: float
+    ) -> None:
+        facts: Copied = {"to": route.url, "bytes": sent_bytes, "seconds": round(seconds, 3)}
         if self._error:
             facts["failed_for_s"] = round(self._clock.monotonic() - self._failing_since_s, 1)
         self._last = commit
         self._events.append(COPIED.record(commit.step, facts))
-        if failure := ends.thin(self._folder.rules.copy_keep):
+        if failure := route.prune(self._folder.rules.copy_keep):
             self._tell(COPY_COLLECT_FAILED, failure)
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, (OSError, UnbrokenError)):
             traceback.print_exc()
         text = describe(error)[:MAX_REASON_CHARS]
-        self._ends = None  # the cached state of the destination may have caused the error
+        self._route = None  # the cached state of the destination may have caused the error
         if isinstance(error, Refused):
             self._is_refused = True
             self._error = text

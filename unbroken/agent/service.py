@@ -31,7 +31,7 @@ from unbroken.agent.watchdog import EventSink, Watchdog
 from unbroken.agent.write_gate import lock_path
 from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, Refused, UnbrokenError
-from unbroken.core.limits import COPY_TIMEOUT_S, DRAIN_TIMEOUT_S, LINGER_S
+from unbroken.core.limits import COPY_TIMEOUT_S, LINGER_S, PERSIST_TIMEOUT_S
 from unbroken.core.optional_part import TURNED_OFF, OptionalPart
 from unbroken.core.os import hostname, is_alive
 from unbroken.core.ports import SystemClock, SystemNonces
@@ -229,7 +229,7 @@ class NodeAgent(ABC):
         if self._ending_since is not None:
             self._server.hear_queued()
         if self._is_persisting():
-            return now - since > DRAIN_TIMEOUT_S
+            return now - since > PERSIST_TIMEOUT_S
         # A follower may yet be asked for its share of a checkpoint.
         lingers = self._first_rank > 0 or not self._is_awaited
         if self._ending_since is None and lingers and now - since < LINGER_S:

@@ -15,7 +15,7 @@ from unbroken.agent.server import Client
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import Key, MemoryCut
 from unbroken.core.errors import UnbrokenError, describe
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.messages import Bad, Begin, Plan, Replan
 from unbroken.core.vector_clock import why_mixed
 from unbroken.store.copies.fetch import Found, bring_back, mend
@@ -124,7 +124,7 @@ class StartHandler:
         """
         say("waiting until the newest snapshot is on disk")
         clock = self._folder.clock
-        deadline_s = clock.monotonic() + DRAIN_TIMEOUT_S
+        deadline_s = clock.monotonic() + PERSIST_TIMEOUT_S
         while self._registry.persisting is not None and clock.monotonic() < deadline_s:
             clock.sleep(0.01)
 

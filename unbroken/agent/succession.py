@@ -12,7 +12,7 @@ import threading
 
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.ports import SystemClock
 
 MIN_GAP_S = 0.3
@@ -54,7 +54,7 @@ class PromptSync:
 
     def _work(self) -> None:
         while not self._is_stopped.is_set():
-            if not self._is_wanted.wait(DRAIN_TIMEOUT_S) or self._is_stopped.is_set():
+            if not self._is_wanted.wait(PERSIST_TIMEOUT_S) or self._is_stopped.is_set():
                 continue
             assert self._journal is not None
             try:

@@ -20,7 +20,7 @@ from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
 from unbroken.checkpoint.restore_plan import PassedOver
 from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed, Refused
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
 from unbroken.core.records import MAIN_LINEAGE, CommitEntry, Keep
 from unbroken.store.packs.deltas import FullEvery
@@ -75,10 +75,10 @@ class Shared:
         """Wait for another save of this process into the folder to end; `alone.release()`
         afterwards.
         """
-        if not self.alone.acquire(timeout=DRAIN_TIMEOUT_S):
+        if not self.alone.acquire(timeout=PERSIST_TIMEOUT_S):
             raise Refused(
                 f"another save of this process into {self._place} has not ended in "
-                f"{DRAIN_TIMEOUT_S:.0f} s"
+                f"{PERSIST_TIMEOUT_S:.0f} s"
             )
 
     @property

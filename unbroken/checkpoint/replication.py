@@ -22,7 +22,7 @@ from unbroken.core.log import logger
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import Clock, SystemClock, Tier
 from unbroken.core.records import CommitEntry
-from unbroken.store.copies.copier import RETRY_S, Abandoned, Ends
+from unbroken.store.copies.copier import RETRY_S, Abandoned, CopyRoute
 from unbroken.store.copies.copying import Cadence
 from unbroken.store.copies.fetch import bring_back
 from unbroken.store.copies.repair import Repair
@@ -110,7 +110,7 @@ class Copies:
         self._keep = keep
         self._is_settled = False
         self._saving: CheckpointWriter | None = None
-        self._ends: Ends | None = None
+        self._route: CopyRoute | None = None
         self._background = Background("unbroken-copy")
         self._turn = threading.Lock()
         self._is_queued = self._at_once = self._is_given_up = False
@@ -195,11 +195,11 @@ class Copies:
             self._is_queued, saving = False, self._saving
         assert saving is not None
         try:
-            ends = self._reach(saving)
-            while (commit := ends.due(self._cadence, at_once=self._at_once)) is not None:
-                if ends.carry(commit, lambda: self._is_given_up) is None:
+            route = self._reach(saving)
+            while (commit := route.due(self._cadence, at_once=self._at_once)) is not None:
+                if route.copy(commit, lambda: self._is_given_up) is None:
                     continue
-                if failure := ends.thin(self._keep):
+                if failure := route.prune(self._keep):
                     self.notes.append(
                         f"old checkpoints in {self.url} could not be removed ({failure}); the "
                         "next copy tries again"
@@ -213,21 +213,21 @@ class Copies:
             self._is_failing = False
             self._failures.clear()
 
-    def _reach(self, saving: CheckpointWriter) -> Ends:
-        if self._ends is None:
-            self._ends = Ends(
+    def _reach(self, saving: CheckpointWriter) -> CopyRoute:
+        if self._route is None:
+            self._route = CopyRoute(
                 self.directory,
                 saving.repository,
                 self.url,
                 writer=self._place.writer,
                 clock=self._clock,
             )
-            if self._ends.note:
-                self.notes.append(f"{self.url}: {self._ends.note}")
-        return self._ends
+            if self._route.note:
+                self.notes.append(f"{self.url}: {self._route.note}")
+        return self._route
 
     def _failed(self, saving: CheckpointWriter, error: Exception) -> None:
-        self._ends = None  # the cached state of the destination may have caused the error
+        self._route = None  # the cached state of the destination may have caused the error
         last = saving.last
         step = last.step if last is not None else 0
         failure = save_failed(

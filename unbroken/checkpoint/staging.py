@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from unbroken.core.alignment import places
 from unbroken.core.errors import SaveFailed
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.os import available_memory_bytes
 from unbroken.core.records import Piece
 from unbroken.store.packs.parts import Part
@@ -108,7 +108,7 @@ class Staging:
                 return
             with self._changed:
                 there = self._changed.wait_for(
-                    lambda: self._num_copied > number or self._is_given_up, DRAIN_TIMEOUT_S
+                    lambda: self._num_copied > number or self._is_given_up, PERSIST_TIMEOUT_S
                 )
             if not there or self._num_copied <= number:
                 raise CopyFailed("the state has not been copied")
@@ -129,11 +129,11 @@ class Buffers:
         self._freed = threading.Condition()
 
     def take(self) -> Staging | None:
-        """Return a free buffer, or None after DRAIN_TIMEOUT_S."""
+        """Return a free buffer, or None after PERSIST_TIMEOUT_S."""
         with self._freed:
             return (
                 self._free.popleft()
-                if self._freed.wait_for(lambda: bool(self._free), DRAIN_TIMEOUT_S)
+                if self._freed.wait_for(lambda: bool(self._free), PERSIST_TIMEOUT_S)
                 else None
             )
 

@@ -30,7 +30,7 @@ from unbroken.compat.python import add_note
 from unbroken.core.codec.metrics import Value, checked
 from unbroken.core.errors import CheckpointWarning, Refused, SaveFailed, StoreError
 from unbroken.core.intervals import Interval, parse_interval
-from unbroken.core.limits import DRAIN_TIMEOUT_S, KEEP_NEWEST
+from unbroken.core.limits import KEEP_NEWEST, PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces, environment
 from unbroken.core.records import MAIN_LINEAGE, CommitEntry
@@ -323,7 +323,7 @@ class Store:
             Refused: The checkpoint of `step` is quantised and `allow_lossy` is False.
         """
         pytrees = self._pytrees_for(into)
-        self._background.join(DRAIN_TIMEOUT_S)
+        self._background.join(PERSIST_TIMEOUT_S)
         self._arrive()
         with naming(self._place):
             source, lineage = scratch.load_source(*self._given)
@@ -405,17 +405,17 @@ class Store:
             ):
                 raise missing
         finally:
-            self._background.join(DRAIN_TIMEOUT_S, awaited=False)
+            self._background.join(PERSIST_TIMEOUT_S, awaited=False)
             self._show_notes()
             if self._saving is not None:
                 self._saving.release()
 
     def _settle(self) -> None:
         """Wait for pending saves and raise their failures."""
-        if not self._background.join(DRAIN_TIMEOUT_S):
+        if not self._background.join(PERSIST_TIMEOUT_S):
             raise SaveFailed(
                 f"steps {[save.step for save in list(self._in_flight)]} have not become durable "
-                f"in {DRAIN_TIMEOUT_S:.0f} s"
+                f"in {PERSIST_TIMEOUT_S:.0f} s"
             )
         self._show_notes()
         self._raise_failures()
@@ -507,8 +507,8 @@ class Store:
         if (staging := self._buffers.take()) is None:
             step = self._in_flight[0].step
             raise SaveFailed(
-                f"step {step} has not become durable in {DRAIN_TIMEOUT_S:.0f} s, so this save was "
-                "not started"
+                f"step {step} has not become durable in {PERSIST_TIMEOUT_S:.0f} s, so this save "
+                "was not started"
             )
         return staging
 
@@ -595,4 +595,4 @@ class Store:
                 )
 
         self._background.submit(condemn)
-        self._background.join(DRAIN_TIMEOUT_S)
+        self._background.join(PERSIST_TIMEOUT_S)

@@ -13,9 +13,9 @@ from unbroken.cli.output import (
     console,
     errors_as_exit_codes,
     print_json,
-    size,
 )
 from unbroken.cli.progress import showing_progress
+from unbroken.core.amounts import size
 from unbroken.core.records import MAIN_LINEAGE
 
 

@@ -16,8 +16,8 @@ from unbroken.cli.output import (
     histories,
     print_json,
     say,
-    size,
 )
+from unbroken.core.amounts import size
 from unbroken.core.log import terminal_safe
 from unbroken.core.records import MAIN_LINEAGE
 

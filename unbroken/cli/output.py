@@ -143,16 +143,6 @@ def _as_unicode(value: Any) -> Any:
     return value
 
 
-def size(num_bytes: int) -> str:
-    """Format a byte count with a binary unit."""
-    amount = float(num_bytes)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if amount < 1024:
-            return f"{amount:.0f} {unit}" if unit == "B" else f"{amount:.1f} {unit}"
-        amount /= 1024
-    return f"{amount:.1f} TiB"
-
-
 @contextmanager
 def errors_as_exit_codes(as_json: bool) -> Iterator[None]:
     """Report expected errors without a traceback.

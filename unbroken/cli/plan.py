@@ -9,8 +9,9 @@ import typer
 from msgspec.structs import asdict
 
 from unbroken.cli import planning
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, size, styled
+from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
 from unbroken.cli.progress import showing_progress
+from unbroken.core.amounts import counted, size
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.planner.quantities import Money, duration, to_money
 
@@ -180,7 +181,7 @@ def _print_advice(plan: Plan, scenario: Scenario) -> None:
 
 
 def _counted(number: float, noun: str) -> str:
-    return f"{number:,.10g} {noun}{'s' * (number != 1)}" if number else f"no {noun}"
+    return counted(round(number, 8), noun) if number else f"no {noun}"
 
 
 def _rank(path: str, risks_path: str | None, capacity: int | None, as_json: bool) -> None:

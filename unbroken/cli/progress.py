@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from rich.console import Console, RenderableType
 from rich.text import Text
 
-from unbroken.cli.output import size
+from unbroken.core.amounts import size
 from unbroken.core.log import terminal_safe
 from unbroken.core.progress import Meter, Stage, Unit, watching
 

@@ -15,8 +15,8 @@ from unbroken.cli.output import (
     console,
     errors_as_exit_codes,
     print_json,
-    size,
 )
+from unbroken.core.amounts import size
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.records import MAIN_LINEAGE
 

@@ -18,10 +18,10 @@ from unbroken.cli.output import (
     errors_as_exit_codes,
     print_json,
     seconds,
-    size,
 )
 from unbroken.cli.progress import showing_progress
 from unbroken.core import progress
+from unbroken.core.amounts import size
 from unbroken.core.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:

@@ -246,43 +246,9 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
         out.clear()
     state = "finished" if status.finished else status.state
     out.print(styled(state, _STYLES[state], f": {status.text}"))
-    if status.state == "dead" and status.gave_up is None:
-        out.print(
-            "Run the same command again to resume, unless the scheduler has requeued the job."
-        )
+    _print_concerns(status)
     if status.state == "running" and health is not None and (wait := health.data_wait()):
         out.print(styled(wait, "bold yellow", f" {DATA_REMEDY}"))
-    if status.gave_up is not None:
-        out.print(styled(status.gave_up.text, "bold red", f" {status.gave_up.remedy}"))
-        if status.gave_up.cause is not None and status.gave_up.cause.message:
-            out.print(styled("The whole error:", "bold", f" {status.gave_up.cause.message}"))
-    if (
-        status.state == "stopped"
-        and not status.finished
-        and 0 < status.step < (status.total_steps or 0)
-    ):
-        out.print("Training is unfinished. Run the same command again to resume.")
-    if status.waiting is not None and status.waiting.remedy:
-        out.print(styled(status.waiting.remedy, "bold yellow"))
-    for shortage in status.shortages:
-        out.print(styled(shortage, "bold yellow"))
-    if status.late is not None:
-        out.print(
-            styled(status.late.text, "bold" if status.late.kind == "working" else "bold yellow")
-        )
-    if status.unprotected is not None:
-        out.print(styled(str(status.unprotected), "bold red"))
-    if status.lag is not None:
-        tier = status.nearest_tier
-        out.print(
-            styled(
-                str(status.lag),
-                "bold yellow",
-                "" if tier is None else f". Steps at risk: {tier.at_risk_steps:,}",
-            )
-        )
-    for move in status.excluded:
-        out.print(styled(move.standing, "bold yellow", f": {move.reason}"))
     out.print(", ".join(progress))
     names = status.node_names or status.hosts
     out.print(
@@ -302,6 +268,26 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
             ]
         )
     planning.print_rows(rows)
+
+
+def _print_concerns(status: Status) -> None:
+    from unbroken.planner.concerns import status_concerns
+
+    out = console()
+    for concern in status_concerns(status):
+        style = "bold red" if concern.level == "act" else "bold yellow"
+        is_in_first_line = concern.kind in ("dead", "outage", "recovering", "stopped")
+        if concern.kind == "evicted":  # a terminal has room for each part's reason
+            for move in status.excluded:
+                out.print(styled(move.standing, style, f": {move.reason}"))
+        elif not is_in_first_line or status.gave_up is not None:
+            out.print(styled(concern.text, style, f" {concern.remedy}".rstrip()))
+        elif concern.remedy:
+            out.print(styled(concern.remedy, style))
+    if status.gave_up and status.gave_up.cause and status.gave_up.cause.message:
+        out.print(styled("The whole error:", "bold", f" {status.gave_up.cause.message}"))
+    if status.late is not None and status.late.kind == "working":
+        out.print(styled(status.late.text, "bold"))
 
 
 def _print_health(health: JobHealth, now_s: float) -> None:

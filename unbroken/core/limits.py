@@ -135,7 +135,7 @@ PING_S = 30.0
 WAIT_NEWS_S = 5.0
 """After this long, report what is being waited for and the timeout."""
 
-DRAIN_TIMEOUT_S = 1800.0
+PERSIST_TIMEOUT_S = 1800.0
 """Closing a run waits this long for its last snapshot to become durable."""
 
 LINGER_S = 2.0
@@ -260,36 +260,6 @@ workers, about 5 KiB each.
 
 MAX_HANG_FILES = 16
 """Stack dumps to keep in a run folder. The oldest are deleted first."""
-
-LADDER: tuple[tuple[str, float], ...] = (
-    ("heartbeat", HEARTBEAT_S),
-    ("collective", COLLECTIVE_TIMEOUT_S),
-    ("quorum", COLLECTIVE_TIMEOUT_S + VERDICT_TIMEOUT_S),
-    ("step", STEP_TIMEOUT_S),
-)
-"""Default seconds from a stall until each level reacts.
-
-Each level must expire before the next (I12).
-
-heartbeat: the agent has checked. collective: waiting ranks get an error. quorum: all ranks have
-voted on the step, or the missing ones are known. step: the watchdog ends the group. With learned
-step times the watchdog acts sooner on a stalled rank, which cannot vote anyway. Restart and
-scheduler limits are not covered.
-"""
-
-ORDERS: tuple[tuple[str, float, str, float], ...] = (
-    ("SLOT_WAIT_S", SLOT_WAIT_S, "LEAVE_WAIT_S", LEAVE_WAIT_S),
-    ("LEAVE_WAIT_S", LEAVE_WAIT_S, "HANG_FLOOR_S", HANG_FLOOR_S),
-    ("REPLACE_WAIT_S", REPLACE_WAIT_S, "VERDICT_TIMEOUT_S", VERDICT_TIMEOUT_S),
-    ("VERDICT_TIMEOUT_S", VERDICT_TIMEOUT_S, "REPLY_TIMEOUT_S", REPLY_TIMEOUT_S),
-    ("CONNECT_TIMEOUT_S", CONNECT_TIMEOUT_S, "REPLY_TIMEOUT_S", REPLY_TIMEOUT_S),
-    ("TASK_NEWS_S", TASK_NEWS_S, "REPLY_TIMEOUT_S", REPLY_TIMEOUT_S),
-    ("REPLY_TIMEOUT_S", REPLY_TIMEOUT_S, "COLLECTIVE_TIMEOUT_S", COLLECTIVE_TIMEOUT_S),
-    ("DUMP_WAIT_S", DUMP_WAIT_S, "MIN_HANG_TIMEOUT_S", MIN_HANG_TIMEOUT_S),
-    ("EXIT_TIMEOUT_S", EXIT_TIMEOUT_S, "DRAIN_TIMEOUT_S", DRAIN_TIMEOUT_S),
-)
-"""Other nested timeouts: a caller must wait longer than the operation it waits for."""
-
 
 MAX_METRIC_NAME_CHARS = 200
 """Length of a metric name. MLflow allows 250, including any prefix."""

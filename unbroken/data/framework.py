@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from unbroken.data.positioned import STREAM, PositionedLoader, warn_of_other_samples, with_live_host
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.packing import decode, encode
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 UNORDERED = (
     "the loader's workers deliver batches as they become ready (in_order=False), so a restart may "
@@ -108,7 +108,7 @@ class FrameworkLoader(PositionedLoader):
         self._restored = saved
 
     def begin(
-        self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0
+        self, number: int, streams: RngState, saved: Mapping[str, Any] | None = None, skip: int = 0
     ) -> None:
         self.unskipped = skip if self._reads_again else 0
         self._skips_all = self._is_end(skip)
@@ -129,7 +129,9 @@ class FrameworkLoader(PositionedLoader):
                 "are_running": are_running,
             }
 
-    def enter(self, number: int, streams: Streams, saved: Mapping[str, Any], skip: int = 0) -> None:
+    def enter(
+        self, number: int, streams: RngState, saved: Mapping[str, Any], skip: int = 0
+    ) -> None:
         if "draws" not in saved:
             self._seed_fetches()
         self._restored = None
@@ -162,7 +164,7 @@ class FrameworkLoader(PositionedLoader):
         return batches
 
     def catch_up(
-        self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None
+        self, streams: RngState, now: dict[str, Any], saved: Mapping[str, Any] | None
     ) -> None:
         if self._fetches is not None and self._fetches.has_caught_up:
             now = with_live_host(now, streams)
@@ -224,7 +226,7 @@ class FrameworkLoader(PositionedLoader):
         self, streams_then: dict[str, Any], saved: Mapping[str, Any]
     ) -> Callable[[], None]:
         def catch_up() -> None:
-            Streams(0, torch.device("cpu")).write(streams_then)
+            RngState(0, torch.device("cpu")).write(streams_then)
             if self._batches is None:
                 self.restore_objects(saved)
 
@@ -249,7 +251,7 @@ class _Fetches:
         self._stride = batches_per_fetch
         self._digest_of = digest_of
         self.mismatch = ""
-        self._host = Streams(0, torch.device("cpu"))
+        self._host = RngState(0, torch.device("cpu"))
         self._saved: Mapping[str, Any] = {}
         self._catch_up: Callable[[], None] | None = None
         self._is_expected = self.has_caught_up = False

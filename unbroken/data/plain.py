@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from unbroken.data.positioned import PositionedLoader, warn_of_other_samples
 from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.workers import ResumableWorkers
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 _END = object()
 
@@ -48,7 +48,7 @@ class PlainLoader:
         self._loader = loader
         self._digest_of = digest_of
         self._position = PositionedLoader(loader, seed=None, rank=0)
-        self._host = Streams(0, torch.device("cpu"))
+        self._host = RngState(0, torch.device("cpu"))
 
         # Workers have generators of their own. Those of an iterable dataset matter only if they
         # outlive an epoch.
@@ -142,7 +142,7 @@ class PlainLoader:
             self._workers.states.latest.update(saved["workers"])
             self._at_epoch_start = dict(saved["workers"])
 
-    def iterate(self, epoch: int, done: int, streams: Streams) -> Iterator[tuple[Any, str]]:
+    def iterate(self, epoch: int, done: int, streams: RngState) -> Iterator[tuple[Any, str]]:
         """Return (batch, digest) for `epoch` after the first `done`.
 
         If `done` is not 0, `streams` must be as at the checkpoint.
@@ -190,7 +190,7 @@ class PlainLoader:
         # Go back to the workers' last full round, so that each batch keeps its worker.
         return int(done % self._loader.num_workers)
 
-    def look_ahead(self, batches: Iterator[tuple[Any, str]], streams: Streams) -> bool:
+    def look_ahead(self, batches: Iterator[tuple[Any, str]], streams: RngState) -> bool:
         """Return whether another batch follows.
 
         If so, `state` and the generators do not show the fetch until `take` is called.
@@ -204,7 +204,7 @@ class PlainLoader:
         streams.write(before)
         return True
 
-    def take(self, batches: Iterator[tuple[Any, str]], streams: Streams) -> tuple[Any, str] | None:
+    def take(self, batches: Iterator[tuple[Any, str]], streams: RngState) -> tuple[Any, str] | None:
         """Return the next batch and its digest, or None at the end of the epoch."""
         ahead = self._ahead
         self._ahead = None

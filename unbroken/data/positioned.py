@@ -24,7 +24,7 @@ from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.data.failed import tolerant_iterator
 from unbroken.data.order_state import OrderState
 from unbroken.data.positioned_batches import PositionedBatches
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 WORKERS = (
     "worker processes are seeded again at a restart, so the samples and their order are restored, "
@@ -199,7 +199,7 @@ class PositionedLoader:
         self._write_order(saved.get("order"))
 
     def begin(
-        self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0
+        self, number: int, streams: RngState, saved: Mapping[str, Any] | None = None, skip: int = 0
     ) -> None:
         """Start epoch `number` without its first `skip` batches.
 
@@ -213,7 +213,9 @@ class PositionedLoader:
         else:
             self._batches.expect(number, skip)
 
-    def enter(self, number: int, streams: Streams, saved: Mapping[str, Any], skip: int = 0) -> None:
+    def enter(
+        self, number: int, streams: RngState, saved: Mapping[str, Any], skip: int = 0
+    ) -> None:
         """Resume epoch `number` without its first `skip` batches.
 
         The global generators must hold their state from the checkpoint. Call `catch_up` when the
@@ -239,7 +241,7 @@ class PositionedLoader:
             self._batches.expect(number, skip, replay)
 
     def catch_up(
-        self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None
+        self, streams: RngState, now: dict[str, Any], saved: Mapping[str, Any] | None
     ) -> None:
         """Finish `enter`: set the global generators to `now`, their state at the checkpoint."""
         is_replayed = saved is not None and self._is_replayed(saved)
@@ -264,7 +266,7 @@ class PositionedLoader:
         self._write_generators(saved["generators"], leave=replayed)
 
     @contextmanager
-    def entering_late(self, streams: Streams) -> Iterator[None]:
+    def entering_late(self, streams: RngState) -> Iterator[None]:
         """Keep what the script has drawn and set since the restore, while the saved epoch is
         entered.
         """
@@ -329,7 +331,7 @@ def warn_of_other_samples(loader: Any) -> str:
     return reason
 
 
-def with_live_host(state: Mapping[str, Any], streams: Streams) -> dict[str, Any]:
+def with_live_host(state: Mapping[str, Any], streams: RngState) -> dict[str, Any]:
     """Return the device's generator from `state`, and the host's generators as they are now."""
     host = streams.read()
     return host | {"torch": state["torch"] | {"cpu": host["torch"]["cpu"]}}

@@ -24,7 +24,7 @@ from unbroken.data.failed import FailedBatch, tolerate_in_worker
 from unbroken.data.order_state import OrderState
 from unbroken.data.source import WorkerStart, end_workers
 from unbroken.state.packing import decode, encode
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 _EPOCH_NAMES = ("epoch", "_epoch")
 
@@ -40,11 +40,11 @@ class _InWorker:
     tolerates_errors: bool
 
     @cached_property
-    def _sources(self) -> tuple[int, Streams, OrderState]:
+    def _sources(self) -> tuple[int, RngState, OrderState]:
         info: Any = get_worker_info()
         return (
             info.id,
-            Streams(0, torch.device("cpu")),
+            RngState(0, torch.device("cpu")),
             OrderState(SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate)),
         )
 

@@ -1,12 +1,17 @@
 """Read this process's latest collectives from PyTorch's flight recorder, which is on by default.
 
-| | Gloo | NCCL | |---|---|---| | Recorder | One for the process | Another one. From torch 2.15, it
-is found by the backend's name. | | The call returns | When the collective has ended, unless it is
-asynchronous | At once, so only the recorder knows its line | | The end shows as | `retired` | The
-state "completed", then `retired` | | The start shows as | Nothing | The state "started", with
-TORCH_NCCL_ENABLE_TIMING=1. Nothing from torch 2.15. | | A coalesced call | One entry | An entry per
-part, which may never end, and then one for the whole | | Sends and receives | Not recorded |
-Recorded, and numbered separately |
+                    Gloo                   NCCL
+------------------  ---------------------  -----------------------------------------------------
+Recorder            One for the process    Another one. From torch 2.15, it is found by the
+                                             backend's name.
+The call returns    At the end, unless it  At once, so only the recorder knows its line
+                      is asynchronous
+The end shows as    `retired`              The state "completed", then `retired`
+The start shows as  Nothing                The state "started", with TORCH_NCCL_ENABLE_TIMING=1.
+                                             Nothing from torch 2.15.
+A coalesced call    One entry              An entry per part, which may never end, and then one
+                                             for the whole
+Sends and receives  Not recorded           Recorded, and numbered separately
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ def _device_module(device: torch.device) -> Any:
     return None if device.type == "cpu" else torch.get_device_module(device)
 
 
-class Streams:
+class RngState:
     """The process's global random streams, switched between the rank's own and a unit's.
 
     Cost of a switch: about 60 us on the host, no device work.

@@ -21,7 +21,7 @@ from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 from unbroken.state.flatten import ALIAS, Item
 from unbroken.state.rebuild import Pieces
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 _TENSORS = ("/model/parameters", "/model/buffers")
 _PER_STAGE = {
@@ -127,7 +127,7 @@ def unpack_stages(given: Mapping[str, Any]) -> tuple[dict[str, Any], Stages | No
     }, found
 
 
-def undo_shape_inference(stage: Any, streams: Streams) -> None:
+def undo_shape_inference(stage: Any, streams: RngState) -> None:
     """Undo the effects of the extra forward pass before a stage's first step.
 
     A resumed run has them in its checkpoint already.

@@ -49,7 +49,7 @@ from unbroken.state.optimizer_pieces import optimizer_items
 from unbroken.state.optimizer_state import OptimizerState, members, unwrapped
 from unbroken.state.rebuild import Builder
 from unbroken.state.restore import build_for
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.stages import Stages
 from unbroken.state.tree import Item, flatten, load_into, rebuild, view
 from unbroken.state.walks import unchanging, walked_once
@@ -182,7 +182,7 @@ class TrainingState:
             that only the first rank has.
     """
 
-    def __init__(self, parts: Parts, streams: Streams) -> None:
+    def __init__(self, parts: Parts, streams: RngState) -> None:
         self.parts = parts
         self.streams = streams
         if parts.scaler is not None and not isinstance(parts.scaler, torch.amp.GradScaler):

@@ -1,19 +1,30 @@
 """Any nested state into pieces and back.
 
-    flatten(state) -> [Item]    write_item(item, buffer)    rebuild(pieces) -> state
-        load_into(pieces, live state) -> LoadReport
+    flatten(state) -> [Item]
+    write_item(item, buffer)
+    rebuild(pieces) -> state
+    load_into(pieces, live state) -> LoadReport
 
-| value | piece | |---|---| | dict, OrderedDict, Counter | container, bytes = JSON list of tokens in
-order; children at pointer/token | | list, tuple, deque | container, bytes = JSON length ([length,
-maxlen] for a deque); children at pointer/0, pointer/1, ... | | set, frozenset | bytes = sorted JSON
-list of tokens, no children | | object with state_dict() and load_state_dict() | "py:state_dict",
-like a dict | | random.Random, numpy Generator and RandomState, torch.Generator | named container of
-their state | | None bool int float complex str bytes bytearray, numpy scalars and arrays | typed
-leaf ("py:int", "np:int64", "np.array:float32") | | torch tensor | its dtype and shape; the second
-appearance of the same view is an "alias" of the first | | wrapper tensor subclass | a dict of its
-inner tensors, their context and the class name; see `wrappers` | | Namespace, dataclass, OmegaConf,
-Enum, Path, sparse tensor, ... | a dict of fields and the class name; see `structured` | |
-torch.dtype, torch.device, torch.Size | their names |
+    Value                             Piece
+    --------------------------------  --------------------------------------------------------------
+    dict, OrderedDict, Counter        A container with the JSON list of its tokens in order. The
+                                        children are at pointer/token.
+    list, tuple, deque                A container with its JSON length, or a deque's [length,
+                                        maxlen]. The children are at pointer/0 and so on.
+    set, frozenset                    The sorted JSON list of its tokens, without children
+    An object with state_dict()       "py:state_dict", like a dict
+      and load_state_dict()
+    A random generator of Python,     A named container of its state
+      NumPy or torch
+    None, a number, str, bytes,       A typed leaf, such as "py:int", "np:int64" or
+      bytearray, a NumPy value          "np.array:float32"
+    A tensor                          Its dtype and shape. The second appearance of the same view is
+                                        an "alias" of the first.
+    A wrapper tensor subclass         A dict of its inner tensors, their context and the class name.
+                                        See `wrappers`.
+    Namespace, dataclass, OmegaConf,  A dict of its fields and the class name. See `structured`.
+      Enum, Path, a sparse tensor
+    torch's dtype, device, Size       Their names
 
 Types are kept exactly, keys included; anything else is refused by a TypeError that names its path.
 What is *not* kept: strides and device of a tensor, requires_grad and Parameter (the object that

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from typing import Literal
-
-from msgspec import Struct
 
 from unbroken.core.events import DAMAGED, DIVERGED, POISONED, SAVE_FAILED
 from unbroken.health.job.reports import DATA_REMEDY
+from unbroken.planner.concerns import KINDS, Concern, status_concerns
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.ledger import Ledger
 from unbroken.planner.quantities import duration
@@ -17,53 +15,10 @@ from unbroken.planner.status import Status
 from unbroken.planner.timeline import to_unix
 from unbroken.web.view import Node, View
 
-Level = Literal["act", "watch"]
-
-KINDS: dict[str, Level] = {
-    "unreadable": "act",
-    "dead": "act",
-    "stalled": "act",
-    "crash_loop": "act",
-    "unprotected": "act",
-    "save_failed": "act",
-    "node_failing": "act",
-    "outage": "watch",
-    "late": "watch",
-    "recovering": "watch",
-    "stopped": "watch",
-    "frequent_failures": "watch",
-    "corruption": "watch",
-    "damaged": "watch",
-    "poisoned": "watch",
-    "diverged": "watch",
-    "copy_failed": "watch",
-    "data_bound": "watch",
-    "evicted": "watch",
-    "node_repair": "watch",
-    "node_suspect": "watch",
-    "link": "watch",
-    "budget": "watch",
-}
-"""Every kind of concern with its level, most urgent first."""
-
 STALE_S = 60.0
 REPEATED_FAILURES = 3
 _NODES_NAMED = 4
 _REASONS_NAMED = 3
-
-
-class Concern(Struct, frozen=True):
-    """What is wrong, what to do about it, and the command for that, if there is one."""
-
-    kind: str
-    text: str
-    remedy: str = ""
-    command: str = ""
-
-    @property
-    def level(self) -> Level:
-        """Whether someone has to act now."""
-        return KINDS[self.kind]
 
 
 def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern]:
@@ -72,12 +27,13 @@ def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern
     """
     found = list(_about_reading(view, now_s))
     if view.status is not None:
+        idle_s = None if view.last_step_s is None else view.read_s - view.last_step_s
+        is_stalled = view.is_live and idle_s is not None and idle_s > view.stall_threshold_s
         found += [
-            *_about_state(view, view.status),
+            *status_concerns(view.status, idle_s=idle_s, is_stalled=is_stalled),
             *_about_checkpoints(view),
             *_about_nodes(view, view.status, nodes),
         ]
-        found += _about_excluded(view.status)
     if view.history is not None:
         found += _about_corruption(view, view.history.ledger, nodes)
     if view.is_live and view.health is not None and (wait := view.health.data_wait()):
@@ -120,75 +76,8 @@ def _about_reading(view: View, now_s: float) -> Iterator[Concern]:
         )
 
 
-def _about_state(view: View, status: Status) -> Iterator[Concern]:
-    idle_s = None if view.last_step_s is None else view.read_s - view.last_step_s
-    disk = status.tiers.get("disk")
-    restart = "Start the same command again." + (
-        f" The newest checkpoint is of step {disk.step:,}." if disk else ""
-    )
-    if status.gave_up is not None:
-        yield Concern("dead", status.gave_up.text, status.gave_up.remedy)
-    elif status.waiting is not None:
-        yield Concern(
-            "outage",
-            f"The job is {status.waiting}.",
-            "It continues by itself once that is available.",
-        )
-    elif status.state == "dead":
-        since = "" if idle_s is None else f" Its last step was {duration(idle_s)} ago."
-        yield Concern("dead", f"The run is down: {status.detail}.{since}", restart)
-    elif view.is_live and idle_s is not None and idle_s > view.stall_threshold_s:
-        remedy = "Unless it is evaluating or compiling, check the job's output and restart it."
-        who = f" {status.late.text}" if status.late else ""
-        yield Concern(
-            "stalled", f"The run has not finished a step for {duration(idle_s)}.{who}", remedy
-        )
-    elif status.late is not None and status.late.kind != "working":
-        yield Concern(
-            "late",
-            status.late.text,
-            f"Training has made no progress for {duration(status.late.seconds)}.",
-        )
-    elif status.state == "recovering":
-        yield Concern("recovering", f"The run is recovering: {status.detail}.")
-    elif (
-        status.state == "stopped"
-        and not status.finished
-        and status.step < (status.total_steps or 0)
-    ):
-        yield Concern("stopped", f"The run ended before its last step: {status.text}.", restart)
-
-
-def _about_excluded(status: Status) -> Iterator[Concern]:
-    if not status.excluded:
-        return
-    newest, others = status.excluded[-1], [str(move.part) for move in status.excluded[-2::-1]]
-    text = (
-        f"{newest.standing[0].upper()}{newest.standing[1:]}"
-        if newest.part.device
-        else newest.standing
-    )
-    text += f": {newest.reason.rstrip('.')}."
-    if others:
-        text += (
-            " Also left out: "
-            f"{', '.join(others[:_NODES_NAMED])}{' and more' * (len(others) > _NODES_NAMED)}."
-        )
-    yield Concern(
-        "evicted",
-        text,
-        "Test or repair it. A node gets all its devices back when its launcher is started again.",
-    )
-
-
 def _about_checkpoints(view: View) -> Iterator[Concern]:
     unprotected = view.status and view.status.unprotected
-    if unprotected:
-        yield Concern(
-            "unprotected",
-            f"The run is not protected since step {unprotected.since}: {unprotected.reason}.",
-            f"{unprotected.remedy}.",
-        )
     for event in view.problems:
         reason = event.facts.get("reason", "no reason was recorded")
         if event.name == SAVE_FAILED.name and unprotected:

@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Sequence
 from statistics import median
 
+from unbroken.core.amounts import counted
 from unbroken.health.network.links import Link
 from unbroken.planner.quantities import Money, duration
 from unbroken.web.charts import legend
 from unbroken.web.markup import Child, Html, card, choice, table, tag
-from unbroken.web.sections import MAX_ROWS, TIERS, counted, priced
+from unbroken.web.sections import MAX_ROWS, TIERS, priced
 from unbroken.web.view import NODE_STATES, Exposure, Node, View
 
 MAX_CELLS = 4096

@@ -11,10 +11,11 @@ from typing import Literal
 
 from msgspec import Struct
 
+from unbroken.planner.concerns import KINDS, Concern
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.ledger import CAUSES, Incident, Ledger
 from unbroken.planner.quantities import Money, duration
-from unbroken.web.concerns import KINDS, Concern, concerns_of, state_of
+from unbroken.web.concerns import concerns_of, state_of
 from unbroken.web.view import View
 
 Rows = list[list[str]]

@@ -161,11 +161,6 @@ def describe(incident: Incident) -> str:
     return incident.text if incident.kind == "failure" else f"{incident.kind}: {incident.text}"
 
 
-def counted(number: int, noun: str) -> str:
-    """Return a number with a noun in the right form."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
-
-
 def priced(money: Money | None, price: Money | None) -> str:
     """Return a cost in parentheses, unless it rounds to zero.
 

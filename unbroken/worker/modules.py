@@ -16,6 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.installed import is_in_site_packages
 from unbroken.core.patches import Patch
 
 _LIBRARY_FOLDERS = (
@@ -45,13 +46,9 @@ def around_each_load(
 
 
 def is_installed(spec: ModuleSpec) -> bool:
+    """Stricter than `core.installed`: a restart must not take an edited module for pip's."""
     origin = spec.origin if spec.has_location else None
-    if (
-        origin is None
-        or origin.startswith(_LIBRARY_FOLDERS)
-        or "/site-packages/" in origin
-        or "/dist-packages/" in origin
-    ):
+    if origin is None or origin.startswith(_LIBRARY_FOLDERS) or is_in_site_packages(origin):
         return True
     depth = spec.name.count(".") + (spec.submodule_search_locations is not None)
     *folder, top = origin.split("/")[: len(origin.split("/")) - depth] or [""]

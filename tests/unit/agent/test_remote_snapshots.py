@@ -122,7 +122,7 @@ def test_a_snapshot_without_a_local_slot_can_be_given_up(registry, folder, why):
 def test_I11_a_save_does_not_wait_for_a_task_that_was_lost_with_a_connection(
     registry, folder, monkeypatch, is_sent
 ):
-    monkeypatch.setattr(receipts, "DRAIN_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(receipts, "PERSIST_TIMEOUT_S", 0.0)
     monkeypatch.setattr("unbroken.agent.followers.HEARTBEAT_S", 1e9)
     monkeypatch.setattr(registry.table.memory, "serve", lambda *_: None)
     server = SimpleNamespace(wake_on=lambda fd: None, ignore=lambda fd: None)

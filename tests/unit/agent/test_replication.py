@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import Trainer
 from tests.rigs.stripped import Stripped
 from tests.rigs.waiting import wait_until
@@ -21,7 +22,6 @@ from unbroken.core.ports import SystemClock, SystemNonces, Tier
 from unbroken.core.records import EventRecord
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.tiers.choose import tier_at
-from unbroken.store.tiers.memory import MemoryTier
 
 
 class Switched(MemoryTier):

@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 import unbroken
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, objects_of, rank_state
 from tests.rigs.writing_nodes import (
     Cluster,
@@ -38,7 +39,6 @@ from unbroken.store.packs.manifests import check_cut, check_manifest
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 MESHES = {
     "one node": ((2, 2), 1, 4),

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     StillClock,
     as_of_an_older_writer,
@@ -18,7 +19,6 @@ from unbroken.checkpoint.reader import commit_times, exactly, newest_good
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.records import CommitEntry
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def test_a_reader_that_retention_has_outrun_reads_the_newest_and_calls_nothing_damaged() -> None:

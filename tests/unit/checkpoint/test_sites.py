@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     WRITER,
     CountedNonces,
@@ -30,7 +31,6 @@ from unbroken.core.ports import Buffer, Tier
 from unbroken.store.logs import lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.wrapper import WrappedTier
 
 

@@ -16,13 +16,13 @@ import pytest
 
 import unbroken
 from tests.rigs.fault_tier import Fault, FaultTier
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.states import s, whole
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, opened, start, steps
 from unbroken.core.errors import SaveFailed, Transient
 from unbroken.core.records import Keep
 from unbroken.store.repository import Repository
 from unbroken.store.tiers import disk
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.retry import RetryTier
 
 WHAT = ("packs/", "manifests/", "journal/", "log/")

@@ -8,15 +8,52 @@ import pytest
 
 from unbroken.core.limits import (
     COLLECTIVE_TIMEOUT_S,
+    CONNECT_TIMEOUT_S,
+    DUMP_WAIT_S,
+    EXIT_TIMEOUT_S,
     GRACE_S,
     HANG_FLOOR_S,
     HEARTBEAT_S,
-    LADDER,
+    LEAVE_WAIT_S,
     MIN_HANG_TIMEOUT_S,
-    ORDERS,
+    PERSIST_TIMEOUT_S,
+    REPLACE_WAIT_S,
+    REPLY_TIMEOUT_S,
+    SLOT_WAIT_S,
     STEP_TIMEOUT_S,
+    TASK_NEWS_S,
     VERDICT_TIMEOUT_S,
 )
+
+LADDER = (
+    ("heartbeat", HEARTBEAT_S),
+    ("collective", COLLECTIVE_TIMEOUT_S),
+    ("quorum", COLLECTIVE_TIMEOUT_S + VERDICT_TIMEOUT_S),
+    ("step", STEP_TIMEOUT_S),
+)
+"""Default seconds from a stall until each level reacts.
+
+Each level must expire before the next (I12).
+
+heartbeat: the agent has checked. collective: waiting ranks get an error. quorum: all ranks have
+voted on the step, or the missing ones are known. step: the watchdog ends the group. With learned
+step times the watchdog acts sooner on a stalled rank, which cannot vote anyway. Restart and
+scheduler limits are not covered.
+"""
+
+ORDERS = (
+    ("SLOT_WAIT_S", SLOT_WAIT_S, "LEAVE_WAIT_S", LEAVE_WAIT_S),
+    ("LEAVE_WAIT_S", LEAVE_WAIT_S, "HANG_FLOOR_S", HANG_FLOOR_S),
+    ("REPLACE_WAIT_S", REPLACE_WAIT_S, "VERDICT_TIMEOUT_S", VERDICT_TIMEOUT_S),
+    ("VERDICT_TIMEOUT_S", VERDICT_TIMEOUT_S, "REPLY_TIMEOUT_S", REPLY_TIMEOUT_S),
+    ("CONNECT_TIMEOUT_S", CONNECT_TIMEOUT_S, "REPLY_TIMEOUT_S", REPLY_TIMEOUT_S),
+    ("TASK_NEWS_S", TASK_NEWS_S, "REPLY_TIMEOUT_S", REPLY_TIMEOUT_S),
+    ("REPLY_TIMEOUT_S", REPLY_TIMEOUT_S, "COLLECTIVE_TIMEOUT_S", COLLECTIVE_TIMEOUT_S),
+    ("DUMP_WAIT_S", DUMP_WAIT_S, "MIN_HANG_TIMEOUT_S", MIN_HANG_TIMEOUT_S),
+    ("EXIT_TIMEOUT_S", EXIT_TIMEOUT_S, "PERSIST_TIMEOUT_S", PERSIST_TIMEOUT_S),
+)
+"""Other nested timeouts: a caller must wait longer than the operation it waits for."""
+
 
 NAMES = ["heartbeat", "collective", "quorum", "step", "restart", "scheduler"]
 

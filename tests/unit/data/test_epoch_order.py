@@ -17,7 +17,7 @@ from torch.utils.data import (
 from unbroken.data.epoch_order import Dealer
 from unbroken.data.positioned import PositionedLoader
 from unbroken.data.split import SplitChange
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 DATA = range(47)
 
@@ -78,7 +78,7 @@ def test_I8_only_the_last_batch_is_padded_or_dropped(kind):
 def test_nothing_is_promised_for_an_unknown_order():
     loader = DataLoader(DATA, 2, sampler=WeightedRandomSampler([1] * len(DATA), len(DATA)))
     position = PositionedLoader(loader, None, 0)
-    position.begin(0, Streams(0, torch.device("cpu")))
+    position.begin(0, RngState(0, torch.device("cpu")))
     next(iter(loader))
     assert "may repeat or omit" in str(
         SplitChange({"batch": 2}, {"batch": 3}, position.resplit(position.state(), 0, 1))

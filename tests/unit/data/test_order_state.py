@@ -19,7 +19,7 @@ from unbroken.data.positioned import PositionedLoader
 from unbroken.data.split import SplitChange
 from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 EPOCHS, BATCHES = 3, 4
 
@@ -60,7 +60,7 @@ def train(
     torch.manual_seed(0)
     loader, streams = (
         DataLoader(Augmented(), batch_size=6, sampler=sampler),
-        Streams(0, torch.device("cpu")),
+        RngState(0, torch.device("cpu")),
     )
     placed = PositionedLoader(loader if is_tracked else [], 0, 0)
     seen, checkpoints = [], []

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from unbroken.data.positioned import PositionedLoader
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 BATCHES = 5
 
@@ -57,7 +57,7 @@ def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_
 ) -> None:
     torch.manual_seed(1)
     settings = {"generator": torch.Generator().manual_seed(5)} if own else {}
-    streams, loader = Streams(0, torch.device("cpu")), loader_of(**settings)
+    streams, loader = RngState(0, torch.device("cpu")), loader_of(**settings)
     placed = PositionedLoader(loader, seed=3, rank=0)
     placed.begin(0, streams)
     first = read(loader, placed, done)
@@ -70,7 +70,7 @@ def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_
 
     torch.manual_seed(99)  # another process
     settings = {"generator": torch.Generator().manual_seed(6)} if own else {}
-    streams, loader = Streams(0, torch.device("cpu")), loader_of(**settings)
+    streams, loader = RngState(0, torch.device("cpu")), loader_of(**settings)
     placed = PositionedLoader(loader, seed=3, rank=0)
     placed.enter(0, streams, saved, skip=done if is_skipped_here else 0)
     iterator = iter(loader if is_skipped_here else skip_first_batches(loader, done))
@@ -94,7 +94,7 @@ def test_ranks_and_passes_draw_differently_and_fetching_moves_no_stream() -> Non
     def noise(rank: int, number: int) -> list[float]:
         loader = DataLoader(Noise(), batch_size=2)
         placed = PositionedLoader(loader, seed=3, rank=rank)
-        placed.begin(number, Streams(0, torch.device("cpu")))
+        placed.begin(number, RngState(0, torch.device("cpu")))
         torch.manual_seed(7)
         iterator = iter(loader)
         before = torch.get_rng_state()
@@ -128,7 +128,7 @@ def test_what_does_not_come_again_exactly_is_told_and_a_loader_gets_its_own_samp
 def test_batches_of_workers_are_left_out_by_number_for_one_pass() -> None:
     loader = DataLoader(range(2 * BATCHES), batch_size=2, num_workers=1)
     placed = PositionedLoader(loader, 0, 0)
-    placed.begin(0, Streams(0, torch.device("cpu")), skip=3)
+    placed.begin(0, RngState(0, torch.device("cpu")), skip=3)
     assert placed.can_skip
     assert [len(list(loader)) for _ in range(2)] == [BATCHES - 3, BATCHES]
     assert not PositionedLoader(DataLoader(Flow()), 0, 0).can_skip
@@ -147,5 +147,5 @@ def test_an_order_that_is_drawn_as_soon_as_a_pass_begins_is_the_loaders_own() ->
         )
 
     placed = fresh()
-    PositionedLoader(placed, 0, 0).begin(0, Streams(0, torch.device("cpu")))
+    PositionedLoader(placed, 0, 0).begin(0, RngState(0, torch.device("cpu")))
     assert [batch.tolist() for batch in placed] == [batch.tolist() for batch in fresh()]

@@ -4,7 +4,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from unbroken.data.plain import PlainLoader
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 
 
 class Prepared(DataLoader):
@@ -24,7 +24,7 @@ class Prepared(DataLoader):
 
 
 def test_a_resumed_epoch_continues_with_the_next_batch_on_the_device():
-    streams = Streams(0, torch.device("cpu"))
+    streams = RngState(0, torch.device("cpu"))
     first, resumed = (
         PlainLoader(Prepared(DataLoader(torch.arange(8), batch_size=2)), str) for _ in range(2)
     )

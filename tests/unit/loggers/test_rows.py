@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.synthetic_run import SyntheticRun, interrupted
 from unbroken.core.codec import metrics
 from unbroken.core.errors import Damaged, Refused
@@ -16,7 +17,6 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.records import EventRecord, RunFacts
 from unbroken.loggers.rows import Row, Rows
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def steps(rows: list[Row]) -> list[int]:

@@ -14,7 +14,7 @@ from unbroken.core.errors import LayoutMismatch, Refused
 from unbroken.state.flatten import flatten, view
 from unbroken.state.megatron.engine import MegatronEngine
 from unbroken.state.megatron.records import Parallel
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState
 
 GATE, UP = "/model/parameters/fc1[1,0]", "/model/parameters/fc1[1,2]"
@@ -85,7 +85,7 @@ def rank(held=range(4, 9), describe=swiglu, *, overlaps=False, tensor=2, **args)
         model=model,
         wrapper=wrapper,
         engine=engine,
-        state=TrainingState(parts, Streams(0, torch.device("cpu"))),
+        state=TrainingState(parts, RngState(0, torch.device("cpu"))),
     )
 
 

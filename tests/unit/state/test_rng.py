@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from tests.rigs.step_rank import raw
-from unbroken.state.rng import Streams, seed_torch
+from unbroken.state.rng import RngState, seed_torch
 from unbroken.state.tree import flatten, rebuild
 
 CPU = torch.device("cpu")
@@ -23,7 +23,7 @@ Draw = tuple[float, float, float, float, float]
 @pytest.fixture(autouse=True)
 def own_streams() -> Iterator[None]:
     """Other tests keep theirs."""
-    streams = Streams(0, CPU)
+    streams = RngState(0, CPU)
     kept = streams.read()
     yield
     streams.write(kept)
@@ -40,7 +40,7 @@ def draw() -> Draw:
     )
 
 
-def unit(streams: Streams, step: int, number: int) -> Draw:
+def unit(streams: RngState, step: int, number: int) -> Draw:
     streams.enter(step, number)
     try:
         return draw()
@@ -49,7 +49,7 @@ def unit(streams: Streams, step: int, number: int) -> Draw:
 
 
 def test_I7_the_ranks_own_streams_go_on_as_if_no_unit_had_been_computed() -> None:
-    streams = Streams(7, CPU)
+    streams = RngState(7, CPU)
     random.seed(1), np.random.seed(1), torch.manual_seed(1)
     expected = [draw() for _ in range(3)]
     random.seed(1), np.random.seed(1), torch.manual_seed(1)
@@ -65,16 +65,16 @@ def test_I7_the_ranks_own_streams_go_on_as_if_no_unit_had_been_computed() -> Non
 
 
 def test_I7_a_units_numbers_depend_on_seed_step_and_unit_only() -> None:
-    first = unit(Streams(7, CPU), 3, 2)
+    first = unit(RngState(7, CPU), 3, 2)
     random.seed(99), np.random.seed(99), torch.manual_seed(99)
     draw()
-    streams = Streams(7, CPU)
+    streams = RngState(7, CPU)
     streams.enter(3, 1)
     draw()
     assert unit(streams, 3, 2) == first
     assert unit(streams, 3, 2) == first, "and however often it is tried"
     others = [
-        unit(Streams(8, CPU), 3, 2),
+        unit(RngState(8, CPU), 3, 2),
         unit(streams, 4, 2),
         unit(streams, 3, 1),
         unit(streams, 2, 3),
@@ -95,7 +95,7 @@ def through_a_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.parametrize("drawn", [0, 1, 2, 700])
 def test_what_is_read_can_be_stored_and_continues_at_the_very_place(drawn: int) -> None:
     """With half a Gaussian pair pending or not, and past the 624 words of a state."""
-    streams = Streams(7, CPU)
+    streams = RngState(7, CPU)
     for _ in range(drawn):
         draw()
     stored = through_a_checkpoint(streams.read())
@@ -107,7 +107,7 @@ def test_what_is_read_can_be_stored_and_continues_at_the_very_place(drawn: int) 
 
 
 def test_a_state_for_another_device_leaves_this_ones_alone() -> None:
-    streams = Streams(7, CPU)
+    streams = RngState(7, CPU)
     state = streams.read()
     state["torch"]["cuda"] = torch.zeros(16, dtype=torch.uint8)
     expected = draw()
@@ -117,7 +117,7 @@ def test_a_state_for_another_device_leaves_this_ones_alone() -> None:
 
 def test_a_rank_that_no_checkpoint_knows_gets_a_stream_unlike_any_other() -> None:
     def started(seed: int, generation: int, rank: int) -> Draw:
-        Streams(seed, CPU).start_anew(generation, rank)
+        RngState(seed, CPU).start_anew(generation, rank)
         return draw()
 
     first = started(7, 1, 3)
@@ -127,7 +127,7 @@ def test_a_rank_that_no_checkpoint_knows_gets_a_stream_unlike_any_other() -> Non
         started(7, 2, 3),
         started(7, 1, 4),
         started(7, 3, 1),
-        unit(Streams(7, CPU), 1, 3),
+        unit(RngState(7, CPU), 1, 3),
     ]
     values = [*first, *(value for other in others for value in other)]
     assert len(set(values)) == len(values)

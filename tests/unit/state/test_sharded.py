@@ -19,7 +19,7 @@ from unbroken.core.boxes import Box
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.records import Piece
 from unbroken.state import sharded
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.state.tree import flatten
 
@@ -52,7 +52,7 @@ def stack_of(
             p.grad = p.detach() * 2
         optimizer.step()
         optimizer.zero_grad()
-    return TrainingState(Parts({"": model}, {"": optimizer}, extras=extras or {}), Streams(1, CPU))
+    return TrainingState(Parts({"": model}, {"": optimizer}, extras=extras or {}), RngState(1, CPU))
 
 
 def pieces_of(stack: TrainingState) -> dict[str, tuple[Piece, bytes]]:

@@ -8,7 +8,7 @@ from unbroken.checkpoint.importing.live import start_from
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.errors import LayoutMismatch
 from unbroken.state.portable import state_dicts, write_torch
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.stages import Stages
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.state.tree import flatten, view
@@ -27,7 +27,7 @@ def rank(layers, *indices):
     extras = dict.fromkeys(("one", "tied"), torch.rand(2))
     return TrainingState(
         Parts(models, {"": optimizer}, extras=extras, stages=Stages(indices, 4, 2)),
-        Streams(0, torch.device("cpu")),
+        RngState(0, torch.device("cpu")),
     )
 
 

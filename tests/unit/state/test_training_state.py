@@ -17,13 +17,13 @@ from torch import nn
 from tests.rigs.step_rank import CPU, pieces_of, same_bits, stack_of, tensors_of
 from unbroken.core.errors import LayoutMismatch
 from unbroken.state.optimizer_state import OptimizerState
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import TrainingState, keyed_parts
 
 
 @pytest.fixture(autouse=True)
 def own_streams() -> Iterator[None]:
-    streams = Streams(0, CPU)
+    streams = RngState(0, CPU)
     kept = streams.read()
     torch.manual_seed(0)
     yield

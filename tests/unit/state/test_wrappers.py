@@ -19,7 +19,7 @@ from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import LayoutMismatch
 from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.state import portable, tensors
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.state.tree import flatten, load_into, rebuild
 
@@ -88,7 +88,7 @@ def stack_of(wrap=None, **parts):
         else:
             layer.weight = nn.Parameter(wrap((4, 4)))
     return TrainingState(
-        Parts({"": model}, {"": torch.optim.SGD(model.parameters())}, **parts), Streams(1, CPU)
+        Parts({"": model}, {"": torch.optim.SGD(model.parameters())}, **parts), RngState(1, CPU)
     )
 
 
@@ -212,7 +212,7 @@ def test_all_ranks_agree_on_whether_torchao_quantizes_any_shard(rows, is_per_ran
         optimizer = torch.optim.SGD(model.parameters())
         optimizer._subclass_zeros, optimizer.block_size = None, 256
         optimizer.state[model.weight]["mean"] = torch.zeros_like(model.weight)
-        pieces = pieces_of(TrainingState(Parts({"": model}, {"": optimizer}), Streams(1, CPU)))
+        pieces = pieces_of(TrainingState(Parts({"": model}, {"": optimizer}), RngState(1, CPU)))
     assert ("/rank_optimizer" in pieces, "/optimizer/state/weight/mean" in pieces) == (
         is_per_rank,
         not is_per_rank,

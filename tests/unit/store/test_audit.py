@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     WRITER,
     StillClock,
@@ -20,7 +21,6 @@ from unbroken.core.limits import CHUNK_BYTES
 from unbroken.core.records import RootRecord
 from unbroken.store import paths
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 CLOCK = StillClock()
 

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.unit.store.test_lease import VirtualClock, me
 from unbroken.core.errors import Fenced, Transient
 from unbroken.core.hosts import ROUND_VARIABLE
@@ -11,7 +12,6 @@ from unbroken.store.logs import lease as leases
 from unbroken.store.logs.lease import BucketLease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import local_folder, require_apart
-from unbroken.store.tiers.memory import MemoryTier
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ from functools import cache
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, flipped, part, start, state
 from unbroken.core.errors import Transient
 from unbroken.core.records import CommitEntry, CondemnEntry, LogState, Manifest, ManifestRef
@@ -14,7 +15,6 @@ from unbroken.store.commits.catalog import Catalog, condemned_objects
 from unbroken.store.logs.journal import first_chain
 from unbroken.store.logs.log import Key, Log
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def two_that_share() -> MemoryTier:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     WRITER,
     CountedNonces,
@@ -27,7 +28,6 @@ from unbroken.store import paths
 from unbroken.store.commits.collect import withdrawn
 from unbroken.store.packs.parts import Part
 from unbroken.store.repository import LIST_EVERY, Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 CLOCK = StillClock()
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import unbroken
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.states import s, whole
 from tests.rigs.store_run import (
     WRITER,
@@ -37,7 +38,6 @@ from unbroken.store.logs.log import Log
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 CLOCK = StillClock()
 ALL = Keep(newest=1 << 62)

@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 from tests.rigs.lossy_proxy import lossy_proxy
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     FACTS,
     WRITER,
@@ -54,7 +55,6 @@ from unbroken.store.repository import Repository
 from unbroken.store.sealed import seal
 from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 if TYPE_CHECKING:
     from tests.rigs.s3_server import S3Server

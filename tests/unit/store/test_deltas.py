@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
 from unbroken.core.codec.planes import IDENTITY, Unpacked
 from unbroken.core.errors import Damaged, NewerFormat
@@ -19,7 +20,6 @@ from unbroken.store.packs import loading
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.packs.loading import Chunks
 from unbroken.store.repository import Part, Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 NUM = 200_000
 

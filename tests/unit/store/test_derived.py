@@ -12,6 +12,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, manifest_of, rank_state, start
 from unbroken.core.codec.finite import poison
 from unbroken.core.codec.halves import RULE_FOR, halve
@@ -27,7 +28,6 @@ from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_manifest
 from unbroken.store.packs.parts import LatePart, Part
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 Parts = Sequence[Part | LatePart]
 LARGE, SMALL = 200_000, 300

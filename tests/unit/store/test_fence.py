@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     WRITER,
     CountedNonces,
@@ -18,7 +19,6 @@ from tests.rigs.store_run import (
 from unbroken.core.errors import Fenced, Transient
 from unbroken.core.records import CommitEntry, Generation
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 CLOCK = StillClock()
 

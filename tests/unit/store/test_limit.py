@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.unit.store.test_retry import JumpingClock
 from unbroken.store.tiers.limit import LimitTier
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def test_the_average_holds_over_reads_and_writes() -> None:

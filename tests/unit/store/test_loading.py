@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import manifest_of, part, start
 from unbroken.core.errors import Damaged
 from unbroken.core.limits import CHUNK_BYTES
@@ -19,7 +20,6 @@ from unbroken.core.ports import Tier
 from unbroken.core.records import Manifest, StoredPiece
 from unbroken.store.packs.loading import AHEAD_BYTES, OWN_PAGES_BYTES, read_pieces
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 LARGE = os.urandom(2 * CHUNK_BYTES + 4099)
 TWICE = bytes(2 * CHUNK_BYTES)

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock
 from unbroken.core.errors import Fenced, NewerFormat, Permanent, Transient
 from unbroken.core.limits import LOG_SUMMARY_EVERY
@@ -28,7 +29,6 @@ from unbroken.core.records import (
 from unbroken.store import paths
 from unbroken.store.logs.log import Log, fold, newest_generation, reach, visible
 from unbroken.store.sealed import seal
-from unbroken.store.tiers.memory import MemoryTier
 
 CLOCK = StillClock()
 

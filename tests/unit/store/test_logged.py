@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     FACTS,
     WRITER,
@@ -26,7 +27,6 @@ from unbroken.core.records import BeginRecord, Best, EventRecord, Keep, StepReco
 from unbroken.store import paths
 from unbroken.store.commits.logged import LoggedValues, born_with, event_of, rules_in_force
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 CLOCK = StillClock()
 

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from tests.rigs.memory import at_most
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import load, manifest_of, part, start
 from unbroken.core.errors import Damaged
 from unbroken.core.limits import CHUNK_BYTES
@@ -22,7 +23,6 @@ from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, check_manifest
 from unbroken.store.packs.parts import Part
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def a_manifest() -> tuple[MemoryTier, Manifest]:

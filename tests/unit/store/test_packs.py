@@ -16,6 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.rigs.memory import at_most
+from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.codec.digest import digest, text_digest
 from unbroken.core.errors import Damaged, NewerFormat, UnbrokenError
 from unbroken.core.records import ChunkRef
@@ -31,7 +32,6 @@ from unbroken.store.packs.packs import (
 )
 from unbroken.store.paths import new_name, pack
 from unbroken.store.sealed import SQUEEZED_FORMAT, squeeze
-from unbroken.store.tiers.memory import MemoryTier
 
 NONCE = "0f" * 16
 PATH = pack(new_name(NONCE, "1" * 16))

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from tests.rigs.fault_tier import Fault, FaultTier
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_child import in_child, suicide
 from tests.rigs.store_run import CountedNonces, load, objects_of, part, start, steps
 from tests.rigs.writing_nodes import Cluster, bytes_of, contents, spread, tensor
@@ -26,7 +27,6 @@ from unbroken.store.packs.deltas import Encoding
 from unbroken.store.packs.parts import LatePart, Part
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 SIZE = 70_000
 

@@ -10,11 +10,11 @@ from dataclasses import replace
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import drifting, load, start
 from unbroken.core.ports import Tier
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.prefetch import BLOCK_BYTES, foreseen
 from unbroken.store.tiers.wrapper import WrappedTier
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
 from tests.unit.store.test_deltas import expected, flipped, state, stored_bytes
 from unbroken.core.records import CommitEntry, RootRecord
@@ -18,7 +19,6 @@ from unbroken.store.logs.log import key_of
 from unbroken.store.packs import deltas
 from unbroken.store.packs.deltas import Encoding, Remembered
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 
 class Memory:

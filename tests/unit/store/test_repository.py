@@ -12,6 +12,7 @@ import pytest
 
 from tests.rigs.growth import assert_linear
 from tests.rigs.memory import at_most
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import (
     FACTS,
     WRITER,
@@ -47,7 +48,6 @@ from unbroken.store.logs.journal import first_chain
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import seal
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 CLOCK = StillClock()
 

@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.rigs.fault_tier import Fault, FaultTier
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import CountedNonces
 from unbroken.core.errors import Permanent, Transient
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.retry import RetryTier
 
 

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from msgspec import Struct
 
 from tests.rigs.memory import at_most
+from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, NewerFormat, UnbrokenError
 from unbroken.core.limits import MAX_JSON_BYTES
 from unbroken.core.records import LogEntry, Manifest, RunFacts
 from unbroken.store import sealed
 from unbroken.store.sealed import MAX_RATIO, read_sealed, seal, squeeze, unseal
-from unbroken.store.tiers.memory import MemoryTier
 
 FACTS = RunFacts(
     run_id="r1", created="2026-01-01T00:00:00.000Z", options={"units": 4, "name": 'quo"te\\'}

@@ -13,7 +13,7 @@ from unbroken.core.errors import LayoutMismatch
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state import per_rank
 from unbroken.state.flatten import flatten
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.training.differences.comparison import Differences
 
@@ -43,7 +43,7 @@ class Rank:
             {"": self.optimizer},
             extras={"own": self.extras},
         )
-        self.stack = TrainingState(parts, Streams(0, CPU))
+        self.stack = TrainingState(parts, RngState(0, CPU))
         group = SimpleNamespace(size=lambda: group_size)
         wrapper = SimpleNamespace(
             module=self.body, process_group=group, parameters_to_ignore=set(), _comm_hooks=hooks
@@ -191,7 +191,7 @@ def test_a_new_rank_does_without_an_object_that_only_the_first_rank_has(built):
         model = nn.Linear(2, 2)
         return TrainingState(
             Parts({"": model}, {"": torch.optim.SGD(model.parameters())}, extras={"own": extras}),
-            Streams(0, CPU),
+            RngState(0, CPU),
         )
 
     first, extras = stack_of({"ema": nn.Linear(2, 2), "total": 0.0}), built | {"total": 0.0}

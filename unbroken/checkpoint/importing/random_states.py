@@ -1,4 +1,4 @@
-"""Validate the RNG states saved by a Hugging Face Trainer, and convert them for `Streams`."""
+"""Validate the RNG states saved by a Hugging Face Trainer, and convert them for `RngState`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _NUMPY_WORDS = 624
 
 def as_streams(saved: Any, device: str) -> dict[str, Any]:
     """{"python": random.getstate(), "numpy": numpy.random.get_state(), "cpu": tensor, "cuda":
-    tensor} for `Streams.write`.
+    tensor} for `RngState.write`.
 
     ValueError where something is missing or is no such state.
     """

@@ -19,7 +19,7 @@ from unbroken.cluster.launcher.signals import SignalInbox
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core import unprotected
 from unbroken.core.events import EventType, Open
-from unbroken.core.limits import COPY_TIMEOUT_S, DRAIN_TIMEOUT_S, REPLY_TIMEOUT_S, RESCUE_S
+from unbroken.core.limits import COPY_TIMEOUT_S, PERSIST_TIMEOUT_S, REPLY_TIMEOUT_S, RESCUE_S
 from unbroken.core.messages import Dismiss, Hello, Note, Posted, Retrying, Status, StatusReply
 from unbroken.core.os import pidfd, wait_any
 from unbroken.core.ports import SystemClock
@@ -194,7 +194,7 @@ class ProgressMonitor:
                     stack.callback(os.close, fd)
             now = SystemClock().monotonic
             tell_at_s = now() + QUIET_EXIT_S
-            end_s = now() + (DRAIN_TIMEOUT_S + COPY_TIMEOUT_S if timeout_s is None else timeout_s)
+            end_s = now() + (PERSIST_TIMEOUT_S + COPY_TIMEOUT_S if timeout_s is None else timeout_s)
             while running and now() < end_s and signal.SIGINT not in inbox.take():
                 if now() >= tell_at_s:
                     say("waiting until the last checkpoint is written (Ctrl-C: in the background)")

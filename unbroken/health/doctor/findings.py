@@ -31,12 +31,3 @@ def judged(name: str, seen: str, *, problem: str = "", warning: str = "") -> Fin
         seen=seen,
         remedy=problem or warning,
     )
-
-
-def size(num_bytes: float) -> str:
-    """Format a size for display."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if num_bytes < 1024:
-            return f"{num_bytes:.0f} {unit}" if unit == "B" else f"{num_bytes:.1f} {unit}"
-        num_bytes /= 1024
-    return f"{num_bytes:.1f} TiB"

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
+from unbroken.core.amounts import size
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import MissingExtra, StoreError, describe
 from unbroken.core.ports import Clock, Nonces, SystemNonces, Tier
 from unbroken.health.doctor.examine import Report
-from unbroken.health.doctor.findings import Finding, judged, size
+from unbroken.health.doctor.findings import Finding, judged
 from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.probe import Probe, probe
 from unbroken.store.tiers.single_writer import LOWER_LEVEL

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from unbroken.core.amounts import size
 from unbroken.core.limits import NUM_SLOTS
-from unbroken.health.doctor.findings import Finding, judged, size
+from unbroken.health.doctor.findings import Finding, judged
 
 
 class Needs(Struct, frozen=True, kw_only=True):

@@ -34,7 +34,7 @@ from unbroken.core.errors import (
     Unreadable,
 )
 from unbroken.core.events import STAGED
-from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, DRAIN_TIMEOUT_S, MAX_DESCRIPTION_CHARS
+from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, MAX_DESCRIPTION_CHARS, PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import (
     Bad,
@@ -107,7 +107,7 @@ class DcpSession:
         self._step: int | None = None  # the step that was last loaded or saved
         # (step, milestone) of the last snapshot sent on this link.
         self._unconfirmed: tuple[int, bool] | None = None
-        self._exchange = Exchange(torch.device("cpu"), DRAIN_TIMEOUT_S + COLLECTIVE_TIMEOUT_S)
+        self._exchange = Exchange(torch.device("cpu"), PERSIST_TIMEOUT_S + COLLECTIVE_TIMEOUT_S)
         self._exchange.connect(f"dcp/{launch_round()}")
         on_rank_0(self._exchange, self._check_folder)
         self._nodes = Nodes(self._exchange, self._directory, lineage, self._clock)
@@ -203,7 +203,7 @@ class DcpSession:
         def wait() -> None:
             if self._unconfirmed is not None:
                 self._link.wait_for_step(
-                    self._unconfirmed[0], DRAIN_TIMEOUT_S, milestone=self._unconfirmed[1]
+                    self._unconfirmed[0], PERSIST_TIMEOUT_S, milestone=self._unconfirmed[1]
                 )
             elif self._step is not None:
                 self._settle()
@@ -351,7 +351,7 @@ class DcpSession:
                 self._link.send(
                     Journal(generation=self._generation, records=(STAGED.record(step, {}),))
                 )
-        if self._snapshots.take(items, step, milestone=milestone, wait_s=DRAIN_TIMEOUT_S) is None:
+        if self._snapshots.take(items, step, milestone=milestone, wait_s=PERSIST_TIMEOUT_S) is None:
             raise SaveFailed(
                 f"step {step} could not be staged in memory; see the warning. Older checkpoints "
                 "are intact"
@@ -379,8 +379,8 @@ class DcpSession:
 
         A failure is a warning.
         """
-        self._link.settle(self._unconfirmed, DRAIN_TIMEOUT_S, aloud=False)
-        self._unconfirmed, deadline_s = None, self._clock.monotonic() + DRAIN_TIMEOUT_S
+        self._link.settle(self._unconfirmed, PERSIST_TIMEOUT_S, aloud=False)
+        self._unconfirmed, deadline_s = None, self._clock.monotonic() + PERSIST_TIMEOUT_S
         with contextlib.suppress(AgentLost):
             while (
                 self._exchange.rank == 0
@@ -390,7 +390,7 @@ class DcpSession:
                 if self._clock.monotonic() > deadline_s:
                     raise SaveFailed(
                         f"{self._directory}: the last snapshot was not durable after "
-                        f"{DRAIN_TIMEOUT_S:.0f} s"
+                        f"{PERSIST_TIMEOUT_S:.0f} s"
                     )
                 self._clock.sleep(0.01)
 

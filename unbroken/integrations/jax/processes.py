@@ -16,7 +16,7 @@ from msgspec import Raw, Struct, msgpack
 
 from unbroken.core import errors
 from unbroken.core.errors import Damaged, SaveFailed, UnbrokenError, Unreadable
-from unbroken.core.limits import DRAIN_TIMEOUT_S, MAX_DESCRIPTION_CHARS
+from unbroken.core.limits import MAX_DESCRIPTION_CHARS, PERSIST_TIMEOUT_S
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -123,7 +123,7 @@ class Processes:
     def _get(self, key: str) -> _Value | _Failure:
         try:
             raw = self._client.blocking_key_value_get_bytes(
-                f"{self._prefix}/{key}", int(DRAIN_TIMEOUT_S * 1000)
+                f"{self._prefix}/{key}", int(PERSIST_TIMEOUT_S * 1000)
             )
         except RuntimeError as error:
             raise SaveFailed(

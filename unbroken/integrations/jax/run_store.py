@@ -33,7 +33,7 @@ from unbroken.core.errors import (
 )
 from unbroken.core.events import CLOSED, CONTINUED, DIVERGED, METRICS, ONCE, START, UNPROTECTED
 from unbroken.core.inexact import INEXACT_RESUME
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.once import OnceKeys
 from unbroken.core.ports import SystemClock, Tier
@@ -208,7 +208,7 @@ class RunStore(Store):
 
     def wait_for(self, step: int) -> None:
         """Wait for the checkpoint of `step`. Raises SaveFailed if it is not durable."""
-        self._background.join(DRAIN_TIMEOUT_S)
+        self._background.join(PERSIST_TIMEOUT_S)
         if self._failures and self._failures[-1][0] == step:
             super()._raise_failures()
 

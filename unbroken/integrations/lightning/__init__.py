@@ -35,7 +35,7 @@ from unbroken.integrations.named_checkpoints import of_lightning
 from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.state.deepspeed.engine import is_engine
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.own_loops.safeguard import guarded
 from unbroken.worker.record.current import show_output
@@ -512,7 +512,7 @@ class FittedLoop(Adapter):
             self.batch.adapt(loaders[0], run.planned_split)
             self._progress.accumulation = self.trainer.accumulate_grad_batches
         self.resume_order.track_loader(loaders[0])
-        streams = Streams(0, self.trainer.strategy.root_device)
+        streams = RngState(0, self.trainer.strategy.root_device)
         if not self._is_running:
             if self.resume_order.loader.starts_early:
                 self.resume_order.loader.begin(0, streams)

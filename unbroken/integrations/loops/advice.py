@@ -11,6 +11,7 @@ from types import FrameType, ModuleType
 
 from torch.optim import Optimizer
 
+from unbroken.core.installed import is_installed
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.sites import SOURCES
 
@@ -29,7 +30,7 @@ def packages_to_name(frame: FrameType) -> list[str] | None:
         module = str(caller.f_globals.get("__name__"))
         if project.may_include(module, path):
             lines.append((path, line))
-            if module not in ("__main__", "__mp_main__") and project.is_installed(module, path):
+            if module not in ("__main__", "__mp_main__") and is_installed(module, path):
                 packages.add(module.partition(".")[0])
 
     paths = {path for path, _ in lines} | _files_with_steps(packages)

@@ -32,7 +32,7 @@ from unbroken.integrations.loops.digests import batch_digest
 from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.state.discovery.origins import LIBRARIES, library_attributes
 from unbroken.state.generators import KINDS
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.worker.attach.wrapping import process_rank
 
 VERSION = 2
@@ -86,7 +86,7 @@ class Loaders:
     """
 
     def __init__(self) -> None:
-        self.streams = Streams(0, torch.device("cpu"))
+        self.streams = RngState(0, torch.device("cpu"))
         self.consumers: list[Consumer] = []
         self.trackers: dict[int, Tracker] = {}
         self.is_replaying = self.is_fetching = False
@@ -402,7 +402,7 @@ class Tracker:
             kept.stand_for(saved)
             vars(self.loader).update(dict.fromkeys(saved["kept_in"], kept))
 
-    def enter(self, saved: Mapping[str, Any], skip: int, streams: Streams) -> Iterator[Any]:
+    def enter(self, saved: Mapping[str, Any], skip: int, streams: RngState) -> Iterator[Any]:
         """Return the saved pass without its first `skip` batches."""
         self._number = saved["number"]
         self.fetched = saved["fetched"]
@@ -433,14 +433,14 @@ class _Rest:
         return next(self._rest)
 
 
-class _LateStreams(Streams):
+class _LateStreams(RngState):
     """A positioned loader restores the generators that it was entered with at its first new fetch,
     which a script may make at any time.
 
     So it gets a state that is brought up to date before each fetch.
     """
 
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: RngState) -> None:
         super().__init__(streams.seed, streams.device)
         self._shared = super().read()
 

@@ -9,7 +9,6 @@ script's first import.
 from __future__ import annotations
 
 import ast
-import functools
 import io
 import os
 import re
@@ -19,6 +18,7 @@ from collections.abc import Iterable, Iterator
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+from unbroken.core.installed import is_in_site_packages, is_installed
 from unbroken.core.optional_part import PACKAGE
 from unbroken.integrations.loops.sites import Source
 from unbroken.state.discovery.origins import LIBRARIES
@@ -27,7 +27,6 @@ FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "torch", "transformers", "
 """Never part of the project, even as a checkout or as the package of `python -m`."""
 
 _LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), PACKAGE)
-_INSTALLED = ("site-packages", "dist-packages")
 _NOT_LIBRARY_CODE = frozenset({"benchmarks", "examples", "test", "testing", "tests"})
 _BACKWARD = b"backward("
 _STEP = re.compile(rb"(?:opt|scaler)\w*\.step\(")
@@ -45,16 +44,8 @@ def includes(module: str, path: str) -> bool:
 
 def may_include(module: str, path: str) -> bool:
     """Return False for a module of Python or of a framework."""
-    is_pythons = path.startswith(_LIBRARY_FOLDERS) and not any(part in path for part in _INSTALLED)
+    is_pythons = path.startswith(_LIBRARY_FOLDERS) and not is_in_site_packages(path)
     return not is_pythons and module.partition(".")[0] not in FRAMEWORKS
-
-
-def is_installed(module: str, path: str) -> bool:
-    """Return True for a module that pip has installed.
-
-    With `--target`, only the record beside it shows that.
-    """
-    return any(part in path for part in _INSTALLED) or _has_record(_search_folder(module, path))
 
 
 def training_packages(script: str) -> set[str]:
@@ -161,20 +152,3 @@ def _files_in(folders: Iterable[str]) -> Iterator[str]:
         for path in Path(folder).rglob("*.py"):
             if _NOT_LIBRARY_CODE.isdisjoint(path.relative_to(folder).parts):
                 yield str(path)
-
-
-def _search_folder(module: str, path: str) -> str:
-    """Return the entry of `sys.path` in which a module was found."""
-    if os.path.basename(path) == "__init__.py":
-        path = os.path.dirname(path)
-    for _ in module.split("."):
-        path = os.path.dirname(path)
-    return path
-
-
-@functools.cache
-def _has_record(folder: str) -> bool:
-    try:
-        return any(entry.endswith(".dist-info") for entry in os.listdir(folder))
-    except OSError:
-        return False

@@ -24,7 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from unbroken.compat.pytorch import on_stream
 from unbroken.core.errors import SaveFailed
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.records import Piece
 from unbroken.snapshot.slots import checksum
 
@@ -259,7 +259,7 @@ def _pending_copies() -> list[BackgroundCopy]:
     def wait(*_: object) -> None:
         while pending:
             copy, began_s = pending.pop(), time.monotonic()
-            copy.copied.wait(DRAIN_TIMEOUT_S)
+            copy.copied.wait(PERSIST_TIMEOUT_S)
             copy.delay_s += time.monotonic() - began_s
 
     register_optimizer_step_pre_hook(torch.compiler.disable(wait))  # type: ignore[no-untyped-call]

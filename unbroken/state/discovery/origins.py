@@ -7,15 +7,15 @@ from __future__ import annotations
 import argparse
 import dis
 import functools
-import glob
 import inspect
 import itertools
-import os
 import sys
 import sysconfig
 from collections import UserDict
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
+
+from unbroken.core.installed import is_installed
 
 _PACKAGES = """
     accelerate aim botocore clearml codecarbon comet_ml datasets deepspeed dvclive fsspec httpx
@@ -103,15 +103,7 @@ def _is_project_module(name: str, path: str | None) -> bool:
         return True
     if path is None or name.partition(".")[0] in _FRAMEWORKS:
         return False
-    if (
-        path.startswith(sysconfig.get_path("stdlib"))
-        or "site-packages" in path
-        or "dist-packages" in path
-    ):
-        return False
-    # `pip install --target` leaves its records beside the packages.
-    depth = name.count(".") + 1 + path.endswith("__init__.py")
-    return not glob.glob("*.dist-info", root_dir=path.rsplit(os.sep, depth)[0])
+    return not (path.startswith(sysconfig.get_path("stdlib")) or is_installed(name, path))
 
 
 def is_open_class(kind: Any, libraries: frozenset[str] = LIBRARIES) -> bool:

@@ -31,7 +31,7 @@ class Abandoned(Exception):
     """The caller gave up the copy in progress."""
 
 
-class Ends:
+class CopyRoute:
     """The source and destination of one lineage's copy, with their logs.
 
     `note` describes the destination's limitations.
@@ -65,7 +65,7 @@ class Ends:
         carrier.follow()
         return next_to_copy(self._source.state, self._there.state, cadence, at_once=at_once)
 
-    def carry(self, commit: CommitEntry, is_abandoned: Callable[[], bool]) -> int | None:
+    def copy(self, commit: CommitEntry, is_abandoned: Callable[[], bool]) -> int | None:
         """Copy and commit a checkpoint.
 
         Return the bytes sent, or None if it no longer needs copying.
@@ -89,7 +89,7 @@ class Ends:
                 return None
         return carrier.sent_bytes
 
-    def thin(self, keep: int) -> str:
+    def prune(self, keep: int) -> str:
         """Keep only milestones and the newest `keep` at the destination.
 
         Return why that failed, or "".

@@ -3,13 +3,18 @@
 Gloo does this by itself, because dropping a group closes its sockets. NCCL and its relatives behave
 differently:
 
-| NCCL | consequence | |---|---| | Peers notice neither an abort nor, within a host, a death | A
-rank that drops its groups says so in the store, which peers poll | | An aborted collective returns
-garbage and raises nothing | The connection counts as dropped before the abort starts | | An abort
-may wait for peers, or for another group's abort | Each abort runs in its own thread | | Only a
-non-blocking communicator can be aborted safely | Ours are created that way | | Errors go to torch's
-watchdog, which ends the process | That is switched off for these groups, and `get_error` is polled
-|
+    NCCL                                   Consequence
+    -------------------------------------  ---------------------------------------------------------
+    Peers notice neither an abort nor,     A rank that drops its groups says so in the store, which
+      within a host, a death                 peers poll
+    An aborted collective returns garbage  The connection counts as dropped before the abort starts
+      and raises nothing
+    An abort may wait for peers, or for    Each abort runs in its own thread
+      another group's abort
+    Only a non-blocking communicator can   Ours are created that way
+      be aborted safely
+    Errors go to torch's watchdog, which   That is switched off for these groups, and `get_error` is
+      ends the process                       polled
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import Clock
 from unbroken.data.split import SplitChange
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
@@ -83,7 +83,7 @@ class LoopState:
         adopt_engines(parts, wrapped)
         self.device = device_of(parts.models)
         self._held = None if holds is None else self._track_held(holds)
-        self.training = TrainingState(parts, Streams(config.seed or 0, self.device))
+        self.training = TrainingState(parts, RngState(config.seed or 0, self.device))
         if has_trained():  # the notes are about arguments, and an attached job passes none
             self.training.notes.clear()
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.own_loops.batch_digest import content_digest
 from unbroken.training.own_loops.own_data import broadcast_state
@@ -19,7 +19,7 @@ def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
 
     A sampler may draw the order for all from them.
     """
-    host = Streams(0, torch.device("cpu"))
+    host = RngState(0, torch.device("cpu"))
     seeds = exchange.share(content_digest(seeded["torch"]["cpu"]), str)
     of_rank_0 = broadcast_state(host.read(), exchange)
     if seeds[exchange.rank] == seeds[0]:
@@ -27,7 +27,7 @@ def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
 
 
 def reseed_like(
-    seeded: dict[str, Any], streams: Streams, exchange: Exchange, generation: int
+    seeded: dict[str, Any], streams: RngState, exchange: Exchange, generation: int
 ) -> None:
     """Start new random streams, equal on those ranks that the script has seeded equally.
 

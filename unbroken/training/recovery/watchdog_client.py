@@ -52,11 +52,6 @@ class WatchdogClient:
             _report_stage, 0.0 if isinstance(hang_timeout, str) else hang_timeout
         )
 
-    @property
-    def is_on(self) -> bool:
-        """Does the agent watch this rank?"""
-        return self._fd >= 0
-
     def start(self, link: AgentClient) -> None:
         """Register with the agent; call again after it is replaced.
 

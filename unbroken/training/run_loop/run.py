@@ -31,7 +31,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock
 from unbroken.data.foreign import IndexedLoader
 from unbroken.data.loader import OrderedSource, as_source
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options, configure
@@ -135,7 +135,7 @@ class Run:
         seed = (
             config.seed if config.seed is not None else int(self._source.facts().get("seed") or 0)
         )
-        self._streams = Streams(seed, device)
+        self._streams = RngState(seed, device)
         self._state = TrainingState(parts, self._streams)
         self._interrupt = Interrupt()
         self._guard = AnomalyGuard(config.anomalies)

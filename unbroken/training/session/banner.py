@@ -8,6 +8,7 @@ import contextlib
 import warnings
 
 from unbroken.core import rescues
+from unbroken.core.amounts import counted, size
 from unbroken.core.errors import EnvironmentChanged, StoreError
 from unbroken.core.events import ROLLBACK
 from unbroken.core.hosts import interface_towards, is_loopback, own_node_name
@@ -17,7 +18,7 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import environment
 from unbroken.core.records import MAIN_LINEAGE, EventRecord
-from unbroken.health.doctor.findings import Finding, size
+from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.snapshot.allocator import slot_directory
 from unbroken.store.logs.journal import read_ends
@@ -82,7 +83,7 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         logger.info(f"Repeating the evaluation or save that follows step {plan.step}.")
     if plan.source != "fresh" and plan.last_step > plan.step:
         logger.info(
-            f"Repeating {_count(plan.last_step - plan.step, 'step')}, up to step "
+            f"Repeating {counted(plan.last_step - plan.step, 'step')}, up to step "
             f"{plan.last_step}: {_why_repeated(context, plan)}."
         )
     is_restart = (
@@ -220,9 +221,9 @@ def _summary(context: RunContext, memory: MemoryPlan) -> str:
 def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Finding | None) -> None:
     config, world_size = context.config, context.exchange.world_size
     num_units = context.settings.num_units
-    units = _count(num_units, "unit")
-    ranks = _count(world_size, "rank")
-    threads = _count(plan.options["threads"], "thread")
+    units = counted(num_units, "unit")
+    ranks = counted(world_size, "rank")
+    threads = counted(plan.options["threads"], "thread")
     logger.info(f"generation {plan.generation}; {units} per step on {ranks}, {threads} each")
     if (idle := world_size - num_units) > 0:
         logger.info(
@@ -284,17 +285,8 @@ def told_copies(config: RunConfig, slot_bytes: int) -> str:
     often = "every checkpoint, unless copying falls behind"
     if config.copy_every is not None:
         often = str(config.copy_every).replace("checkpoint", "copy")
-    each, total = mebibytes(slot_bytes), mebibytes(slot_bytes * (config.copy_keep + 1))
+    each, total = size(slot_bytes), size(slot_bytes * (config.copy_keep + 1))
     return (
         f"copies in {config.copies_to}: {often}; at most {each} per checkpoint, "
         f"{config.copy_keep} kept besides milestones: up to {total}"
     )
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
-
-
-def mebibytes(size: int) -> str:
-    """Format a size in MiB."""
-    return f"{size / (1 << 20):.1f} MiB"

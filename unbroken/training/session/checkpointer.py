@@ -24,7 +24,7 @@ from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.events import SAVE_FAILED, SNAPSHOT_SKIPPED
 from unbroken.core.garbage import without_collections
-from unbroken.core.limits import DRAIN_TIMEOUT_S, LEAVE_WAIT_S, SLOT_WAIT_S
+from unbroken.core.limits import LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.os import boot_id
@@ -322,7 +322,7 @@ class Checkpointer:
         if action.checks_agent:
             if not action.stops:  # a stop is journalled before that wait
                 self.persistence.drops_incomplete_snapshot()
-                self.persistence.await_outcome(self.patience_s(DRAIN_TIMEOUT_S))
+                self.persistence.await_outcome(self.patience_s(PERSIST_TIMEOUT_S))
             self._saves_with_new_agent()
         self._schedule.set_due(action.is_next_due)
         self.is_stopping = action.stops
@@ -384,7 +384,7 @@ class Checkpointer:
 
     def _save_once(self, request: SaveRequest) -> None:
         is_taken = self.snapshot(
-            milestone=request.milestone, wait_s=DRAIN_TIMEOUT_S, explicit=request.explicit
+            milestone=request.milestone, wait_s=PERSIST_TIMEOUT_S, explicit=request.explicit
         )
         if not request.wait:
             return
@@ -395,7 +395,7 @@ class Checkpointer:
                 f"no snapshot of step {self._counters.step} could be taken, see the warning; "
                 "older checkpoints are untouched"
             )
-        self.persistence.wait_for_pending(DRAIN_TIMEOUT_S)
+        self.persistence.wait_for_pending(PERSIST_TIMEOUT_S)
 
     # Snapshots for storage
 
@@ -584,7 +584,7 @@ class Checkpointer:
         """Journal a stop, and wait until the snapshot of its boundary is durable."""
         self.journal.note(event)
         self.persistence.drops_incomplete_snapshot()
-        self.persistence.await_outcome(DRAIN_TIMEOUT_S)
+        self.persistence.await_outcome(PERSIST_TIMEOUT_S)
         if self._saves_with_new_agent():
             self.journal.note(event)
 
@@ -594,7 +594,7 @@ class Checkpointer:
         if not self.persistence.replaces_agent():
             return False
         is_milestone = self._context.config.is_milestone(self._counters.step)
-        self.snapshot(milestone=is_milestone, wait_s=DRAIN_TIMEOUT_S)
+        self.snapshot(milestone=is_milestone, wait_s=PERSIST_TIMEOUT_S)
         return True
 
     # From one checkpointer to the next
@@ -653,7 +653,7 @@ class Checkpointer:
             self.attach_group()
             is_committed = self.journal.plan.milestone and self.journal.plan.step == step
             if not is_committed:
-                self.snapshot(milestone=True, wait_s=DRAIN_TIMEOUT_S)
+                self.snapshot(milestone=True, wait_s=PERSIST_TIMEOUT_S)
 
     def attach_group(self) -> None:
         """After a regrouping, open a generation and get slots, unless that is done.

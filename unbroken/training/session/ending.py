@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 
 from unbroken.agent.client import AgentClient
-from unbroken.core.limits import COPY_WAIT_S, DRAIN_TIMEOUT_S, REMOVAL_WAIT_S
+from unbroken.core.limits import COPY_WAIT_S, PERSIST_TIMEOUT_S, REMOVAL_WAIT_S
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.turned_off import has_turned_off
 from unbroken.training.connections import Connections
@@ -49,7 +49,7 @@ class Ending:
         self._run_key = run_key
         self._is_first_rank = connections.exchange.rank == 0
 
-    def close(self, step: int, timeout_s: float = DRAIN_TIMEOUT_S, *, whole: bool = True) -> None:
+    def close(self, step: int, timeout_s: float = PERSIST_TIMEOUT_S, *, whole: bool = True) -> None:
         """Save the state if it is consistent (`whole`), wait for it, and report failed saves."""
         connections = self._connections
         checkpointer = self._checkpointer
@@ -127,8 +127,8 @@ class Ending:
 
     def _wait_at_exit(self, link: AgentClient) -> None:
         with contextlib.closing(link):
-            link.settle(self._snapshots.pending, DRAIN_TIMEOUT_S, aloud=False)
-            self._wait_for_upkeep(link, DRAIN_TIMEOUT_S)
+            link.settle(self._snapshots.pending, PERSIST_TIMEOUT_S, aloud=False)
+            self._wait_for_upkeep(link, PERSIST_TIMEOUT_S)
 
     def _wait_for_upkeep(self, link: AgentClient, timeout_s: float) -> None:
         """Wait briefly until old checkpoints are deleted and the last one is copied, except after a

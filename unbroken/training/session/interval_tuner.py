@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 
 from unbroken.core.events import RETUNED, STEERED
 from unbroken.core.intervals import Interval
-from unbroken.core.limits import DRAIN_TIMEOUT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Committed, Plan
 from unbroken.core.records import EventRecord
@@ -145,7 +145,7 @@ class IntervalTuner:
         none waits in a queue.
         """
         # Its outcome may have been lost.
-        is_overdue = self._settings.clock.monotonic() - self.schedule.saved_s > DRAIN_TIMEOUT_S
+        is_overdue = self._settings.clock.monotonic() - self.schedule.saved_s > PERSIST_TIMEOUT_S
         return self._is_pacing and is_writing and not is_overdue
 
     def pace(self, generation: int) -> None:

@@ -24,7 +24,7 @@ from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import Fenced, Refused, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.events import STOPPED
 from unbroken.core.faults import arm_from_environment
-from unbroken.core.limits import DRAIN_TIMEOUT_S, EXIT_TIMEOUT_S, LEAVE_WAIT_S, SLOT_WAIT_S
+from unbroken.core.limits import EXIT_TIMEOUT_S, LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.optional_part import OptionalPart
@@ -445,7 +445,7 @@ class Session:
             for pointer in sorted(mismatched(items, self.generation.hashes))
         ]
 
-    def close(self, timeout_s: float = DRAIN_TIMEOUT_S) -> None:
+    def close(self, timeout_s: float = PERSIST_TIMEOUT_S) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Idempotent."""
         if not self.is_active:
             return
@@ -525,4 +525,4 @@ class Session:
             self.leave(error)
         else:
             self.exchange.abandon()
-            self.close(DRAIN_TIMEOUT_S if self.exchange.world_size == 1 else EXIT_TIMEOUT_S)
+            self.close(PERSIST_TIMEOUT_S if self.exchange.world_size == 1 else EXIT_TIMEOUT_S)

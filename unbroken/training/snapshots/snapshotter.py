@@ -22,7 +22,7 @@ from msgspec import structs
 from unbroken.agent.client import AgentClient
 from unbroken.compat.python import finished
 from unbroken.core.errors import SaveWarning, UnbrokenError
-from unbroken.core.limits import DRAIN_TIMEOUT_S, TRAILING_WAIT_S
+from unbroken.core.limits import PERSIST_TIMEOUT_S, TRAILING_WAIT_S
 from unbroken.core.ports import Clock, failpoint
 from unbroken.core.records import Piece, SlotIndex
 from unbroken.snapshot.capture.copying import Replicas, SlotLayout
@@ -243,7 +243,7 @@ class Snapshotter:
         copy = self._overlapped
         if copy is None or not (wait or copy.result.done()):
             return True
-        error = finished(copy.result, DRAIN_TIMEOUT_S).exception()
+        error = finished(copy.result, PERSIST_TIMEOUT_S).exception()
         self._overlapped = None
         hidden = self._hidden
         self._hidden = HiddenCost(hidden.delay_s + copy.delay_s, hidden.cpu_s + copy.cpu_s)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import as_of_an_older_writer
 from tests.rigs.synthetic_run import WRITER, SyntheticRun, interrupted, uninterrupted
 from unbroken.checkpoint.certificate.certify import Certificate, certify
@@ -18,7 +19,6 @@ from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord
 from unbroken.data.split import SplitChange
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def assert_refused(certificate: Certificate, said: str) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.synthetic_run import SyntheticRun, interrupted, uninterrupted
 from unbroken.checkpoint.branch import make_branch
 from unbroken.checkpoint.certificate.divergence import part_ways
@@ -16,7 +17,6 @@ from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store import paths
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def opened(tier: MemoryTier | DiskTier, lineage: str = "main") -> Repository:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.synthetic_run import SyntheticRun, interrupted, uninterrupted
 from unbroken.checkpoint.certificate.replay import (
     Check,
@@ -20,7 +21,6 @@ from unbroken.core.errors import Damaged
 from unbroken.core.records import StepRecord
 from unbroken.store import paths
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.memory import MemoryTier
 
 
 def opened(run: SyntheticRun) -> Repository:

@@ -21,7 +21,7 @@ from tests.rigs.odd_tensors import bits
 from unbroken.checkpoint.importing.live import StartReport, start_from
 from unbroken.checkpoint.importing.spec import check_start_from
 from unbroken.core.errors import LayoutMismatch
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 
 
@@ -46,7 +46,7 @@ def stack_of(model: Any, optimizer: Any, scheduler: Any = None, **others: Any) -
         keyed_parts(scheduler, "scheduler"),
         **others,
     )
-    return TrainingState(parts, Streams(1, torch.device("cpu")))
+    return TrainingState(parts, RngState(1, torch.device("cpu")))
 
 
 def start(source: Path, stack: TrainingState, rank: int = 0, **options: Any) -> StartReport:

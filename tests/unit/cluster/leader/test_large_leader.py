@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 from torch.distributed import HashStore
 
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.virtual_job import STOPPED
 from unbroken.cluster.flags.command import UsageError, parse
 from unbroken.cluster.leader import mailbox
@@ -19,7 +20,6 @@ from unbroken.cluster.leader.rules import Rules
 from unbroken.core import hosts
 from unbroken.core.restart_policy import Options
 from unbroken.store.logs.register import TierRegister
-from unbroken.store.tiers.memory import MemoryTier
 
 MEMBERS = tuple(
     Member(f"n{index}", f"host{index}", 8 if index < 300 else 4, index, 9) for index in range(320)

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from tests.rigs.fault_tier import Fault, FaultTier
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.stack_run import plan_for
 from tests.rigs.thread_exchange import ThreadExchange, all_ranks
 from tests.rigs.writing_nodes import Cluster, bytes_of, shard, spread, tensor
@@ -14,7 +15,6 @@ from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged, Transient
 from unbroken.core.records import Piece
 from unbroken.store.packs.parts import Part
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.store.tiers.wrapper import WrappedTier
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.together import together

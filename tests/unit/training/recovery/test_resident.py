@@ -10,7 +10,7 @@ import unbroken
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock
 from unbroken.state import tensors
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -60,7 +60,7 @@ class Process:
         self.tier, self.commits, _ = trained
         self.model, self.optimizer = build()
         self.stack = TrainingState(
-            Parts(models={"": self.model}, optimizers={"": self.optimizer}), Streams(0, CPU)
+            Parts(models={"": self.model}, optimizers={"": self.optimizer}), RngState(0, CPU)
         )
         last = self.commits[2]
         plan = Plan(run_id="", generation=1, step=2, source="disk")

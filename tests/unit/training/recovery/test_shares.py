@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from tests.rigs.agent_end import AgentEnd
+from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.restoring import from_disk, from_memory
 from tests.rigs.stack_run import plan_for
 from tests.rigs.store_run import WRITER, StillClock, start
@@ -31,7 +32,6 @@ from unbroken.state.tensors import name_of
 from unbroken.state.tree import Item
 from unbroken.store import paths
 from unbroken.store.packs.parts import Part
-from unbroken.store.tiers.memory import MemoryTier
 from unbroken.training.recovery.sources import Shares
 
 VALUE = torch.randn(5003, 700, generator=torch.Generator().manual_seed(3))

@@ -33,7 +33,7 @@ from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.memory_source import MemorySource
 from unbroken.snapshot.slots import slot_bytes
 from unbroken.snapshot.transfer import SnapshotServer
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.collectives.exchange import Exchange
@@ -62,7 +62,7 @@ FRESH = Plan(generation=0, step=0, source="fresh")
 @pytest.fixture(autouse=True)
 def own_streams() -> Iterator[None]:
     """Loading puts this process's random streams back; other tests keep theirs."""
-    streams = Streams(0, CPU)
+    streams = RngState(0, CPU)
     kept = streams.read()
     yield
     streams.write(kept)

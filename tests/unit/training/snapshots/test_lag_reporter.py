@@ -17,6 +17,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.training.rescue.recorder import Budget
 from unbroken.training.snapshots import lag_reporter, memory_schedule
 from unbroken.training.snapshots.lag_reporter import LagReporter
+from unbroken.web.concerns import concerns_of
 from unbroken.web.metrics import RunCollector
 from unbroken.web.watcher import Options, Watcher
 
@@ -115,5 +116,8 @@ def test_status_and_a_metric_give_the_cause_and_the_work_at_risk(
             wait_until(
                 lambda: causes_with_work_at_risk(directory) == [cause], "the metric shows the lag"
             )
+            view = Watcher(str(directory), Options(), SystemClock()).update()
+            concerns = concerns_of(view, [], view.read_s)
+            assert any(one.kind == "lagging" and words in one.text for one in concerns)
 
     train(directory, after=after, snapshot_every=every)

@@ -1,9 +1,13 @@
 """Combine what the units of a step wrote to buffers, independently of which rank computed them.
 
-| buffer | result | |---|---| | floating point | the weighted mean over the units, reduced together
-with the gradients | | any other, when all units agree | that value | | integer, once units have
-increased it differently | the old value plus all increments, from that step on | | boolean | every
-element that some unit changed | | replaced (see `live_buffers`) | the lowest rank's tensor |
+    Buffer                           Result
+    -------------------------------  ---------------------------------------------------------------
+    Floating point                   The weighted mean over the units, reduced with the gradients
+    Any other, when all units agree  That value
+    Integer, once units have         The old value plus all increments, from that step on
+      increased it differently
+    Boolean                          Every element that some unit changed
+    Replaced (see `live_buffers`)    The lowest rank's tensor
 
 Where this can differ from running the micro-batches one after another, a warning names the buffer.
 """

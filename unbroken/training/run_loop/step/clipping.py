@@ -2,10 +2,13 @@
 
 A run keeps the version that it was created with, stored as `clip` in run.json:
 
-| version | norm | traffic for sharded gradients | |---|---|---| | 3 | an integer sum of squares |
-two all-reduces, 32 bytes in total | | 2 | the bits of `clip_grad_norm_` on unsharded gradients |
-each gradient is assembled on one rank | | 1 | as 2, but a sharded model's dtypes are summed in
-order of first appearance | the same |
+    Version  Norm                                    Traffic for sharded gradients
+    -------  --------------------------------------  -----------------------------------------------
+    3        An integer sum of squares               Two all-reduces, 32 bytes in total
+    2        The bits of `clip_grad_norm_` on        Each gradient is assembled on one rank
+               unsharded gradients
+    1        As 2, but a sharded model's dtypes are  The same
+               summed in order of first appearance
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from tests.rigs.fake_world import fake_world
 from tests.rigs.step_rank import CPU
 from unbroken.core.errors import Refused
 from unbroken.core.order.schedule import Schedule
-from unbroken.state.rng import Streams
+from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.run_loop.step.clipping import scratch_bytes
@@ -49,7 +49,7 @@ class Two(nn.Module):
 
 def stack_of(model: nn.Module, scaler: Any = None, **options: Any) -> TrainingState:
     optimizer = torch.optim.AdamW(model.parameters(), **options)
-    return TrainingState(Parts({"": model}, {"": optimizer}, scaler=scaler), Streams(1, CPU))
+    return TrainingState(Parts({"": model}, {"": optimizer}, scaler=scaler), RngState(1, CPU))
 
 
 def split(kind: str) -> nn.Module:
