@@ -120,6 +120,7 @@ class Slurm:
 
     def _start_slurmd(self, host: Host) -> None:
         self._start_munge(host)
+        host.run("umount", "/sys")  # the host's own has no /sys/fs/cgroup, which slurmd looks for
         host.start(
             "sh",
             "-ec",
