@@ -93,6 +93,7 @@ class Anomalies:
         spike: A rule that may drop the data of a loss spike. By default none is dropped.
         max_skipped: End the run after more than this many consecutive skipped steps.
         max_rollbacks: End the run after more than this many rollbacks without a new checkpoint.
+            Outside `Run`, it limits the spikes in a row that are left out after a rollback.
         watch: What a loop outside `Run` does about a spike of the loss or the gradient norm. "warn"
             reports it. "repeat" also computes the step again, to rule out the hardware. "off" does
             neither, and nor does `nan="ignore"`. Under `--loops`, the default is "warn".
