@@ -97,7 +97,7 @@ _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
     ),
     (
         "node",
-        "system not yet initialized",
+        "system not yet initialized|NVLink SHARP",
         "Check that NVIDIA's Fabric Manager runs on that node, in the driver's version.",
     ),
     (

@@ -40,8 +40,77 @@ LOCKED_MEMORY = r"ibv_(reg_\w*mr\w*|create_[cq][qp]) failed.*Cannot allocate mem
 KERNEL_ASSERTION = re.compile(r"(thread: \[[\d,]+\] A|Device-side a)ssertion `.{0,500}[`'] failed")
 """What a kernel prints under CUDA and under ROCm."""
 
-_RUNTIME = r"(CUDA|HIP|Cuda|cuda|CUDA driver|Triton) (?:[eE]rror|failure)"
+KERNEL_TIMEOUT = re.compile(r"\bDeepEP [\w ()-]{0,60}timeout\b.{0,200}")
+"""What a kernel of DeepEP prints before it traps, when a peer has not answered."""
+
+PINNING = re.compile(r"pin_memory\b(?! ?= ?False)")
+"""Code that allocates host memory through the device's driver."""
+
+COMMUNICATION = re.compile(r"^(\w+\.)*Dist(Backend)?Error|\b[NRX]CCL ([eE]rror|exception)")
+"""An error of a collective library. If no rule knows it, its rank may only have waited."""
+
+_RUNTIME = r"(CUDA|HIP|Cuda|cuda|CUDA driver|CUDA runtime|Triton) (?:[eE]rror|failure|exception)"
 _FABRIC = r"[NRHX]CCL|nccl[A-Z]|oneCCL|[gG]loo"
+
+_CUDA_TEXTS: dict[CauseKind, tuple[str, ...]] = {
+    "node": (
+        "stub library|in the installed CUDA driver|Grid license|integrity checks failed",
+        "startup failure|JIT compiler library|OS call failed|MPS (client|server)",
+    ),
+    "script": (
+        # Arguments and launches. An address in the wrong space is a fault of a running kernel.
+        "invalid (argument|configuration|pitch|host pointer|texture|surface|channel|copy)",
+        "invalid (device (ordinal|function|symbol|pointer)|resource handle)",
+        "too many (resources|blocks)|launch would exceed|cluster misconfiguration",
+        "not (supported(?! on global/shared)|permitted|yet implemented)",
+        # Compiled code
+        "kernel image|PTX JIT|provided PTX|unsupported toolchain|symbol not found",
+        # The order of calls
+        "initialization error|already (mapped|acquired|enabled)|has not been enabled",
+        "resource not mapped|registered memory region|while device is active",
+        # Graphs
+        "during capture|capture (sequence|was not)|capturing (blocking )?stream|uncaptured work",
+        "graph update was not",
+    ),
+}
+"""From `cudaGetErrorString`. A faulty device can cause the texts that no rule has."""
+
+_NCCL_RESULTS: dict[CauseKind, tuple[int, ...]] = {
+    "device": (1,),
+    "network": (2,),
+    "script": (4, 5),
+    "peer": (6,),
+    "timeout": (8,),
+}
+"""`ncclResult_t`, as DeepEP and `torch.cuda.nccl` print it. Process groups print the names."""
+
+_HCCL_REPORTS: dict[CauseKind, tuple[int, ...]] = {
+    "timeout": (2, 15),  # in a collective, or while the ranks gather
+    "network": (6, 9, 10, 12, 13, 18, 19, 20),  # sockets, links, transfers and occupied ports
+    "mismatch": (5,),
+    "node": (8,),  # different versions
+    "device_memory": (11,),
+    "script": (1, 3, 4, 14, 16, 17),  # variables, arguments and the rank table
+}
+"""The codes EI0001 to EI0020, which tell more than the result that they accompany."""
+
+_HCCL_RESULTS: dict[CauseKind, tuple[int, ...]] = {
+    "script": (1, 5),  # PARA, NOT_SUPPORT
+    "timeout": (9,),
+    "network": (11, 12, 13, 14, 19, 21, 23),  # TCP_*, ROCE_*, NETWORK, REMOTE, OPRETRY_FAIL
+    "device": (15, 16),  # RUNTIME, DRV
+    "peer": (22,),  # SUSPENDING
+    "device_memory": (24,),
+}
+"""`HcclResult`."""
+
+
+def _numbered(prefix: str, codes: dict[CauseKind, tuple[int, ...]]) -> list[Rule]:
+    """Return the rules for a library that prints its error's number after `prefix`."""
+    return [
+        Rule(kind, rf"{prefix}({'|'.join(map(str, numbers))})\b") for kind, numbers in codes.items()
+    ]
+
 
 _MEMORY = (
     # Triton's limit is that of a kernel, and the loader's message is about the libraries' order.
@@ -105,24 +174,14 @@ _DEVICE = (
         r"nvml(Init|DeviceGet)\w*\(\d*\) failed|Your setup doesn't support bf16/gpu|Cuda failure "
         r"(1 )?'invalid argument'",
     ),
+    Rule("node", r"Failed to bind NVLink SHARP"),  # Fabric Manager or the NVSwitches
     Rule("script", KERNEL_ASSERTION.pattern),
     Rule(
         "script",
         r"device-side assert triggered|(cuda|hip)ErrorAssert\b|Assertion `.*` failed\.$",
         context=r"CUDA|HIP|[cC]uda|block: \[",
     ),
-    Rule(
-        "script",
-        r"invalid (argument|configuration|device (ordinal|function)|resource handle)|no kernel "
-        r"image",
-        context=_RUNTIME,
-    ),
-    Rule(
-        "script",
-        r"too many resources|not (supported|permitted)|unsupported toolchain|during capture|"
-        r"initialization error",
-        _RUNTIME,
-    ),
+    *(Rule(kind, "|".join(texts), _RUNTIME) for kind, texts in _CUDA_TEXTS.items()),
     Rule(
         "script",
         r"(BLAS|DNN|SOLVER|SPARSE)_STATUS_(INVALID_VALUE|NOT_SUPPORTED|BAD_PARAM|ARCH_MISMATCH)|"
@@ -146,16 +205,20 @@ _COLLECTIVES = (
     Rule(
         "timeout",
         r"Timed out waiting \d+ms for (send|recv)|collective operation timeout|timed out in "
-        r"monitoredBarrier|\bEI0002\b",
+        r"monitoredBarrier|failed to pass monitoredBarrier|NCCL timeout in:|\bncclTimeout\b",
     ),
-    Rule("timeout", r"DistStoreError: (wait timeout|Socket Timeout)"),
+    Rule("timeout", r"(DistStoreError|got error): (wait timeout|Socket Timeout)"),
+    Rule("timeout", r"DeepEP error: .*timeout|CPU wait exception \("),
+    # DDP reads the untouched buffer of an aborted collective.
+    Rule("timeout", r"DDP expects same model .* inconsistent 0 params"),
+    *_numbered(r"\bEI000?", _HCCL_REPORTS),
     Rule("peer", rf"^(\w+\.)*(StepLost|ExchangeFailed)\b(?!: {SILENT_CORRUPTION})"),
     Rule(
         "network",
         r"NET/(IB|OFI|UCX)\b|ibv_\w+ failed|socket\w*Connect.*(failed|returned)|fi_cq_readerr",
         context=_FABRIC,
     ),
-    Rule("network", r"HCCL OP RETRY FAILED|(HCCS|UB) LINK ERROR|\bEI0006\b"),
+    Rule("network", r"HCCL OP RETRY FAILED|(HCCS|UB) LINK ERROR"),
     Rule(
         "peer",
         r"gloo/transport/.*(Connection (closed|reset) by peer|Broken pipe)|remote process exited|"
@@ -166,6 +229,8 @@ _COLLECTIVES = (
         r"SUSPECT REMOTE ERROR|FORCE STOP|(Received|Observed).* dump signal",
         context=r"NPU|ERR\d{5}|[NH]CCL",
     ),
+    *_numbered(r"NCCL (Error|exception \(\S+\):) ", _NCCL_RESULTS),
+    *_numbered(r"HCCL function error.*error code is ", _HCCL_RESULTS),
 )
 
 _AMBIGUOUS = (
@@ -177,6 +242,7 @@ _AMBIGUOUS = (
         r"failure|ncclUnhandledCudaError",
     ),
     Rule("device", r"\b(CUDA|HIP) Error: "),  # Transformer Engine
+    Rule("device", r"\bCUDA (runtime|driver) exception \("),  # DeepEP
     Rule(
         "device",
         r"\b(ECC|NVLink|Xid)\b|_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|CUDA_ERROR_[A-Z]|"

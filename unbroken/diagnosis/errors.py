@@ -27,15 +27,10 @@ _LOADER_FILES = (
 )
 _SOCKET_FILES = ("/socket.py", "/ssl.py", "/http/client.py", "/asyncio/", "/urllib3/", "/httpcore")
 _QUOTED = re.compile(
-    r"""(?<!\w)(?<!failure )(?<!failure \d )(?<!failure \d\d )(?<!failure \d\d\d )"""
-    r"""(?<!t error )(?<!r error )"""
+    r"""(?P<library>(failure( \d{1,3})?|(Client|Server) error|CUDA error \S+:\d+) )?(?<!\w)"""
     r"""b?('(\\.|[^'\\\n])*'|"(\\.|[^"\\\n])*")(?!\w)"""
 )
-"""A quoted value.
-
-NCCL quotes CUDA's error after "Cuda failure [N]", and httpx the status after "Client error" or
-"Server error".
-"""
+"""A quoted value, or with `library` an error: NCCL and DeepEP quote CUDA's, and httpx a status."""
 
 _ERRNO = re.compile(r"[\w.]+: \[Errno (\d+)\] [^:\n]*(: \S)?")
 _GENERIC = re.compile(r"(RuntimeError|Exception|SystemExit)\b")
@@ -61,24 +56,27 @@ def read_error(message: str, stack: Stack = (), trace: str = "") -> Reading:
     is_refused = any(rules.REFUSAL.search(_own_words(link)) for link in causes)
     for link in causes:
         if reading := read_text(link.text) or (None if is_refused else _read_outage(link)):
-            return reading
+            return reading._replace(kind="host_memory") if _has_failed_to_pin(link) else reading
     # After a fault of the device, the code that cleans up often fails too.
     for link in chain[len(causes) :]:
         if (reading := read_text(link.text)) and reading.kind == "device":
             return reading
+    if any(rules.COMMUNICATION.search(_own_words(link)) for link in causes):
+        return Reading("unknown")
     return Reading("data" if is_in(stack, *_LOADER_FILES) else "script")
 
 
-def with_assertion(reading: Reading, output: str) -> Reading:
-    """Blame the script for an ambiguous error of the device if a kernel has printed a failed
-    assertion. All later calls fail then.
+def with_kernel_output(reading: Reading, output: str) -> Reading:
+    """Explain an ambiguous error of the device by what a kernel has printed before it stopped.
+
+    All later calls fail then.
     """
-    if (
-        reading.kind in ("device", "unknown")
-        and not reading.broken
-        and (found := rules.KERNEL_ASSERTION.search(output))
-    ):
+    if reading.broken or reading.kind not in ("device", "unknown"):
+        return reading
+    if found := rules.KERNEL_ASSERTION.search(output):
         return Reading("script", line=found[0])
+    if found := rules.KERNEL_TIMEOUT.search(output):
+        return Reading("timeout", line=found[0])
     return reading
 
 
@@ -134,6 +132,11 @@ def _causes(chain: list[Link]) -> list[Link]:
     return causes
 
 
+def _has_failed_to_pin(link: Link) -> bool:
+    """The driver has one error for both kinds of memory. PyTorch's device allocator has its own."""
+    return "error: out of memory" in link.text and bool(rules.PINNING.search(link.code))
+
+
 def _read_outage(link: Link) -> Reading | None:
     words = _own_words(link)
     # The first is the connection to a DataLoader's worker that has died. The second is FFmpeg,
@@ -167,7 +170,9 @@ def _own_words(link: Link) -> str:
     """Return the text without what it quotes, line for line."""
     if rules.PLAIN.match(link.text):
         return ""
-    return _QUOTED.sub("''", link.text[:MAX_TEXT_CHARS])
+    return _QUOTED.sub(
+        lambda found: found[0] if found["library"] else "''", link.text[:MAX_TEXT_CHARS]
+    )
 
 
 def _line_at(found: re.Match[str], text: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from unbroken.diagnosis.errors import Reading, read_error, with_assertion
+from unbroken.diagnosis.errors import Reading, read_error, with_kernel_output
 from unbroken.diagnosis.tracebacks import HEADER, parse_links, parse_traceback
 
 MAX_LINES = 25
@@ -36,7 +36,7 @@ def read_output(output: str) -> Reading | None:
     Its kind is "unknown" if no rule knows it.
     """
     reading = _read_last_report(output)
-    return None if reading is None else with_assertion(reading, output)
+    return None if reading is None else with_kernel_output(reading, output)
 
 
 def _read_last_report(output: str) -> Reading | None:

@@ -11,6 +11,7 @@ from unbroken.diagnosis.stacks import Frame, Stack
 HEADER = "Traceback (most recent call last):"
 
 _FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
+_CODE = re.compile(r'File ".*", line \d+, in (.*(?:\n    .*)*)')
 _JOINT = re.compile(
     r"\n+(The above exception was the direct cause|During handling of the above exception).*:\n+"
 )
@@ -21,11 +22,15 @@ message.
 
 
 class Link(NamedTuple):
-    """One exception of a chain. `is_cause` is True if the next outer one was raised `from` it."""
+    """One exception of a chain. `is_cause` is True if the next outer one was raised `from` it.
+
+    `code` has the function's name and the source lines of its innermost frame.
+    """
 
     text: str
     stack: Stack = ()
     is_cause: bool = False
+    code: str = ""
 
 
 def parse_traceback(text: str) -> Stack:
@@ -45,8 +50,10 @@ def parse_chain(message: str, stack: Stack = (), trace: str = "") -> list[Link]:
     if wrapped := _WRAPPED.search(message):
         links = parse_links(message[wrapped.end() :])
         if links[0].text:
-            return parse_chain(links[0].text, links[0].stack) + links[1:]
-    return [Link(message, stack), *parse_links(trace)[1:]]
+            first, *inner = parse_chain(links[0].text, links[0].stack)
+            return [first._replace(code=first.code or links[0].code), *inner, *links[1:]]
+    printed, *earlier = parse_links(trace)
+    return [Link(message, stack, code=printed.code), *earlier]
 
 
 def parse_links(trace: str) -> list[Link]:
@@ -57,7 +64,7 @@ def parse_links(trace: str) -> list[Link]:
         lines = itertools.dropwhile(
             lambda line: line.startswith((" ", HEADER)) or not line, part.split("\n")
         )
-        links.append(
-            Link("\n".join(lines).strip(), parse_traceback(part), joint.startswith("The above"))
-        )
+        text = "\n".join(lines).strip()
+        code = "".join(_CODE.findall(part)[-1:])
+        links.append(Link(text, parse_traceback(part), joint.startswith("The above"), code))
     return links[::-1]

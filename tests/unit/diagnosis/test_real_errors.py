@@ -15,6 +15,7 @@ from torch._utils import ExceptionWrapper
 
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, is_mistake, root_cause
+from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.failures import Failure
 from unbroken.diagnosis.causes import Cause
 from unbroken.diagnosis.errors import kind_of_exception, read_error
@@ -500,3 +501,95 @@ def test_a_printed_assertion_explains_a_later_error_unless_that_proves_a_fault(
     )
     (tmp_path / f"1.json{OUTPUT_SUFFIX}").write_text(printed)
     assert ended(tmp_path, {1: CUDA.format(error)}).kind == kind
+
+
+HCCL = "RuntimeError: HCCL function error: HcclAllreduce, error code is {}"
+DEEP_EP = "RuntimeError: {} exception (csrc/buffer.hpp:71): {}"
+PARAMETERS = (
+    "RuntimeError: DDP expects same model across all ranks, but Rank 2 has 9 params, while rank 0 "
+    "has inconsistent {} params."
+)
+LISTED = {
+    "script": [
+        CUDA.format("a PTX JIT compilation failed"),
+        CUDA.format("capturing stream has unjoined work"),
+        CUDA.format("too many blocks in cooperative launch"),
+        HCCL.format(5),
+        HCCL.format("4\nEI0003: words"),
+        DEEP_EP.format("Assertion", "num_timeout_secs > 0"),
+        PARAMETERS.format(10),
+        "RuntimeError: no label for 'DeepEP error: CPU recv timeout'",
+    ],
+    "node": [
+        CUDA.format("CUDA driver is a stub library"),
+        CUDA.format("OS call failed or operation not supported on this OS"),
+        NCCL_CUDA.format("Failed to bind NVLink SHARP (NVLS) Multicast memory : CUDA error 401"),
+        HCCL.format("1\nEI0008: words"),
+    ],
+    "device": [
+        CUDA.format("invalid program counter"),
+        CUDA.format("operation not supported on global/shared address space"),
+        DEEP_EP.format("CUDA runtime", "719 (cudaErrorLaunchFailure, unspecified launch failure)"),
+        "RuntimeError: NCCL Error 1: unhandled cuda error",
+    ],
+    "device_memory": [
+        HCCL.format(24),
+        "RuntimeError: Failed: CUDA error csrc/deep_ep.cpp:71 'out of memory'",
+    ],
+    "mismatch": [HCCL.format("1\nEI0005: words")],
+    "network": [
+        HCCL.format(19),
+        HCCL.format("7\nEI0020: words"),
+        "RuntimeError: NCCL Error 2: unhandled system error",
+    ],
+    "peer": [DEEP_EP.format("NCCL", "6 ()")],
+    "timeout": [
+        HCCL.format(9),
+        PARAMETERS.format(0),
+        DEEP_EP.format("Dispatch CPU wait", "0 0 0"),
+        "RuntimeError: DeepEP error: timeout (dispatch CPU)",
+        "RuntimeError: DeepEP error: CPU recv timeout",
+        "RuntimeError: [Rank 0]: Ranks 1 failed to pass monitoredBarrier in 2000 ms",
+        "torch.distributed.DistBackendError: store->get('0') got error: wait timeout after 600ms",
+    ],
+    "unknown": [
+        HCCL.format(99),
+        DEEP_EP.format("NCCL", "3 ()"),
+        "torch.distributed.DistBackendError: words of a later release",
+    ],
+}
+
+
+@pytest.mark.parametrize("kind", LISTED)
+def test_the_errors_of_each_librarys_list_get_their_kind(kind):
+    found = {message: read_error(message).kind for message in LISTED[kind]}
+    assert found == dict.fromkeys(LISTED[kind], kind)
+
+
+@pytest.mark.parametrize("waited", LISTED["timeout"])
+def test_a_rank_that_only_waited_is_not_the_cause_and_skips_no_step(tmp_path, waited):
+    assert ended(tmp_path, {0: waited}).kind not in SKIPPABLE
+    assert ended(tmp_path, {0: waited, 1: "KeyError: 'dog'"}).rank == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "rank"), [("unspecified launch failure", 1), ("uncorrectable ECC error", 0)]
+)
+def test_a_kernel_that_traps_after_its_timeout_has_only_waited(tmp_path, error, rank):
+    printed = "DeepEP dispatch RDMA sender timeout, channel: 3\n"
+    (tmp_path / f"0.json{OUTPUT_SUFFIX}").write_text(printed)
+    assert ended(tmp_path, {0: CUDA.format(error), 1: "KeyError: 'dog'"}).rank == rank
+
+
+@pytest.mark.parametrize("wrap", [lambda error: error, from_loader])
+@pytest.mark.parametrize(
+    ("message", "kind"),
+    [("CUDA error: out of memory", "host_memory"), ("CUDA out of memory.", "device_memory")],
+)
+def test_memory_that_cannot_be_pinned_is_the_hosts(message, kind, wrap):
+    def pin_memory():
+        raise RuntimeError(message)
+
+    with pytest.raises(RuntimeError) as raised:
+        pin_memory()
+    assert kind_of_exception(wrap(raised.value)) == kind

@@ -95,8 +95,13 @@ LISTED = (
     f"nvidia {AT}: PCIe Bus Error: severity=Correctable, type=Physical Layer, (Receiver ID)",
     "nvme nvme0: I/O 12 QID 4 timeout, completion polled",
     "INFO: task python:77 blocked for more than 120 seconds.",
+    "Lustre: a-OST0001-osc-ff00: Connection to a-OST0001 (at 192.0.2.4@tcp) was lost; in progress",
+    "LustreError: 167-0: a-MDT0000-mdc-ff00: This client was evicted by a-MDT0000; in progress",
+    "nfs: server files not responding, still trying",
 )
 ORDINARY = (
+    "Lustre: Mounted a-client",
+    "nfs: server files OK",
     "NVRM: loading NVIDIA UNIX Open Kernel Module for x86_64  570.1",
     f"{AMD} 0 uncorrectable hardware errors detected in umc block",
     f"{AMD} no uncorrectable hardware error detected",

@@ -27,7 +27,7 @@ from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.ports import Clock
 from unbroken.diagnosis.collectives import Recording, parse_dump_file
-from unbroken.diagnosis.errors import Reading, kind_of, original_error, read_error, with_assertion
+from unbroken.diagnosis.errors import Reading, original_error, read_error, with_kernel_output
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.hangs import Late, diagnose
 from unbroken.diagnosis.last_output import read_output
@@ -234,8 +234,8 @@ def read_error_file(path: str) -> tuple[str, int]:
 
 
 def _has_timed_out(path: str) -> bool:
-    text, _ = read_error_file(path)
-    return (kind_of(text) if text else _read_exit(-signal.SIGABRT, path).kind) == "timeout"
+    reading = _read_exception(path) if has_error(path) else _read_exit(-signal.SIGABRT, path)
+    return reading.kind == "timeout"
 
 
 def _has_raised(path: str) -> bool:
@@ -286,7 +286,7 @@ def _about_exit(failure: Failure, code: int, path: str) -> Failure:
 def _read_exception(path: str) -> Reading:
     trace = _extra(path, "py_callstack")
     reading = read_error(read_error_file(path)[0], parse_traceback(trace), trace)
-    return with_assertion(reading, _beside(path, OUTPUT_SUFFIX)[0])
+    return with_kernel_output(reading, _beside(path, OUTPUT_SUFFIX)[0])
 
 
 def _read_exit(code: int, path: str) -> Reading:

@@ -594,6 +594,17 @@ DISKS = _source(
         rf"{_DRIVE}: I/O .* timeout, (aborting|completion polled)",
     ),
 )
+# A server's outage reaches all of its clients, so it is not held against this node.
+FILE_SERVERS = _source(
+    "host",
+    "Lustre|nfs: server",
+    Rule(
+        "healthy",
+        "the connection to a file server was lost",
+        "Check the file server, and this node's network if no other node reports it.",
+        r"Connection to .* was lost|client was evicted by|server \S+ not responding",
+    ),
+)
 _GPU_TASK = r"(nvidia|nv_|nv-|UVM |dcgm|(rocm|amd|npu)-smi|irq/\d+-nvidia)"
 HOST = _source(
     "host",
@@ -630,5 +641,5 @@ OUT_OF_MEMORY = _source(
 # device's driver.
 SOURCES = (
     *(TOOLS_LOST, TOOLS, PCIE, IOMMU, NVIDIA_LOST, NVIDIA, FABRIC_MANAGER, AMDGPU, ASCEND),
-    *(ADAPTERS, MEMORY, DISKS, PROCESSOR, HOST, OUT_OF_MEMORY),
+    *(ADAPTERS, MEMORY, FILE_SERVERS, DISKS, PROCESSOR, HOST, OUT_OF_MEMORY),
 )
