@@ -59,6 +59,8 @@ class Suspicion(Struct):
 
     Attributes:
         counts: The mismatches by operator and rank.
+        counted: The steps and ranks in `counts`, by operator. A replay meets the same shapes and so
+            the same kernels, which makes it no new evidence.
         nondeterministic: The operators that are no longer recomputed.
         passed: The operators that have passed a check on all ranks.
         first_step, until: The steps of the open doubt, or 0. It has had `num_mismatches`.
@@ -66,6 +68,7 @@ class Suspicion(Struct):
     """
 
     counts: dict[str, dict[int, int]] = {}
+    counted: dict[str, set[tuple[int, int]]] = {}
     nondeterministic: set[str] = set()
     passed: set[str] = set()
     first_step: int = 0
@@ -107,13 +110,16 @@ class Suspicion(Struct):
                 self.passed.add(name)
             return ()
         counts = self.counts.setdefault(name, {})
+        counted = self.counted.setdefault(name, set())
         for rank, number in found.items():
-            if number:
+            if number and (step, rank) not in counted:
+                counted.add((step, rank))
                 counts[rank] = counts.get(rank, 0) + min(number, MAX_PER_STEP)
         total = sum(counts.values())
         if len(counts) > max(1, len(found) / 2) or total > MAX_UNEXPLAINED:
             self.nondeterministic.add(name)
             del self.counts[name]
+            del self.counted[name]
             return ()
         self._doubt(step, max(found.values()))
         num_peers = len(found)
@@ -142,6 +148,7 @@ class Suspicion(Struct):
         self.until = step  # the replay of an unexplained doubt is checked in full
         if ranks:
             self.counts = {}
+            self.counted = {}
             self.until = 0
             self.has_rolled_back = False
         return finding

@@ -3,6 +3,7 @@
 import contextlib
 import random
 
+import msgspec
 import pytest
 import torch
 from torch.utils.checkpoint import checkpoint
@@ -196,3 +197,22 @@ def test_one_mismatch_ends_in_a_rollback_without_a_name():
 def test_wrong_answers_on_most_ranks_blame_none():
     assert Suspicion().add(1, [RankCheck({}, 3), RankCheck({}, 3), RankCheck({})]) is None
     assert Suspicion().add(1, [RankCheck({}), RankCheck({}, 3), RankCheck({})]).ranks == (1,)
+
+
+def odd_batch(world_size):
+    return [RankCheck({"mm": 9 * (rank == 1)}) for rank in range(world_size)]
+
+
+@pytest.mark.parametrize("world_size", [2, 8, 11, 16, 512])
+def test_a_replayed_step_is_no_new_evidence(world_size):
+    suspicion = Suspicion()
+    for _ in range(30):
+        assert suspicion.add(10, odd_batch(world_size), is_last=True).ranks == ()
+        suspicion = msgspec.json.decode(msgspec.json.encode(suspicion), type=Suspicion)
+    later = (suspicion.add(step, odd_batch(world_size)) for step in range(11, 20))
+    assert next(filter(None, later)).ranks == (1,)
+
+
+def test_the_evidence_of_an_earlier_release_still_counts():
+    stored = '{"counts": {"mm": {"1": 3}}, "until": 42, "has_rolled_back": true}'
+    assert msgspec.json.decode(stored, type=Suspicion).add(50, odd_batch(16)).ranks == (1,)
