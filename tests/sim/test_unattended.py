@@ -3,17 +3,22 @@ log folder and a lack of memory.
 """
 
 import errno
+import inspect
 import signal
 
 import pytest
+from torch.distributed import utils
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
+from torch.nn.parallel import DistributedDataParallel
 
 from tests.rigs.simulated_job import simulated, ticks
 from unbroken.cluster.launcher import idle_workers
 from unbroken.core import mounts
 from unbroken.core.errors import NoCheckpoint, Transient
-from unbroken.diagnosis.evidence import Evidence
+from unbroken.diagnosis.evidence import Evidence, Sample, examine
+from unbroken.diagnosis.stacks import Frame
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.collectives.connection import new_group
 from unbroken.worker.link import Blamed, Sampled, Staged
 
 pytestmark = pytest.mark.usefixtures("runtime")
@@ -81,6 +86,49 @@ def test_a_restart_that_hangs_is_shown_and_then_repeated(tmp_path, cpu_s, flags,
 def test_I23_a_slow_restart_is_left_alone(tmp_path, cpu_s, why):
     with simulated(tmp_path, slow_restart(cpu_s, **why), *TWO) as job:
         assert job.finish(300).exit_code == 0
+    assert history(job) == [("unknown", 0)]
+
+
+def spinning_start(cpu_s, functions, starts_s):
+    """Each rank uses a whole core in its function, for each attempt's time. The first is killed."""
+
+    def script(worker):
+        code = inspect.unwrap(functions[worker.rank]).__code__
+        sample = Sample((Frame(code.co_filename, 1, code.co_name), Frame("train.py", 7, "main")))
+        until_s = worker.node.world.now_s + starts_s[worker.attempt]
+        while worker.node.world.now_s < until_s:
+            cpu_s[worker.pid] = worker.node.world.now_s
+            report(worker, Sampled(examine(sample, sample)))
+            yield
+        report(worker, Staged("loop"))
+        yield from ticks(12 if worker.attempt or worker.rank == 0 else 1000)
+        return 0 if worker.attempt else -signal.SIGKILL
+
+    return script
+
+
+CONNECTING = [
+    utils._verify_param_shape_across_processes,
+    utils._sync_params_and_buffers,
+    DistributedDataParallel._distributed_broadcast_coalesced,
+    new_group,
+]
+
+
+def test_a_restart_that_spins_while_it_connects_is_repeated(tmp_path, cpu_s):
+    with simulated(tmp_path, spinning_start(cpu_s, CONNECTING, [0, 200, 0]), *TWO) as job:
+        assert job.finish(300).exit_code == 0
+    assert history(job) == [("unknown", 0), ("hang", -1)]
+
+
+@pytest.mark.parametrize(
+    ("functions", "starts_s"),
+    [([*CONNECTING[:3], DistributedDataParallel.__init__], [0, 200]), (CONNECTING, [120, 200])],
+    ids=["one rank computes", "connecting is always slow"],
+)
+def test_I23_a_healthy_set_up_that_spins_is_left_alone(tmp_path, cpu_s, functions, starts_s):
+    with simulated(tmp_path, spinning_start(cpu_s, functions, starts_s), *TWO) as job:
+        assert job.finish(400).exit_code == 0
     assert history(job) == [("unknown", 0)]
 
 

@@ -61,6 +61,23 @@ _TRANSFER_FILES = (
     "unbroken/training/collectives/exchange.py",
     "unbroken/training/run_loop/step/comm_thread.py",
 )
+_CONNECTING = {
+    "torch/distributed/utils.py": (
+        "_verify_param_shape_across_processes",
+        "_sync_params_and_buffers",
+    ),
+    "torch/distributed/_state_dict_utils.py": ("_broadcast_tensors",),
+    "torch/nn/parallel/distributed.py": (
+        "_distributed_broadcast_coalesced",
+        "_register_delay_all_reduce_hook",
+    ),
+    "unbroken/training/collectives/connection.py": ("new_group", "new_host_group"),
+}
+"""The functions of DDP, FSDP and unbroken that call a backend directly.
+
+NCCL connects in the first such call, and spins there before it records any collective.
+"""
+
 _DEVICE_READ = re.compile(r"\.(item|cpu|tolist|numpy|synchronize)\(")
 
 
@@ -186,6 +203,8 @@ def _waits_in(sample: Sample, *, reads_device: bool) -> str:
         return innermost.function
     if innermost.module.startswith(_TRANSFER_FILES):
         return "a transfer"
+    if innermost.function in _CONNECTING.get(innermost.module, ()):
+        return "a connection to the other ranks"
     if sample.recording.count:
         return ""
     # Without a recorder, these are the places in which DDP and NCCL make a rank wait.

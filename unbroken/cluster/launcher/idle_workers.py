@@ -75,16 +75,19 @@ class IdleWorkers:
             return
         samples = self._pool.links.samples
         self._pool.links.samples = {}
-        idleness = self._examine(samples, now_s) if self._is_watching(job) else None
+        # A script that only uses the launcher has no known stages, and so no limit. Its waits for
+        # peers are still timed: if it reaches a loop, they tell how long a restart may take.
+        has_limit = self._is_attached or job.idle_start_s is not None
+        is_timed = has_limit or any(one.state == "waiting" for one in samples.values())
+        idleness = self._examine(samples, now_s) if is_timed and self._can_watch() else None
+        if idleness is not None:
+            idleness = replace(idleness, has_limit=has_limit)
         self._looked_s = now_s
         if idleness != node.idleness:
             self._meeting.publish(idleness=idleness)
 
-    def _is_watching(self, job: JobState) -> bool:
-        """A script that only uses the launcher has no known stages.
-
-        A launcher inside the command watches its workers itself.
-        """
+    def _can_watch(self) -> bool:
+        """A launcher inside the command watches its workers itself."""
         links = self._pool.links
         if (
             not self._knows_all_nodes
@@ -93,11 +96,9 @@ class IdleWorkers:
             or not self._pool.living
         ):
             return False
-        if any(
+        return not any(
             self._staged([process.pid]).stage == "loop" for process in self._pool.living.values()
-        ):
-            return False
-        return self._is_attached or job.idle_start_s is not None
+        )
 
     def _staged(self, pids: Sequence[int]) -> Staged:
         """Return the stage of a worker, which may be a wrapper around the processes that train."""

@@ -62,11 +62,13 @@ class Idleness(Struct, frozen=True, kw_only=True):
         stage: The earliest that one of them is in.
         late: Where they are. It names no rank if all of them wait for others.
         least_s: The user's `hang_timeout`, or 0.
+        has_limit: If False, the leader only measures how long this lasts.
     """
 
     stage: Stage
     late: Late
     least_s: float = 0.0
+    has_limit: bool = True
 
 
 class Standstill(Struct, frozen=True, kw_only=True):

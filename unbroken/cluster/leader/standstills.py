@@ -31,6 +31,8 @@ def limit_s(cause: Idleness, job: JobState, num_alarms: int) -> float:
 
     `num_alarms` counts the hangs in a row at this stage.
     """
+    if not cause.has_limit:
+        return math.inf
     if cause.stage == "exit":
         return IDLE_FLOOR_S if cause.late.rank > 0 else FIRST_RANK_EXIT_S
     # No peer can hold it up, and it may be serving its model.
