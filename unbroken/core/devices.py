@@ -71,6 +71,18 @@ class Devices(Struct, frozen=True):
         """Return the variables that make exactly these devices visible to a worker."""
         return dict.fromkeys((self.variable, *self.mirrors), ",".join((*self.names, *self.foreign)))
 
+    def sharing_defaults(self, given: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables that `given` lacks for two processes to use one device.
+
+        By default, HCCL listens on fixed ports of the NPU and of the host.
+        """
+        if _ASCEND not in (self.variable, *self.mirrors):
+            return {}
+        names = ["HCCL_NPU_SOCKET_PORT_RANGE"]
+        if "HCCL_IF_BASE_PORT" not in given:  # a range would override the user's ports
+            names.append("HCCL_HOST_SOCKET_PORT_RANGE")
+        return {name: "auto" for name in names if name not in given}
+
 
 def after_moves(
     names: tuple[str, ...], moves: Sequence[Move], launcher: str, *, has_fixed_order: bool = False

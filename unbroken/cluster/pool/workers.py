@@ -127,6 +127,8 @@ class WorkerPool:
         self._no_run = NoRunWarning(self.links, clock, say)
         self._events = Events(setup.config, setup.python, clock)
         self._exported: dict[str, str] = {}
+        if setup.hot_standbys is not None and setup.hot_standbys.count:
+            self._exported |= setup.devices.sharing_defaults(whole_environment())
         self._envs: dict[int, dict[str, str]] = {}
         self._share_devices()
 

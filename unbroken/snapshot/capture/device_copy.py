@@ -45,7 +45,10 @@ DeviceOutOfMemory = torch.OutOfMemoryError
 _stream_lock = threading.Lock()  # a torch.Stream cannot be entered by two threads at once
 ROW_WORDS = 16 << 10
 _ALLOCATION_BYTES = 512  # the least that torch's allocator gives out
-_PORTABLE = 1  # cudaHostRegisterPortable
+_PIN_FLAGS = {
+    "cuda": 1,  # cudaHostRegisterPortable
+    "npu": 0x10000000,  # ACL_HOST_REG_PINNED
+}
 _CAPTURE_MODE_RELAXED = 2
 
 
@@ -57,28 +60,42 @@ class PinningFailed(RuntimeError):
     """The driver has refused to page-lock host memory."""
 
 
-def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None:
+def pin(memory: memoryview, device: torch.device) -> Callable[[], object]:
     """Page-lock host memory.
 
-    Returns the call that undoes it, to be made before unmapping, or None if the device has no way
-    to pin it.
+    Returns the call that undoes it, to be made before unmapping.
 
     Raises:
-        PinningFailed: With the driver's error code.
+        PinningFailed: With the driver's error code, or if the device has no way to pin it.
     """
-    module = torch.get_device_module(device)
-    if not hasattr(module, "cudart"):
-        return None
-    runtime, address = module.cudart(), torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
+    address = torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
     with contextlib.ExitStack() as pinned:
-        for start, end in _chunks(address, len(memory)):
-            if code := int(runtime.cudaHostRegister(address + start, end - start, _PORTABLE)):
-                # This thread's next kernel launch reports and clears the error.
-                with contextlib.suppress(RuntimeError):
-                    torch.ones(1, device=device)
-                raise PinningFailed(f"cudaHostRegister returned error {code}")
-            pinned.callback(runtime.cudaHostUnregister, address + start)
+        try:
+            name, register, unregister = _pinning_calls(device)
+            for start, end in _chunks(address, len(memory)):
+                if code := int(register(address + start, end - start, _PIN_FLAGS[name])):
+                    # This thread's next kernel launch reports and clears the error.
+                    with contextlib.suppress(RuntimeError):
+                        torch.ones(1, device=device)
+                    raise PinningFailed(f"{name}HostRegister returned error {code}")
+                pinned.callback(unregister, address + start)
+        except RuntimeError as error:  # also from a build of torch_npu that lacks the calls
+            raise PinningFailed(str(error)) from error
         return pinned.pop_all().close
+
+
+def _pinning_calls(
+    device: torch.device,
+) -> tuple[str, Callable[[int, int, int], int], Callable[[int], int]]:
+    """Return the name of the device's runtime, and its calls that pin and release host memory."""
+    module = torch.get_device_module(device)
+    if hasattr(module, "npurt"):
+        runtime = module.npurt()
+        return "npu", runtime.npuHostRegister, runtime.npuHostUnregister
+    if hasattr(module, "cudart"):
+        runtime = module.cudart()
+        return "cuda", runtime.cudaHostRegister, runtime.cudaHostUnregister
+    raise PinningFailed(f"torch.{device.type} has neither cudart() nor npurt()")
 
 
 def copy_to_host(source: torch.Tensor, target: memoryview, *, non_blocking: bool = False) -> None:

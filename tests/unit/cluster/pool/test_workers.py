@@ -20,6 +20,7 @@ from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.torchrun import Assignment, variables
 from unbroken.cluster.pool.workers import Setup, WorkerPool
+from unbroken.core.devices import Devices
 from unbroken.core.ports import SystemClock
 from unbroken.worker.forkserver.server import Order
 
@@ -156,3 +157,35 @@ def test_an_expired_file_timer_is_an_event(tmp_path, monkeypatch):
 def test_an_unknown_event_handler_is_a_usage_error(tmp_path):
     with pytest.raises(UsageError, match="no handler is called 'scuba'"):
         parse(["--event-log-handler", "scuba", "-m", "train"], str(tmp_path))
+
+
+ASCEND = "ASCEND_RT_VISIBLE_DEVICES"
+PORTS = ("HCCL_HOST_SOCKET_PORT_RANGE", "HCCL_NPU_SOCKET_PORT_RANGE")
+
+
+@pytest.mark.parametrize(
+    ("variable", "has_standbys", "given", "expected"),
+    [
+        (ASCEND, True, {}, ["auto", "auto"]),
+        (ASCEND, True, {PORTS[1]: "9100-9199"}, ["auto", "9100-9199"]),
+        (ASCEND, True, {"HCCL_IF_BASE_PORT": "9000"}, [None, "auto"]),
+        (ASCEND, False, {}, [None, None]),
+        ("CUDA_VISIBLE_DEVICES", True, {}, [None, None]),
+    ],
+)
+def test_hccl_chooses_free_ports_beside_standbys(
+    monkeypatch, variable, has_standbys, given, expected
+):
+    """Checks only the variables. This was not run on an NPU."""
+    monkeypatch.setattr("unbroken.cluster.pool.workers.whole_environment", lambda: given)
+    setup = Setup(
+        config=LaunchConfig(1, 1, 1),
+        python=sys.executable,
+        argv=("script.py",),
+        links=mock.MagicMock(),
+        devices=Devices(variable, ("0",)),
+        hot_standbys=mock.Mock(count=int(has_standbys)),
+    )
+    assignment = mock.MagicMock(ranks=[0], round_variables=lambda *_: {})
+    [env] = WorkerPool(setup, SystemClock(), print).environments(assignment)
+    assert [env.get(name) for name in PORTS] == expected
