@@ -189,9 +189,9 @@ def test_I27_standbys_of_three_ranks_clear_a_table_only_as_workers(tmp_path, pla
         nodes = [
             cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", *flags(tmp_path), nodes=1)
         ]
-        standbys = waiting(cluster, nodes, 3, "hot standby before it changes")
+        standbys = set(map(inner_pid, waiting(cluster, nodes, 3, "hot standby before it changes")))
         (worker,) = titled(nodes, "(rank 1)")
-        assert owner_of_table(tmp_path) == worker
+        assert owner_of_table(tmp_path) == inner_pid(worker)
         os.kill(worker, signal.SIGKILL)
         (tmp_path / "hold-4").unlink()
         assert nodes[0].wait() == 0
