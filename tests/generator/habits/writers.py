@@ -274,6 +274,8 @@ habit(
     os.makedirs(f"{out}/partial", exist_ok=True)
     torch.save(model.state_dict(), f"{out}/partial/model.pt")
     os.rename(f"{out}/partial", f"{out}/step{step}")
+    assert not os.path.isfile(f"{out}/step{step}/complete")
+    Path(f"{out}/step{step}/complete").touch()
     """,
 )
 BEST = {

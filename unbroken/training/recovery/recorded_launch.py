@@ -110,10 +110,13 @@ class JobLogs:
             self._record.completed = completed
         if plan.source != "fresh":
             own = msgspec.msgpack.decode(saved, type=list[Length]) if saved else []
-            has_logs = self._record is not None and self._record.logs.has_any_to_resume
-            of_ranks = exchange.share((own, has_logs), tuple[list[Length], bool])
+            record = self._record
+            has_files = record is not None and (
+                record.logs.has_any_to_resume or record.repeats.has_saves
+            )
+            of_ranks = exchange.share((own, has_files), tuple[list[Length], bool])
             self._lengths = merged((lengths for lengths, _ in of_ranks), own)
-            self._needs_barriers = any(has_logs for _, has_logs in of_ranks[1:])
+            self._needs_barriers = any(has_files for _, has_files in of_ranks[1:])
 
     def state(self) -> bytes:
         record = self._record

@@ -107,7 +107,7 @@ class Logs:
             self._read(line.entry)
         self._own_earlier = {entry.path for entry in history.entries(Appended, rank=storage.rank)}
         self._rewritten = {entry.path: entry.step for entry in history.entries(Rewritten)}
-        self.tallies = Tallies(storage)
+        self.tallies = Tallies(storage, self._own_earlier)
         self._before_set_up: dict[str, tuple[int, int]] = {}
         """The size and the tally of each log when repeated code opened it."""
         self.unfollowed = _Log()

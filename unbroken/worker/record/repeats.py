@@ -6,6 +6,8 @@ may remove a checkpoint that is gone, or create a link that is there.
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 
 from unbroken.worker.record.entries import Output, Removed
@@ -20,6 +22,9 @@ from unbroken.worker.record.storage import Storage
 
 Moment = tuple[int, int]
 """A phase, and the number of finished steps."""
+
+MAX_LEFT_OVER = 1000
+"""Of the files in one lost save. Each costs a call on the file system."""
 
 
 class Repeats:
@@ -36,11 +41,20 @@ class Repeats:
         self._saves: dict[int, set[str]] = {}
         self.lost_saves: dict[str, int] = {}
         """The checkpoint folders of the lost steps, each with the step that makes it again."""
+        self.left_over: dict[str, tuple[int, int]] = {}
+        """The files in those folders, each with that step and its time of change."""
+
+    @property
+    def has_saves(self) -> bool:
+        """If so, no rank may save before all have called `resume`."""
+        earlier = self._outputs.earlier.values()
+        return any(one.phase and looks_like_checkpoint(one.path) for one in earlier)
 
     def created(self, path: str, step: int) -> bool:
         """Note a new path. Returns True if it is a lost save."""
         if looks_like_checkpoint(path):
             self._saves = {step: {*self.saves_after(step), path}}
+        self.left_over.pop(path, None)
         return self.lost_saves.pop(path, None) is not None
 
     def saves_after(self, step: int) -> set[str]:
@@ -56,6 +70,26 @@ class Repeats:
             is_lost = output.step >= step and path not in in_snapshot
             if is_lost and os.path.isdir(path) and os.listdir(path):
                 self.lost_saves[path] = output.step
+                self._list_left_over(path, output.step)
+
+    def _list_left_over(self, save: str, step: int) -> None:
+        paths = (os.path.join(folder, name) for folder, _, names in os.walk(save) for name in names)
+        for path in itertools.islice(paths, MAX_LEFT_OVER):
+            with contextlib.suppress(OSError):
+                self.left_over[path] = step, os.lstat(path).st_ctime_ns
+
+    def left_over_in(self, folder: str, step: int) -> list[str]:
+        """Return a folder's files in `left_over`, and forget those of past steps."""
+        self.left_over = {
+            path: one for path, one in self.left_over.copy().items() if one[0] >= step
+        }
+        return [path for path in list(self.left_over) if os.path.dirname(path) == folder]
+
+    def is_left_over(self, path: str, step: int) -> bool:
+        """Return True for a file of this step's lost save that no process has written again."""
+        with contextlib.suppress(OSError):
+            return self.left_over.get(path) == (step, os.lstat(path).st_ctime_ns)
+        return False
 
     def removed(self, path: str, moment: Moment) -> None:
         """Call after a removal, or after a rename for its source."""

@@ -69,9 +69,13 @@ class _Stored(Struct, array_like=True):
 
 
 class Tallies:
-    """The counts of one rank, which each start takes over from the one before."""
+    """The counts of one rank, which each start takes over from the one before.
 
-    def __init__(self, storage: Storage) -> None:
+    Args:
+        earlier: The logs that those starts have written.
+    """
+
+    def __init__(self, storage: Storage, earlier: set[str]) -> None:
         self._storage = storage
         self._pid = os.getpid()
         self._clock = SystemClock()
@@ -83,6 +87,8 @@ class Tallies:
         self._logs = self._stored.logs
         self._lagging = set() if self._stored.is_exact else set(self._logs)
         self._lagged_until_s = self._stored.time_s + LAG_SHARES * self._period_s
+        self._uncounted = set(filter(_is_in_folder, earlier - self._logs.keys()))
+        """The node was lost before it had shared their first counts."""
         self._announced: set[str] = set()
         self.expected: dict[str, bytearray] = {}
         """For each log, the rank's own rows that were not cut, and are due to come again."""
@@ -125,6 +131,9 @@ class Tallies:
         """Count anew after a cut."""
         self._lagging.discard(path)
         spans = self._logs[path].spans_within(0, size) if path in self._logs else []
+        if path in self._uncounted:
+            self._uncounted.remove(path)
+            spans = [(0, size)]
         self._logs[path] = Tally(size, min(floor, size), end=size, spans=spans)
         self._store()
 
@@ -174,8 +183,8 @@ class Tallies:
     def _catch_up(self, path: str) -> None:
         """Add the last writes of a lost node, if it was the file's only writer until then.
 
-        A table that several jobs share is often in the working directory, so nothing is assumed
-        there.
+        If the file has changed much later, its end may be another job's. That is not cut, but
+        compared with the repeated rows.
         """
         tally = self._logs.get(path)
         if tally is None or path not in self._lagging:
@@ -184,9 +193,10 @@ class Tallies:
             status = os.stat(path)
             self._lagging.discard(path)
             was_alone = tally.base + tally.num_bytes == tally.end
-            is_below = os.path.dirname(path) != os.getcwd()
-            if was_alone and is_below and status.st_mtime <= self._lagged_until_s:
-                tally.end = status.st_size
+            if not was_alone or not _is_in_folder(path):
+                return
+            tally.add_span(tally.end, status.st_size)
+            if status.st_mtime <= self._lagged_until_s:
                 tally.num_bytes = status.st_size - tally.base
 
     def _store(self) -> None:
@@ -224,3 +234,8 @@ class Tallies:
                 newest[rank] = stored
                 stored.is_exact |= is_private
         return newest
+
+
+def _is_in_folder(path: str) -> bool:
+    """A table that several jobs share is often in the working directory itself."""
+    return os.path.dirname(path) != os.getcwd()

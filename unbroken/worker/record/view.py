@@ -70,7 +70,7 @@ class View(ExitStack):
         is_needed = (
             bool(record.outputs.hidden or self.aliases or record.versions)
             or record.is_replaying
-            or bool(record.repeats.lost_saves)
+            or bool(record.repeats.lost_saves or record.repeats.left_over)
             or replays_inputs
             or record.process.is_standby
         )
@@ -113,6 +113,9 @@ class View(ExitStack):
         path = self.path_of(file)
         if record.repeats.lost_saves and bool(record.call(self._is_yet_to_be_saved, path)):
             raise absent(file)
+        may_be_left_over = path in record.repeats.left_over and not for_reading
+        if may_be_left_over and bool(record.call(self._is_left_over, path)):
+            raise absent(file)
         if record.is_replaying and record.outputs.is_cache(path) and not exists(path):
             record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
         if not (record.outputs.hidden or self.aliases or record.versions):
@@ -136,6 +139,11 @@ class View(ExitStack):
         if lost.get(path) != record.completed() or job_caller() is None:
             return False
         return path not in self._created_in_round()
+
+    def _is_left_over(self, path: str) -> bool:
+        record = self._record
+        is_jobs_step = not record.is_set_up() and job_caller() is not None
+        return is_jobs_step and record.repeats.is_left_over(path, record.completed())
 
     def _version_of(self, path: str) -> str:
         record = self._record
@@ -260,11 +268,10 @@ class View(ExitStack):
         folder = self.path_of("." if file is None else file)
         if self._is_yet_to_be_saved(folder) and os.path.isdir(folder):
             return set(os.listdir(folder))
-        if (
-            folder not in record.outputs.listed_folders
-            or not record.is_set_up()
-            or job_caller() is None
-        ):
+        if not record.is_set_up():
+            inside = record.repeats.left_over_in(folder, record.completed())
+            return set(map(os.path.basename, filter(self._is_left_over, inside)))
+        if folder not in record.outputs.listed_folders or job_caller() is None:
             return set()
         self._catch_up()
         if not record.outputs.hidden:

@@ -259,6 +259,17 @@ def rotates_folders(step):
         shutil.rmtree(f"step-{step - 2}")
 
 
+def marks_a_complete_save(step):
+    os.mkdir("partial")
+    Path("partial/weights").write_text("weights")
+    os.rename("partial", f"step-{step}")
+    os.makedirs(f"epoch-{step}/inner")
+    for marker in (Path(f"step-{step}/done"), Path(f"epoch-{step}/inner/done")):
+        assert not marker.is_file() and marker not in marker.parent.iterdir()
+        marker.touch()
+        assert marker.is_file() and marker in marker.parent.iterdir()
+
+
 def creates_exclusively(step):
     os.mkdir(f"empty-{step}")
     with open(f"{step}.pt", "x") as file:
@@ -271,7 +282,9 @@ def consumes_input(step):
     os.rename(f"input-{step}", f"used-{step}")
 
 
-@pytest.mark.parametrize("act", [rotates, rotates_folders, creates_exclusively, consumes_input])
+@pytest.mark.parametrize(
+    "act", [rotates, rotates_folders, marks_a_complete_save, creates_exclusively, consumes_input]
+)
 def test_a_repeated_step_succeeds_at_what_its_first_attempt_did(job, act, monkeypatch):
     for folder in ("plain", "../attached"):
         os.mkdir(folder)
@@ -426,6 +439,26 @@ def test_after_a_lost_node_only_rows_from_its_last_seconds_count_as_the_jobs(job
     with job.start(node="spare"):
         job.train(1)
     assert files() == {"out/rows": rows}
+
+
+@pytest.mark.parametrize("has_counts", [True, False])
+def test_rows_that_a_lost_node_has_not_counted_are_not_written_twice(job, has_counts):
+    shared = job.run / ".launch/train/000000.tallies"
+    with job.start():
+        os.mkdir("out")
+        job.train()
+        for step in job.steps(3):
+            append("out/rows", step)
+            if step == 2:
+                lagging = (job.record.process.private / shared.name).read_bytes()
+    shared.write_bytes(lagging if has_counts else b"")
+    append("out/rows", "of another job")
+    os.utime("out/rows", (0, os.path.getmtime("out/rows") + 60))
+    with job.start(node="spare"):
+        job.train(1)
+        for step in job.steps(4):
+            append("out/rows", step)
+    assert files() == {"out/rows": b"1\n2\n3\nof another job\n4\n"}
 
 
 def test_a_log_that_the_script_empties_and_keeps_open_is_cut_without_any_counts(job):
