@@ -34,11 +34,9 @@ def cluster_of(folder, text, **options):
 
 
 def marks(folder, name):
-    return [
-        mark
-        for mark in map(json.loads, (folder / "marks.jsonl").read_text().split("\n")[:-1])
-        if mark["name"] == name
-    ]
+    """A line that another host is appending reads as zeros."""
+    text = (folder / "marks.jsonl").read_text().replace("\0", "")
+    return [mark for mark in map(json.loads, text.split("\n")[:-1]) if mark["name"] == name]
 
 
 def require_unbroken(folder, reference_folder, processes):
