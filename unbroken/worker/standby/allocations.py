@@ -24,6 +24,8 @@ from unbroken.worker.standby.parking import Parking
 BUDGET_BYTES = 32 << 20
 """For the tensors of barriers and small broadcasts. Freed ones still count."""
 
+_storage_to: Any = torch._utils._to
+
 
 class AllocationLimit:
     """Covers the main thread and thread pools, in which transformers loads weights."""
@@ -41,21 +43,37 @@ class AllocationLimit:
             return submit(executor, self._run, functools.partial(task, *args, **kwargs))
 
         parking.after_set_up.enter_context(Patch(ThreadPoolExecutor, submit=submit_limited))
+        parking.after_set_up.enter_context(Patch(torch.storage, _to=self._move_storage))
         parking.after_set_up.callback(_Mode(self).leave)
 
     def admit(self, operator: Any, args: Any, kwargs: dict[str, Any]) -> None:
         """Return once there is room for the operator's results."""
-        devices = [one.device for one in tree_leaves(args) if isinstance(one, torch.Tensor)]
+        leaves = tree_leaves(args)
+        devices = [one.device for one in leaves if isinstance(one, torch.Tensor)]
+        devices = [one for one in leaves if isinstance(one, torch.device)] or devices
         if kwargs.get("device") is not None:
             devices = [torch.device(kwargs["device"])]
         device = next((one for one in devices if one.type == self._device_type), None)
         if device is None:
             return
-        self._num_bytes += _new_bytes(operator, args, kwargs)
+        # Under `inference_mode`, `to` arrives whole, and its schema calls the result a view.
+        is_moved = (
+            operator.overloadpacket is torch.ops.aten.to and args[0].device.type != device.type
+        )
+        self._reserve(device, _size(args[0]) if is_moved else _new_bytes(operator, args, kwargs))
+
+    def _move_storage(self, storage: Any, device: torch.device, *args: Any, **kwargs: Any) -> Any:
+        """`torch.load` allocates here, without an operator."""
+        if device.type == self._device_type and not self.parking.is_promoted.is_set():
+            self._reserve(device, storage.nbytes())
+        return _storage_to(storage, device, *args, **kwargs)
+
+    def _reserve(self, device: torch.device, num_bytes: int) -> None:
+        self.parking.free_device_share = functools.partial(_free_share, device)
+        self._num_bytes += num_bytes
         if self._num_bytes > BUDGET_BYTES:
             where = f"before its first large allocation on {device}"
             self.parking.wait(where, describe_memory(device))
-        self.parking.free_device_share = functools.partial(_free_share, device)
 
     def _run(self, task: Callable[[], Any]) -> Any:
         if self.parking.is_promoted.is_set():
@@ -90,7 +108,8 @@ class _Mode(TorchDispatchMode):
         return func(*args, **kwargs)
 
     def leave(self, *_: Any) -> None:
-        if _get_current_dispatch_mode() is self:
+        # The end of `inference_mode` restores the dispatch keys, which would then lack their mode.
+        if _get_current_dispatch_mode() is self and not torch.is_inference_mode_enabled():
             torch._C._pop_torch_dispatch_stack(None)
             if sys.getprofile() == self.leave:
                 sys.setprofile(None)
@@ -109,9 +128,13 @@ def _new_bytes(operator: Any, args: Any, kwargs: dict[str, Any]) -> int:
         if "device" in kwargs:
             kwargs["device"] = "meta"
         results = operator(*args, **kwargs)
+    return _size(results)
+
+
+def _size(tensors: Any) -> int:
     return sum(
         one.numel() * one.element_size()
-        for one in tree_leaves(results)
+        for one in tree_leaves(tensors)
         if isinstance(one, torch.Tensor)
     )
 

@@ -20,7 +20,14 @@ def in_a_pool():
         pool.submit(torch.empty(BUDGET_BYTES).to, "meta").result()
 
 
+def as_torch_load_does():
+    with pytest.raises(AssertionError, match="META"):  # only a real device takes a storage
+        torch.UntypedStorage(2 * BUDGET_BYTES).to(device=torch.device("meta"))
+
+
 ALLOCATIONS = {
+    "storage": as_torch_load_does,
+    "inference mode": torch.inference_mode()(lambda: torch.empty(BUDGET_BYTES).to("meta")),
     "to": lambda: torch.empty(BUDGET_BYTES).to("meta"),
     "factory": lambda: torch.zeros(BUDGET_BYTES, device="meta"),
     "many small": lambda: [torch.empty(1 << 18, device="meta") for _ in range(33)],
@@ -41,3 +48,12 @@ def test_a_standby_waits_at_its_first_large_allocation_and_then_runs_without_the
         assert len(standby.waited) == 1 and "allocation on meta" in standby.waited[0]
         torch.ones(1)
         assert torch._C._len_torch_dispatch_stack() == 0 and sys.getprofile() is None
+
+
+def test_a_standby_whose_first_allocation_is_large_does_not_report_an_empty_device(monkeypatch):
+    with standing_by() as standby:
+        shares = []
+        monkeypatch.setattr(standby, "wait", lambda *_: shares.append(standby.free_device_share()))
+        AllocationLimit(standby, "meta")
+        ALLOCATIONS["factory"]()
+    assert shares == [0.0]
