@@ -42,6 +42,9 @@ protected too.
 MIN_RESTARTS = 5
 """With a smaller `--max-restarts`, repeats could end a healthy job."""
 
+TOLERANCE = 0.01
+"""Values that differ by less, relatively, are taken for one result of nondeterministic kernels."""
+
 _MAX_VALUE = 3e38
 """Stands for an infinite norm, which JSON lacks.
 
@@ -58,6 +61,12 @@ class StepValues(Struct, frozen=True):
     num_samples: int
     loss: float | None
     norm: float | None
+
+    def is_close_to(self, other: StepValues | None) -> bool:
+        if other is None or self.batches != other.batches:
+            return False
+        pairs = (self.loss, other.loss), (self.norm, other.norm)
+        return all(math.isclose(now or 0.0, then or 0.0, rel_tol=TOLERANCE) for now, then in pairs)
 
 
 class Suspect(Struct, frozen=True, kw_only=True):
@@ -103,12 +112,16 @@ def judge_repeat(
     """
     if values.batches != first.values.batches or len(losses) != len(first.losses):
         return Verdict("inconclusive")
-    pairs = (values.loss, first.values.loss), (values.norm, first.values.norm)
-    if all(math.isclose(now or 0.0, then or 0.0, rel_tol=0.01) for now, then in pairs):
+    if values.is_close_to(first.values):
         return Verdict("data")
-    if has_spike or before not in (None, first.before):
+    if has_spike or not (before is None or before.is_close_to(first.before)):
         return Verdict("inconclusive")
-    changed = tuple(rank for rank, loss in enumerate(losses) if loss != first.losses[rank])
+    tolerance = 0.0 if before in (None, first.before) else TOLERANCE
+    changed = tuple(
+        rank
+        for rank, loss in enumerate(losses)
+        if not math.isclose(loss, first.losses[rank], rel_tol=tolerance)
+    )
     if values.loss is not None and len(changed) <= len(losses) / 2:
         return Verdict("hardware", changed)
     # Nothing was reproduced, so a random generator may be missing from the state.

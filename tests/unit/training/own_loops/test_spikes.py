@@ -195,7 +195,7 @@ def test_the_steps_that_steering_distrusts_are_computed_again(directory, monkeyp
         Checkpointer,
         "flags",
         lambda self, stop: replace(
-            flags(self, stop), distrusted=requests.pop(self.counters.step, 0)
+            flags(self, stop), distrusted=requests.pop(self._counters.step, 0)
         ),
     )
     assert restarted(directory, flips={8: 0.5}) == (train(), 1)
@@ -260,7 +260,8 @@ CALM = StepValues("a", 8, 1.0, 1.0)
             ("data", ()),
         ),
         (CALM, CALM, [1.0, 1.0, 1.0], ("hardware", (1,))),
-        (CALM, replace(CALM, norm=1.0001), [1.0, 1.0, 1.0], ("inconclusive", ())),
+        (CALM, replace(CALM, norm=1.0001), [1.0001, 1.0, 0.9999], ("hardware", (1,))),
+        (CALM, replace(CALM, norm=1.1), [1.0, 1.0, 1.0], ("inconclusive", ())),
         (CALM, None, [1.1, 0.9, 1.2], ("inconclusive", ())),
         (replace(CALM, batches="b"), CALM, [1.0, 1.0, 1.0], ("inconclusive", ())),
     ],
