@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -24,22 +25,14 @@ if TYPE_CHECKING:
 
 MAX_SAMPLES_SHOWN = 16
 
-FACTS = (
-    "steps",
-    "final_step",
-    "final_root",
-    "generations",
-    "world_sizes",
-    "steps_lost_total",
-    "num_checkpoints",
-    "num_skipped",
-    "num_rollbacks",
-    "fell_back",
-    "samples_exactly_once",
-    "losses_equal",
-    "state_root_equal",
-    "superseded_equal",
-)
+ANSWERS = {
+    "exact": "The run equals its reference bit for bit, up to step {step:,}.",
+    "sequence": "The run is intact up to step {step:,}, and each step counts once.",
+    "tolerance": "The run is intact up to step {step:,}, but has resumed from quantised weights.",
+    "inexact": "The run is intact up to step {step:,}, but a restart has changed its results.",
+    "approximate": "The run is intact up to step {step:,}, but some steps lack samples.",
+}
+_CHECK_RESULTS = {True: "yes", False: "no", None: "not checked"}
 
 
 def command(
@@ -79,6 +72,34 @@ def command(
     raise typer.Exit(0 if certificate.certified else 1)
 
 
+def _facts(certificate: Certificate) -> Table:
+    ranks = ", then ".join(f"{size:,}" for size, _ in groupby(certificate.world_sizes))
+    counts = {
+        "Steps": certificate.steps,
+        "Starts": certificate.generations,
+        "Repeated steps": certificate.steps_lost_total,
+        "Skipped steps": certificate.num_skipped,
+        "Rollbacks": certificate.num_rollbacks,
+        "Checkpoints": certificate.num_checkpoints,
+    }
+    checks = {
+        "Each sample in its step": certificate.samples_exactly_once,
+        "Repeated steps are equal": certificate.superseded_equal,
+        "Losses equal the reference": certificate.losses_equal,
+        "State equals the reference": certificate.state_root_equal,
+    }
+    table = Table(box=None, show_header=False)
+    table.add_row("Ranks", ranks)
+    for name, count in counts.items():
+        table.add_row(name, f"{count:,}")
+    for name, result in checks.items():
+        table.add_row(name, _CHECK_RESULTS[result])
+    if certificate.fell_back:
+        table.add_row("Damage", "an older checkpoint replaced a damaged one")
+    table.add_row("Hash of the state", certificate.final_root)
+    return table
+
+
 def _print(certificate: Certificate) -> None:
     from unbroken.checkpoint.certificate.certify import NO_STEPS
 
@@ -87,14 +108,11 @@ def _print(certificate: Certificate) -> None:
             f"The checkpoints up to step {certificate.final_step} are intact, but {NO_STEPS}."
         )
         return
-    table = Table(box=None, show_header=False)
-    for name in FACTS:
-        value = getattr(certificate, name)
-        table.add_row(
-            "recomputed steps equal" if name == "superseded_equal" else name.replace("_", " "),
-            "not checked" if value is None else str(value),
-        )
-    console().print(table)
+    if certificate.certified:
+        console().print(ANSWERS[certificate.grade].format(step=certificate.final_step))
+    else:
+        console().print("The run cannot be certified, because of the problems below.")
+    console().print(_facts(certificate))
     for branched in certificate.branches:
         console().print(
             f"lineage {branched.lineage}: from {branched.parent} at step {branched.step}, "
@@ -131,10 +149,7 @@ def _print(certificate: Certificate) -> None:
     for problem in certificate.problems:
         console().print(styled("problem", "red", f": {problem}"))
     if certificate.certified and certificate.grade == "sequence":
-        console().print(
-            "The history is intact. To test for the grade exact, pass --against with an "
-            "uninterrupted run."
-        )
+        console().print("To test for the grade exact, pass --against with an uninterrupted run.")
     if certificate.finished is False:
         planned = f" of {certificate.total_steps:,}" if certificate.total_steps else ""
         console().print(

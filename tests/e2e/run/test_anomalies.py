@@ -314,7 +314,7 @@ def test_the_certificate_says_to_people_what_was_skipped(directory: Path) -> Non
     result = CliRunner().invoke(app, ["certify", str(directory)], env={"COLUMNS": "200"})
     assert result.exit_code == 0
     assert "skipped: step 13: the gradient of w holds NaN" in result.output
-    assert re.search(r"num skipped +1\b.*num rollbacks +1\b", result.output, re.S)
+    assert re.search(r"Skipped steps +1\b.*Rollbacks +1\b", result.output, re.S)
 
 
 # -- what poison is --------------------------------------------------------------------------------

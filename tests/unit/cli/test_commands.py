@@ -223,7 +223,9 @@ def test_certify_without_a_reference_is_grade_sequence(run: Path) -> None:
     certificate = json_of("certify", run)
     assert (certificate["certified"], certificate["grade"]) == (True, "sequence")
     assert {"condemned", "problems", "world_sizes", "samples_exactly_once"} <= set(certificate)
-    assert "grade sequence" in unbroken("certify", run).stdout
+    text = unbroken("certify", run).stdout
+    assert text.startswith("The run is intact up to step") and "grade sequence" in text
+    assert not {"True", "False"} & set(text.split())
 
 
 def test_certify_against_a_reference_is_grade_exact(run: Path, reference: Path) -> None:
@@ -239,7 +241,7 @@ def test_certify_of_a_changed_byte_is_exit_1(run: Path, reference: Path) -> None
     assert certificate["certified"] is False
     assert any(pack.name in problem for problem in certificate["problems"])
     done = unbroken("certify", run, code=1)
-    assert "not certified" in done.stdout
+    assert done.stdout.startswith("The run cannot be certified") and "not certified" in done.stdout
     assert pack.name in done.stdout
 
 
