@@ -17,7 +17,7 @@ from unbroken.core.attachment import attachment_in_force
 
 SHARED = [
     *(
-        f"training.own_loop:OwnLoop.{name}"
+        f"training.own_loops.own_loop:OwnLoop.{name}"
         for name in ("_step", "_record", "_applied", "_require_open")
     ),
     *(
@@ -44,12 +44,12 @@ OWN = {
     "trainer": [
         "integrations.huggingface.loop:TrainerLoop.stepped",
         "integrations.adapter:digest_later",
-        "training.own_loop:OwnLoop.unit",
+        "training.own_loops.own_loop:OwnLoop.unit",
     ],
     "lightning": [
         "integrations.lightning:_updates",
         "integrations.adapter:digest_later",
-        "training.own_loop:OwnLoop.computing",
+        "training.own_loops.own_loop:OwnLoop.computing",
     ],
 }
 
