@@ -59,6 +59,8 @@ def row(index):
 
 
 class Net(torch.nn.Module):
+    must_stay_sharded = False
+
     def __init__(self, note, *, counts_tokens=False):
         super().__init__()
         self.layers = torch.nn.Sequential(torch.nn.Embedding(200, 4), torch.nn.Linear(4, 7))
@@ -67,6 +69,8 @@ class Net(torch.nn.Module):
 
     def forward(self, input_ids, labels, num_items_in_batch=None):
         self.note(input_ids[:, 0].tolist())
+        if self.must_stay_sharded:
+            assert all(one.grad is None for one in self.parameters()), "unsharded gradients"
         logits = self.layers(input_ids)
         total = torch.nn.functional.cross_entropy(
             logits.flatten(0, 1), labels.flatten(), reduction="sum"
@@ -106,10 +110,11 @@ def with_trainer(folder, setup, batch, note, options):
         }
     if "by_length" in setup:
         more["train_sampling_strategy"] = "group_by_length"
+    accumulation = 1 if "unaccumulated" in setup else 2
     arguments = hf.TrainingArguments(
         f"{folder}.out",
         per_device_train_batch_size=batch,
-        gradient_accumulation_steps=2,
+        gradient_accumulation_steps=accumulation,
         num_train_epochs=EPOCHS,
         learning_rate=0.3,
         optim="sgd",
@@ -124,11 +129,12 @@ def with_trainer(folder, setup, batch, note, options):
         **more,
     )
     net = Net(lambda ids: note(trainer.state.global_step, ids), counts_tokens="tokens" in setup)
+    net.must_stay_sharded = "unaccumulated" in setup
     callbacks = [huggingface.UnbrokenCallback(folder, **options)] if options else []
     data = Stream() if "stream" in setup else list(map(row, range(SIZE)))
     trainer = hf.Trainer(net, arguments, train_dataset=data, callbacks=callbacks)
     trainer.train()
-    assert arguments.gradient_accumulation_steps == 2
+    assert arguments.gradient_accumulation_steps == accumulation
     return net, [
         entry[name]
         for entry in trainer.state.log_history[:-1]

@@ -64,6 +64,7 @@ def assert_same_training(found, expected):
     [
         ("trainer zero3 tokens", "4:2 3:7 4:0"),
         ("trainer fsdp2", "2:3 3:0"),
+        ("trainer fsdp2 unaccumulated", "3:3 2:0"),
         ("trainer own_tokens by_length", "2:3 1:5 3:0"),
         ("trainer tokens", "1:3 3:0"),
         ("trainer stream", "3:3 2:6 3:0"),

@@ -205,6 +205,11 @@ class TrainerBatch:
         self._patches.enter_context(
             Patch(trainer.args, gradient_accumulation_steps=kept.accumulation)
         )
+        if kept.plan.accumulation == 1 and _can_accumulate_shards(accelerator):
+            # Under `no_sync`, each rank would hold all gradients, for which the plan has no room.
+            state = accelerator.gradient_state
+            options = state.plugin_kwargs | {"sync_each_batch": True}
+            self._patches.enter_context(Patch(state, plugin_kwargs=options))
         if not trainer.is_deepspeed_enabled:
             return
         config = accelerator.state.deepspeed_plugin.hf_ds_config
@@ -220,6 +225,12 @@ class TrainerBatch:
         config.mismatches = [
             text for text in config.mismatches if "ds train_batch_size=" not in text
         ]
+
+
+def _can_accumulate_shards(accelerator: Any) -> bool:
+    """With CPU offloading, FSDP1 replaces a reduced gradient instead of adding to it."""
+    plugin = getattr(accelerator.state, "fsdp_plugin", None)
+    return plugin is not None and not getattr(plugin.cpu_offload, "offload_params", False)
 
 
 class _Drawn:
