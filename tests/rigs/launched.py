@@ -32,7 +32,7 @@ def mark(name, **facts):
         f.write(line + "\\n")
 def marks(name):
     with open(os.path.join(FOLDER, "marks.jsonl")) as f:
-        return [m for m in map(json.loads, f.read().replace("\\0", "").split("\\n")[:-1]) if m["name"] == name]
+        return [m for m in map(json.loads, f) if m["name"] == name]
 def wait_for(condition, seconds=60):
     wait_until(condition, "the toy script's condition", seconds)
 mark("start")

@@ -27,16 +27,30 @@ def before(step):
 """
 
 
+MARK_BY_HOST = """
+import pathlib
+def mark(name, **facts):
+    with open(os.path.join(FOLDER, f"marks-{os.uname().nodename}.jsonl"), "a") as file:
+        file.write(json.dumps(dict(facts, name=name, rank=RANK, pid=os.getpid())) + "\\n")
+def marks(name):
+    texts = [path.read_text() for path in pathlib.Path(FOLDER).glob("marks-*")]
+    lines = [line for text in texts for line in text.partition("\\0")[0].split("\\n")[:-1]]
+    return [mark for mark in map(json.loads, lines) if mark["name"] == name]
+mark("start")
+"""
+"""On a network file system, the appends of several hosts to one file are not read whole."""
+
+
 def cluster_of(folder, text, **options):
-    (folder / "toy.py").write_text(MARK + text)
-    (folder / "marks.jsonl").touch()
+    (folder / "toy.py").write_text(MARK + MARK_BY_HOST + text)
     return Cluster(folder, [folder / "toy.py"], workers=1, **options)
 
 
 def marks(folder, name):
-    """A line that another host is appending reads as zeros."""
-    text = (folder / "marks.jsonl").read_text().replace("\0", "")
-    return [mark for mark in map(json.loads, text.split("\n")[:-1]) if mark["name"] == name]
+    """A line that is on its way reads as zeros."""
+    texts = [path.read_text() for path in folder.glob("marks-*")]
+    lines = [line for text in texts for line in text.partition("\0")[0].split("\n")[:-1]]
+    return [mark for mark in map(json.loads, lines) if mark["name"] == name]
 
 
 def require_unbroken(folder, reference_folder, processes):
