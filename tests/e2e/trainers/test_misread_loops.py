@@ -53,7 +53,9 @@ def test_a_communication_hook_keeps_its_state(tmp_path, hook):
     job = Job(tmp_path / "job", command, attach=["--loops"], kills="step:11:1").finish()
     assert weights(job) == weights(Job(tmp_path / "plain", command).finish())
     assert job.outcome["restarts"] == 1 and job.steps().count(1) == 1
-    assert "WARNING" not in job.errors
+    warnings = [line for line in job.errors.splitlines() if "WARNING" in line]
+    # Under local SGD the ranks' weights do differ, which a snapshot between two averages shows.
+    assert all(hook == "local" and "rank saves its own" in line for line in warnings), warnings
 
 
 @pytest.mark.parametrize(("state", "files"), [("seen", []), ("hidden", ["out/log.txt"])])
