@@ -358,7 +358,7 @@ def test_I8_I13_a_killed_rank_leaves_no_trace_in_the_bits(kind: str, tmp_path: P
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(3600)  # each test inside has its own limit
 @pytest.mark.skipif(bool(ACCELERATORS), reason="there is a real device")
 def test_a_foreign_device_does_all_of_this(tmp_path: Path) -> None:
     """Run all device tests again, in a process that finds the stand-in as it would find a vendor's

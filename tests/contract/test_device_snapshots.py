@@ -347,3 +347,20 @@ def test_a_stream_that_is_no_context_manager_as_in_torch_2_6_can_be_entered(devi
     monkeypatch.setattr(torch.accelerator, "set_stream", entered.append)
     with device_copy.beside_training(device):
         assert entered == [old]
+
+
+def test_a_trailing_copy_leaves_the_copy_engine_to_training_in_between(
+    device, directory, monkeypatch
+):
+    if device.type != "standin":
+        pytest.skip("only the stand-in shows its copy engine")
+    monkeypatch.setattr(device_copy, "BURST_BYTES", 32 << 10)
+    bursts = {}
+
+    def after(job, step):
+        bursts[step] = torch.ops.standin.take_burst()
+
+    assert trailed_job.train(directory, device=device, after=after, rescue=True)[
+        1
+    ] == trailed_job.plain(device)
+    assert 0 < bursts[trailed_job.STEPS - 1] <= device_copy.BURST_BYTES, bursts

@@ -150,6 +150,8 @@ class Coordinator(NodeAgent):
         facts: dict[str, Any] = {}
         if self._shortages:
             facts["shortages"] = list(self._shortages.values())
+        if (wear := self._folder.space.wear) is not None:
+            facts["wear"] = to_builtins(wear)
         if self._board.waiting is not None:
             facts["board"] = to_builtins(self._board)
         return facts

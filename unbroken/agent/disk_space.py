@@ -7,6 +7,8 @@ import os
 from collections import deque
 from collections.abc import Mapping
 
+from unbroken.core.wear import Wear
+
 RESERVED_CHECKPOINTS = 2
 """Room for the script's next checkpoint and for ours."""
 
@@ -18,6 +20,8 @@ _EXT4_OWN_BLOCKS = 4096
 
 BALLAST_BYTES = 64 << 10
 """Deleting a checkpoint begins with a log entry, which needs space."""
+
+WEAR_PERIOD_S = 120.0
 
 
 def usable_bytes(directory: str) -> float:
@@ -45,16 +49,20 @@ class DiskSpace:
 
     Attributes:
         is_over_quota: A write has hit a quota, which the free space does not show.
+        wear: Measured over the last period of at least `WEAR_PERIOD_S`.
     """
 
     def __init__(self, directory: str) -> None:
         self.is_over_quota = False
+        self.wear: Wear | None = None
+        self._period_began_s: float | None = None
+        self._period_bytes = 0
         self._directory = directory
         self._packs: Mapping[str, int] = {}
         self._written_bytes: deque[int] = deque([0], maxlen=8)
         self._ballast: int | None = None
 
-    def committed(self, step: int, packs: Mapping[str, int]) -> None:
+    def committed(self, step: int, packs: Mapping[str, int], now_s: float = 0.0) -> None:
         """Learn what a checkpoint takes, from the sizes of the packs that its generation has
         written for it.
         """
@@ -62,6 +70,7 @@ class DiskSpace:
             self._written_bytes.append(
                 sum(size for path, size in packs.items() if path not in self._packs)
             )
+        self._measure_wear(now_s)
         self._packs = packs
         self._take_ballast()
 
@@ -81,6 +90,16 @@ class DiskSpace:
         self._ballast = None
         if ballast is not None:
             os.close(ballast)
+
+    def _measure_wear(self, now_s: float) -> None:
+        if self._period_began_s is None:
+            self._period_began_s = now_s
+            return
+        self._period_bytes += self._written_bytes[-1]
+        if now_s - self._period_began_s >= WEAR_PERIOD_S:
+            self.wear = Wear.of(self._directory, self._period_bytes, now_s - self._period_began_s)
+            self._period_began_s = now_s
+            self._period_bytes = 0
 
     def _take_ballast(self) -> None:
         if self._ballast is None:

@@ -245,7 +245,7 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
         for path, size in receipt.packs.items()
         if paths.origin_of(path) == origin
     }
-    folder.space.committed(cut.step, packs)
+    folder.space.committed(cut.step, packs, folder.clock.monotonic())
     for text in (report.altered for report in written if report.altered):
         _note(job, MEMORY_ALTERED, text)
         print(f"memory altered: {text}", flush=True)

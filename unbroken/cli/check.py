@@ -18,7 +18,8 @@ ADVICE = {
         "UNBROKEN_VARIABLES or extras=, or add them to the state that the script saves."
     ),
     "nondeterministic": (
-        "Two resumes from one checkpoint differ too. Call "
+        "Two resumes from one checkpoint differ too, and no lost state stands out from that noise. "
+        "This is usual on GPUs. For equal bits, call "
         "torch.use_deterministic_algorithms(True), and seed every generator, including the one "
         "that builds or splits the dataset."
     ),

@@ -268,6 +268,8 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
             ]
         )
     planning.print_rows(rows)
+    if status.wear is not None:
+        out.print(f"Checkpoints write {status.wear}.")
 
 
 def _print_concerns(status: Status) -> None:

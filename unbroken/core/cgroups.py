@@ -73,6 +73,12 @@ def oom_kills(root: str = ROOT, membership: str = MEMBERSHIP, vmstat: str = "/pr
     return _field(vmstat, "oom_kill")
 
 
+def is_killed_whole(root: str = ROOT, membership: str = MEMBERSHIP) -> bool:
+    """Return True if the OOM killer ends all processes of the container, as on Kubernetes."""
+    folders = _upwards(*_groups(root, membership)["memory"])
+    return any(_number(os.path.join(folder, "memory.oom.group")) for folder in folders)
+
+
 def _groups(root: str, membership: str) -> dict[str, tuple[str, str]]:
     """Return the mount point and group path of each controller."""
     mine = {name: (root, "/") for name in ("memory", "cpu", "pids")}

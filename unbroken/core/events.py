@@ -265,6 +265,8 @@ SPIKE = EventType[Open]("spike")
 ROLLBACK = EventType[Rollback]("rollback")
 DIVERGED = EventType[Reason]("diverged")
 """A resume is not exact. The reason has the phrase of `core.inexact`."""
+ROUNDED = EventType[Nothing]("rounded")
+"""The first recomputed step that differs, but no more than nondeterministic kernels explain."""
 CORRUPTION = EventType[Open]("corruption")
 """The fields of `core.corruption.Corruption`."""
 CORRUPTION_TRACED = EventType[Open]("corruption_traced")

@@ -49,8 +49,12 @@ class OptionalPart:
     def call(self, action: Callable[[], T]) -> T | None:
         """Return the result of `action`, or None if the part is off or goes off."""
         if not self.is_off:
-            with self.guard():
+            # A step makes dozens of these calls, and the guard would be most of their cost.
+            try:
                 return action()
+            except BaseException:
+                with self.guard():
+                    raise
         return None
 
     @contextlib.contextmanager

@@ -51,7 +51,7 @@ from unbroken.integrations.versions import check_version, require_attributes
 from unbroken.state.engine import Engine
 from unbroken.state.stages import Stages, undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
-from unbroken.training.own_loops.batch_digest import PendingDigest, digest_later
+from unbroken.training.own_loops.batch_digest import PendingDigest, digest_later, thinned
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData
@@ -685,7 +685,8 @@ class Adapter:
             self.resume_order.remember()
 
     def _record_batch(self, batch: Any, samples: int | None) -> None:
-        self._digest = digest_later(batch)
+        most = self.own_loop.state.digest_elements
+        self._digest = digest_later(batch if most is None else thinned(batch, most))
         self._samples = num_samples(batch) if samples is None else samples
         self.own_loop.computing()
 

@@ -20,6 +20,7 @@ from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord, Generation
 from unbroken.core.scheduler_job import stop_in_words
 from unbroken.core.unprotected import Unprotected
+from unbroken.core.wear import Wear
 from unbroken.diagnosis.causes import Surrender, parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.planner.board import current, read_board
@@ -65,6 +66,7 @@ class Status(Struct, frozen=True, kw_only=True):
         excluded: The moves that have left a device or node out of the job.
         shortages: What was given back to a job that is short of memory or disk space, and what
             protection remains.
+        wear: What a live job's checkpoints have lately written, scaled to a day.
     """
 
     state: State
@@ -90,6 +92,7 @@ class Status(Struct, frozen=True, kw_only=True):
     waiting: Waiting | None = None
     excluded: tuple[Move, ...] = ()
     shortages: tuple[str, ...] = ()
+    wear: Wear | None = None
 
     @property
     def nearest_tier(self) -> TierStatus | None:
@@ -117,6 +120,7 @@ class _Progress(Struct):
     lag: Lag | None = None
     stepped_s: float | None = None
     shortages: tuple[str, ...] = ()
+    wear: Wear | None = None
     late: Late | None = None
 
 
@@ -290,6 +294,7 @@ def _read_run(
         late=progress.late if state in ("running", "recovering") else None,
         gave_up=gave_up,
         shortages=progress.shortages,
+        wear=progress.wear,
         finished=state == "stopped" and has_finished,
         job=_job(events.get(START.name)),
         stop_cause=str(events[STOPPED.name].facts.get("cause", ""))

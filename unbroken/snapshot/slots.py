@@ -18,7 +18,7 @@ import mmap
 import os
 import struct
 from collections.abc import Callable, Sequence
-from typing import Literal, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 
 import msgspec
 from blake3 import blake3
@@ -108,6 +108,35 @@ def slot_bytes(index: SlotIndex) -> int:
     return _data_offset(
         len(msgspec.json.encode(index)) + _STEP_DIGITS_BYTES, len(index.pieces)
     ) + _align(_data_bytes(index))
+
+
+class Contents:
+    """What follows from an index's pieces alone. Most snapshots have the same as the last.
+
+    Attributes:
+        spans: Where each stored piece lies in the data area.
+    """
+
+    _newest: ClassVar[Contents | None] = None
+
+    def __init__(self, index: SlotIndex) -> None:
+        self._placed = index.pieces
+        self.pieces = [one.piece for one in index.pieces]
+        self.encoded = msgspec.Raw(msgspec.json.encode(index.pieces))
+        self.data_bytes = _data_bytes(index)
+        self.spans = {
+            one.piece: slice(one.offset, one.offset + one.size_bytes)
+            for one in index.pieces
+            if one.is_stored
+        }
+
+    @classmethod
+    def of(cls, index: SlotIndex) -> Contents:
+        """Safe in any thread."""
+        contents = cls._newest
+        if contents is None or contents._placed is not index.pieces:
+            contents = cls._newest = cls(index)
+        return contents
 
 
 class Slot:
@@ -254,12 +283,14 @@ class Slot:
         """Mark the slot WRITING, write header and index, and return the writable data area.
 
         The slot must come from `pick` or never have been READY (I4). The hold word may briefly be
-        set by an agent that then sees WRITING and backs off. Takes about 1 ms per 1,000 pieces.
+        set by an agent that then sees WRITING and backs off.
         Raises ValueError if the slot is too small.
         """
         assert not self.is_ready, "begin on a READY slot: let pick() choose the slot"
-        encoded = msgspec.json.encode(index)
-        data_offset, data_bytes = _data_offset(len(encoded), len(index.pieces)), _data_bytes(index)
+        contents = Contents.of(index)
+        encoded = msgspec.json.encode(msgspec.structs.replace(index, pieces=contents.encoded))
+        data_offset = _data_offset(len(encoded), len(index.pieces))
+        data_bytes = contents.data_bytes
         if data_offset + data_bytes > self.size_bytes:
             raise ValueError(
                 f"slot of {self.size_bytes} bytes is too small for {data_offset + data_bytes}: "

@@ -103,8 +103,8 @@ def kernel_settings(device: torch.device) -> dict[str, Any]:
 
 
 def nondeterminism(device: torch.device, models: Iterable[torch.nn.Module] = ()) -> tuple[str, ...]:
-    """Return a message for each setting that lets an accelerator compute different bits from the
-    same inputs.
+    """Return one message if any setting lets an accelerator compute different bits from the same
+    inputs, and otherwise none.
     """
     if device.type == "cpu":
         return ()
@@ -122,10 +122,14 @@ def nondeterminism(device: torch.device, models: Iterable[torch.nn.Module] = ())
         remedies.append("set torch.backends.cudnn.benchmark = False")
     for model in models:
         remedies += filter(None, map(_attention_remedy, model.modules()))
-    return tuple(
-        f"Kernels on {device.type} may be nondeterministic. For bit-identical resumes, {one}."
-        for one in dict.fromkeys(remedies)
+    if not remedies:
+        return ()
+    message = (
+        f"Kernels on {device.type} may be nondeterministic. A restart still restores the state "
+        "exactly, continues with the same data and applies each step once. For bit-identical "
+        f"results too, {', and '.join(dict.fromkeys(remedies))}."
     )
+    return (message,)
 
 
 def _attention_remedy(module: torch.nn.Module) -> str:

@@ -10,6 +10,7 @@ CPU and the run's device. Other generators must be passed in `extras`.
 from __future__ import annotations
 
 import random
+from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -100,7 +101,7 @@ class RngState:
         state: dict[str, Any] = {
             "python": {
                 "version": version,
-                "words": np.array(words, dtype=np.uint32),
+                "words": np.frombuffer(array("I", words), np.uint32),
                 "gauss": gauss,
             },
             "numpy": {

@@ -2,7 +2,7 @@
 
 The script trains in a scratch folder, which is copied half-way. New processes resume from the copy.
 If they end elsewhere, a second resume from the same copy tells lost state, which gives the same
-wrong result twice, from nondeterminism, which does not.
+wrong result twice, from nondeterminism, which does not. `check_noise.py` handles a job with both.
 
 An attached program is resumed with its launch record, among the files that the uninterrupted run
 has left, as after a failure in its last step. It must then leave the same files.
@@ -35,6 +35,7 @@ from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.check_files import Contents, different_files, read_contents
+from unbroken.training.check_noise import beyond_noise
 from unbroken.training.own_loops.held.trial import first_held_difference
 from unbroken.worker.attach.trial_files import ChangedFiles
 
@@ -150,11 +151,14 @@ class _Trials:
         # The later point comes first, because a resume rewrites the logs from its step on.
         later = [step for step in self._course.points if step < self._last][-1:]
         contents = self._contents()
+        noisy = None
         for step in (*later, middle):
             result = self._judge(step, contents)
-            if result.verdict != "exact":
-                break
-        return result
+            if result.verdict == "lost-state":
+                return result
+            if result.verdict == "nondeterministic":
+                noisy = result
+        return noisy or result
 
     def _train_whole(self) -> None:
         whole = self._whole
@@ -189,7 +193,11 @@ class _Trials:
         self._say("the results differ: resuming once more, to tell lost state from nondeterminism")
         second = self._resume(middle)
         if self._compare(first, second)[0] is not None:
-            return replace(result, verdict="nondeterministic")
+            folders = (_path(trial, self._folder) for trial in (whole, first, second))
+            lost_step, parts = beyond_noise(*folders, middle=middle)
+            if lost_step is None:
+                return replace(result, verdict="nondeterministic")
+            return replace(result, verdict="lost-state", step=lost_step, variables=parts)
         files = different_files(expected, contents, self._contents())[:MAX_NAMED]
         if step is None and not files:
             return result

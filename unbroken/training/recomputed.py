@@ -1,6 +1,8 @@
 """Compare the steps that a restart recomputes with the journal.
 
-A difference means lost state or nondeterministic kernels.
+With deterministic kernels, any difference means lost state. With others, the batches must still be
+equal. So must the random generators, and the losses must be close, until rounding has had time to
+grow.
 """
 
 from __future__ import annotations
@@ -8,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Sequence
 
+from unbroken.core.codec.losses import from_bits
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.events import ROLLBACK
 from unbroken.core.inexact import INEXACT_RESUME
@@ -15,6 +18,7 @@ from unbroken.core.messages import Plan
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import EventRecord, StepRecord
+from unbroken.core.rounding import FORWARD_TOLERANCE, TOLERANCE, are_close
 from unbroken.store.logs.journal import read_ends
 from unbroken.training.progress import Applied
 
@@ -23,7 +27,11 @@ POLL_S = 0.2
 MAX_READS = 4
 """By `compare`, which reads at most once per step."""
 
+CLOSE_STEPS = 3
+
 _PART_DIGITS = 8
+_UNROUNDED_PARTS = 2
+"""The first parts of a `PartedDigest` are the batch and the random generators."""
 
 
 class PartedDigest(str):
@@ -55,9 +63,19 @@ class RecomputedSteps:
     as its last MiB of journal goes.
 
     The agent writes that journal in the background, so its end may arrive only after the restart.
+
+    Args:
+        may_round: The kernels may be nondeterministic.
+
+    Attributes:
+        rounded_step: The first step that has differed by rounding alone, or 0.
     """
 
-    def __init__(self, tier: Tier, lineage: str, plan: Plan, clock: Clock) -> None:
+    def __init__(
+        self, tier: Tier, lineage: str, plan: Plan, clock: Clock, *, may_round: bool = False
+    ) -> None:
+        self.rounded_step = 0
+        self._may_round = may_round
         self._tier = tier
         self._lineage = lineage
         self._plan = plan
@@ -110,9 +128,17 @@ class RecomputedSteps:
         before = self._before.pop(step, None)
         if before is None:
             return ""
-        differing = _differing(fold_digests(before.units), fold_digests(applied.units), parts)
+        units = fold_digests(before.units), fold_digests(applied.units)
+        differing = _differing(*units, parts)
         if not differing and (before.loss, before.status) == (applied.loss_bits, applied.status):
             return ""
+        if self._may_round and before.status == applied.status:
+            number = step - self._plan.step
+            exact_parts = parts and parts[: _UNROUNDED_PARTS if number <= CLOSE_STEPS else 1]
+            differing = _differing(*units, exact_parts)
+            if not differing and _is_loss_close(before.loss, applied.loss_bits, number):
+                self.rounded_step = self.rounded_step or step
+                return ""
         self._before = {}
         self._is_complete = True
         if before.status != applied.status:  # an anomaly rule has skipped one of them
@@ -120,6 +146,14 @@ class RecomputedSteps:
         return (
             f"{INEXACT_RESUME}: step {step} was recomputed with a different {differing or 'loss'}"
         )
+
+
+def _is_loss_close(before: str, now: str, number: int) -> bool:
+    """`number` counts the recomputed steps from 1."""
+    if before == now or number > CLOSE_STEPS:
+        return True
+    tolerance = FORWARD_TOLERANCE if number == 1 else TOLERANCE
+    return are_close(from_bits(before), from_bits(now), tolerance)
 
 
 def _differing(before: Sequence[str], now: Sequence[str], parts: Sequence[str] | None) -> str:

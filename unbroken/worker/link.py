@@ -153,6 +153,13 @@ class Fits(Struct, frozen=True, tag=True):
     is_required: bool = False
 
 
+class Occupied(Struct, frozen=True, tag=True):
+    """How much of a worker's accelerator is free, or None until it has made a step."""
+
+    rank: int
+    free_share: float | None
+
+
 class Parked(Struct, frozen=True, tag=True):
     """A hot standby has begun to wait."""
 
@@ -233,6 +240,7 @@ Request = (
     | Skippable
     | Stepped
     | Paced
+    | Occupied
     | Parked
     | Report
     | Joined

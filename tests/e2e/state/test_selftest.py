@@ -60,11 +60,18 @@ def selftest(folder, path, *flags):
 
 @pytest.mark.parametrize(
     ("job", "packages"),
-    [("ddp", ""), ("fsdp2", ""), ("zero3", "deepspeed"), ("qlora", "peft bitsandbytes")],
+    [
+        ("ddp", ""),
+        ("fsdp2", ""),
+        ("bf16", ""),
+        ("zero3", "deepspeed"),
+        ("qlora", "peft bitsandbytes"),
+    ],
 )
 def test_I13_I19_a_killed_job_has_the_plain_bits(job, packages, tmp_path):
     code, result = selftest(tmp_path, os.pathsep.join(map(engine, packages.split())), "--job", job)
-    assert (code, result["verdict"]) == (0, "exact"), result["detail"]
+    verdicts = ("exact", "close") if job == "bf16" and DEVICE != "cpu" else ("exact",)
+    assert code == 0 and result["verdict"] in verdicts, result["detail"]
     assert result["restart_s"] > 0 and not list(tmp_path.iterdir())
 
 

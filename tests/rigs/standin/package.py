@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -12,7 +13,7 @@ import torch.distributed as dist
 
 from .collectives import BUFFER_BYTES, Collectives, connected
 
-TOTAL_BYTES = 80 << 30
+TOTAL_BYTES = int(os.environ.get("STANDIN_MEMORY_BYTES", 80 << 30))
 
 
 class Module(ModuleType):
@@ -95,6 +96,8 @@ class Module(ModuleType):
 def load() -> None:
     """What torch calls when it is imported: "standin" is a kind of device from then on."""
     torch.ops.load_library(str(Path(__file__).with_name("standin.so")))
+    torch.ops.standin.set_limit(TOTAL_BYTES)
+    torch.ops.standin.set_noise(float(os.environ.get("STANDIN_NOISE", "0")))
     torch.utils.rename_privateuse1_backend("standin")
     torch._register_device_module("standin", Module("standin"))
     dist.Backend.register_backend("standin_gloo", Collectives, devices=["standin"])

@@ -6,6 +6,8 @@
 // - After `fail`, every kernel, copy, wait and query raises that error, as after an assertion or an ECC error.
 // - Beside a hung kernel, other threads get neither memory nor a stream, and the default stream never finishes. CUDA might block instead.
 // - Kernels refuse host tensors. New memory holds garbage. A norm depends on the tensor's alignment.
+// - One copy engine serves a stream's consecutive copies to the host without a break. The longest such burst on a side stream is counted.
+// - `set_limit` bounds the memory of this process. After `set_noise`, backward kernels never repeat their last bits.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/LegacyTypeDispatch.h>
@@ -26,6 +28,7 @@
 #include <deque>
 #include <map>
 #include <mutex>
+#include <random>
 #include <thread>
 
 #include "timeline.h"
@@ -39,6 +42,8 @@ thread_local c10::DeviceIndex current_device = 0;
 thread_local std::array<c10::StreamId, NUM_DEVICES> current_stream{};
 std::atomic<bool> is_used{false};
 std::atomic<int64_t> num_waits{0}, pinned_bytes{0}, unpinned_bytes{0};
+std::atomic<int64_t> burst_bytes{0}, limit_bytes{INT64_MAX};
+std::atomic<double> noise{0};
 Timeline& timeline = *new Timeline;  // never destroyed: tensors are freed until the process ends
 
 std::string sticky_error;
@@ -64,10 +69,15 @@ void touch(const at::Tensor& tensor, bool writes, const std::string& what) {
 
 // Memory
 
+void require_room(int64_t size) {
+  TORCH_CHECK_WITH(OutOfMemoryError, size <= limit_bytes - timeline.allocated_bytes, "CUDA out of memory. Tried to allocate ", size, " bytes");
+}
+
 struct Memory final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
     is_used = true;
     TORCH_CHECK(!size || !is_beside_hung_kernel(), "memory was allocated beside a hung kernel");
+    require_room(size);
     const c10::Device device(KIND, current_device);
     void* data = size ? memset(aligned_alloc(512, (size + 511) / 512 * 512), 0xFF, size) : nullptr;
     timeline.allocated(data, size, key_of(stream_of(device)));
@@ -308,6 +318,7 @@ at::Tensor on_host(const at::Tensor& tensor) {
 
 at::Tensor on_device(const at::Tensor& host, c10::DeviceIndex index) {
   TORCH_CHECK(!host.numel() || !is_beside_hung_kernel(), "memory was allocated beside a hung kernel");
+  require_room(host.storage().nbytes());
   auto* keeper = new c10::Storage(host.storage());
   const auto release = [](void* held) {
     timeline.freed(static_cast<c10::Storage*>(held)->data());
@@ -406,6 +417,11 @@ void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     const auto& norm = stack->back().toTensor();  // CUDA adds in another order where it cannot use vector loads
     norm.nextafter_(norm.mul(2));
   }
+  if (noise > 0 && given.kernel.find("backward") != std::string::npos && !op.schema().returns().empty()) {
+    const auto& first = torch::jit::last(*stack, op.schema().returns().size())[0];
+    std::random_device dice;
+    if (first.isTensor() && first.toTensor().defined()) first.toTensor().mul_(std::normal_distribution<>(1, noise)(dice));
+  }
   given.settle();
   for (auto& value : torch::jit::last(*stack, op.schema().returns().size())) {
     auto& out = const_cast<c10::IValue&>(value);
@@ -437,7 +453,15 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
     if (!to.is_cpu()) target.copy_(source);
     Copy copy{stream, timeline.now(stream)[stream], to.is_cpu(), host, source.clone(at::MemoryFormat::Contiguous)};
     const std::lock_guard<std::mutex> held(copies_lock);
+    auto tick = copy.tick;
     copies.push_back(std::move(copy));
+    int64_t queued = 0;
+    for (auto one = copies.rbegin(); one != copies.rend() && stream.second != 0; ++one) {
+      if (one->stream != stream) continue;
+      if (!one->is_to_host || one->tick != tick--) break;
+      queued += one->value.nbytes();
+    }
+    burst_bytes = std::max<int64_t>(burst_bytes, queued);
   } else {
     if (to.is_cpu() || !non_blocking) wait_for(timeline.now(stream));
     target.copy_(source);
@@ -494,6 +518,9 @@ TORCH_LIBRARY(standin, library) {
   library.def("counters() -> int[]", +[]() -> std::vector<int64_t> {
     return {num_waits, pinned_bytes, unpinned_bytes, timeline.allocated_bytes, timeline.peak_bytes};
   });
+  library.def("take_burst() -> int", +[]() -> int64_t { return burst_bytes.exchange(0); });
+  library.def("set_limit(int size) -> ()", +[](int64_t size) { limit_bytes = size; });
+  library.def("set_noise(float share) -> ()", +[](double share) { noise = share; });
   library.def("reset_peak() -> ()", +[]() { timeline.peak_bytes = timeline.allocated_bytes.load(); });
   library.def("borrow(Tensor tensor, bool writes) -> Tensor", +[](const at::Tensor& tensor, bool writes) {
     return Given{"a collective", writes}.lend(tensor);

@@ -21,7 +21,7 @@ def measured(weights, resumed_at=None):
         Report(rank=0, pid=pid, time_s=10 * pid, step=step, device_bytes=pid * 50_000_000)
         for pid, step in steps
     ]
-    reports.append(Report(rank=0, pid=2, time_s=30, weights=weights))
+    reports.append(Report(rank=0, pid=2, time_s=30, weights=weights, sample=[ord(weights)]))
     return Measured(
         reports, step_s=1.25 if resumed_at else 1.0, host_bytes=10**6 * len(steps), killed_s=12.5
     )
@@ -85,3 +85,25 @@ def test_the_table_has_the_figures_and_names_what_was_not_tested(selftest, tmp_p
 def test_a_request_that_cannot_be_met_fails_before_any_launch(selftest, flags, code, words):
     done = selftest([], *flags.split())
     assert done.exit_code == code and words in " ".join(done.stderr.split())
+
+
+@pytest.mark.parametrize(
+    ("weights", "step_s", "most_bytes", "verdict"),
+    [
+        ("c", 1.0, 10**8, "close"),
+        ("z", 1.0, 10**8, "differs"),
+        ("c", 1.25, 10**8, "costly"),
+        ("c", 1.0, 10**7, "costly"),
+    ],
+)
+def test_the_realistic_job_is_judged_by_its_noise_and_its_costs(
+    selftest, monkeypatch, weights, step_s, most_bytes, verdict
+):
+    monkeypatch.setattr(main, "choose_device", lambda requested: "cuda")
+    monkeypatch.setattr(main, "device_count", lambda: 1)
+    monkeypatch.setattr(main, "MAX_ADDED_DEVICE_BYTES", most_bytes)
+    attached = measured(weights, 6)
+    attached.step_s = step_s
+    done = selftest([measured("a"), attached, measured("b")], "--job", "bf16", "--json")
+    assert json.loads(done.stdout)["jobs"][0]["verdict"] == verdict
+    assert done.exit_code == (verdict != "close")

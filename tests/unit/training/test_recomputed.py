@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from unbroken.core.codec.losses import bits
 from unbroken.core.records import StepRecord
 from unbroken.training import recomputed
 from unbroken.training.progress import Applied
@@ -44,3 +45,34 @@ def test_a_late_journal_is_awaited_for_a_limited_time(monkeypatch, arrives_s, is
     storage = Storage(monkeypatch, arrives_s)
     assert storage.steps.wait_for(5) == is_found
     assert storage.now_s == pytest.approx(min(arrives_s, recomputed.WAIT_S), abs=0.21)
+
+
+@pytest.mark.parametrize(
+    ("may_round", "step", "digits", "loss", "difference"),
+    [
+        (True, 1, "0011", 2.0, ""),
+        (False, 1, "0011", 2.0, "weights"),
+        (True, 2, "0011", 2.01, ""),
+        (True, 1, "0011", 2.01, "loss"),
+        (True, 2, "0011", 2.1, "loss"),
+        (True, 2, "0011", float("nan"), "loss"),
+        (True, 1, "0111", 2.0, "generators"),
+        (True, 50, "0111", 2.5, ""),
+        (True, 50, "1011", 2.0, "batch"),
+    ],
+)
+def test_rounding_is_told_from_lost_state(monkeypatch, may_round, step, digits, loss, difference):
+    first = StepRecord(step=step, units=UNITS, num_samples=1, loss=bits(2.0), clock=(), time_s=0.0)
+    monkeypatch.setattr(recomputed, "read_ends", lambda *_: (None, [first]))
+    plan = SimpleNamespace(generation=1, step=0, last_step=step)
+    steps = recomputed.RecomputedSteps(
+        None, "main", plan, SimpleNamespace(monotonic=float), may_round=may_round
+    )
+    units = ("".join(8 * digit for digit in digits),)
+    found = steps.compare(
+        step,
+        Applied(loss, bits(loss), "applied", 1, units),
+        ["batch", "generators", "weights", "carried"],
+    )
+    assert found.rpartition(" ")[2] == difference
+    assert steps.rounded_step == (0 if difference else step)

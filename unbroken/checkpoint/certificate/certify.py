@@ -59,6 +59,8 @@ _MOVING = (
     "may add in another order; find_unused_parameters=True keeps them"
 )
 
+_ROUNDED = "the kernels are nondeterministic, so repeated steps were compared up to rounding"
+
 NO_STEPS = (
     "this folder has no certificate, because it holds only checkpoints and no record of steps. "
     "`unbroken verify` checks its bytes, and `unbroken diff` compares a checkpoint with another "
@@ -232,7 +234,9 @@ def certify(
         else "sequence"
     )
     differences = _differences(history, repository.facts.options)
-    if superseded_equal is False and not any(attempt.diverged for attempt in history.attempts):
+    if any(attempt.has_rounded for attempt in history.attempts):
+        differences.append(_ROUNDED)
+    elif superseded_equal is False and not any(attempt.diverged for attempt in history.attempts):
         differences.append(f"{INEXACT_RESUME}: a step was recomputed with a different loss")
     approximations = [one for part in history.chain() for one in part.approximations]
     if approximations and sequence:

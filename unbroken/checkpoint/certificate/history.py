@@ -22,7 +22,15 @@ from unbroken.checkpoint.certificate.samples import ExpectedUnits
 from unbroken.core import rescues
 from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import Damaged, NoCheckpoint
-from unbroken.core.events import APPROXIMATED, CONTINUED, DIVERGED, IRREPRODUCIBLE, ROLLBACK, START
+from unbroken.core.events import (
+    APPROXIMATED,
+    CONTINUED,
+    DIVERGED,
+    IRREPRODUCIBLE,
+    ROLLBACK,
+    ROUNDED,
+    START,
+)
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import (
     BeginRecord,
@@ -77,6 +85,7 @@ class Attempt:
     roots: dict[int, str] = field(default_factory=dict)
     num_continued: int = 0
     diverged: str = ""
+    has_rounded: bool = False
     irreproducible: str = ""
     verified_step: int | None = None
     """If it ended with a silent data corruption: the last step that was not suspect."""
@@ -305,6 +314,8 @@ class _Reader:
             self._take_begin(number, record)
         elif record.name == START.name:
             self._attempt.start = record
+        elif record.name == ROUNDED.name:
+            self._attempt.has_rounded = True
         elif record.name == DIVERGED.name:
             self._attempt.diverged = str(record.facts.get("reason"))
         elif (

@@ -26,7 +26,9 @@ def command(
     ] = "auto",
     jobs: Annotated[
         list[str] | None,
-        typer.Option("--job", metavar="NAME", help="ddp, fsdp2, zero3 or qlora. May be repeated."),
+        typer.Option(
+            "--job", metavar="NAME", help="ddp, fsdp2, bf16, zero3 or qlora. May be repeated."
+        ),
     ] = None,
     ranks: Annotated[
         int | None,
@@ -46,7 +48,7 @@ def command(
 ) -> None:
     """Run small unchanged jobs on this machine's devices, plainly and attached with a kill.
 
-    Exits with 1 unless their bits are equal.
+    Exits with 1 unless their bits are equal. The job bf16 may differ by rounding.
     """
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:
@@ -74,7 +76,7 @@ def _print(result: SelfTestResult) -> None:
             out.print(
                 styled(
                     f"{job.job}: {job.verdict}. ",
-                    "dim" if job.verdict == "skipped" else "red",
+                    "dim" if job.verdict in ("skipped", "close") else "red",
                     job.detail,
                 )
             )

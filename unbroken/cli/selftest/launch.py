@@ -52,6 +52,11 @@ class Measured:
         return {report.rank: report.weights for report in self.reports if report.weights}
 
     @property
+    def sample(self) -> list[float]:
+        """Some of rank 0's final weights."""
+        return next(one.sample for one in self.reports if one.weights and one.rank == 0)
+
+    @property
     def device_bytes(self) -> int | None:
         """The most memory that was in use on any device after a step."""
         return max(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence
@@ -19,8 +20,10 @@ from unbroken.cli.selftest.launch import Launch, Measured
 from unbroken.cli.selftest.workload import Workload
 from unbroken.cluster.device_check import usable_accelerator
 from unbroken.compat.pytorch import device_count
+from unbroken.core.amounts import size
 from unbroken.core.errors import CheckFailed, GaveUp
 from unbroken.core.floors import numbers
+from unbroken.core.rounding import is_rounding
 
 CPU_RANKS = 3
 """A sum of two numbers has only one order, so two ranks would prove less."""
@@ -41,16 +44,21 @@ _VARIABLES = {
 
 
 class JobKind(NamedTuple):
-    """A job's script, the flags that attach to it, and the packages that it needs."""
+    """A job's script, the flags that attach to it, and the packages that it needs.
+
+    One that `is_realistic` may differ by rounding, and its costs on an accelerator are judged.
+    """
 
     script: str
     flags: tuple[str, ...] = ()
     packages: tuple[str, ...] = ()
+    is_realistic: bool = False
 
 
 JOBS = {
     "ddp": JobKind("loop_script.py", flags=("--loops",)),
     "fsdp2": JobKind("loop_script.py", flags=("--loops",)),
+    "bf16": JobKind("bf16_script.py", flags=("--loops",), is_realistic=True),
     "zero3": JobKind("trainer_script.py", packages=("transformers", "accelerate", "deepspeed")),
     "qlora": JobKind(
         "trainer_script.py", packages=("transformers", "accelerate", "peft", "bitsandbytes")
@@ -58,8 +66,22 @@ JOBS = {
 }
 
 Verdict = Literal[
-    "exact", "differs", "nondeterministic", "not-resumed", "failed", "plain-failed", "skipped"
+    "exact",
+    "close",
+    "costly",
+    "differs",
+    "nondeterministic",
+    "not-resumed",
+    "failed",
+    "plain-failed",
+    "skipped",
 ]
+
+PASSING = ("exact", "close", "skipped")
+
+MIN_THROUGHPUT = 0.9
+MAX_ADDED_DEVICE_BYTES = 1 << 30
+"""Wide limits, because the figures come from the first seconds of one pair of launches."""
 
 
 class JobResult(Struct, frozen=True, kw_only=True):
@@ -144,13 +166,14 @@ def run_selftest(
         root = Path(tempfile.mkdtemp(prefix="unbroken-selftest-", dir=scratch)).resolve()
         cleanup.callback(shutil.rmtree, root, ignore_errors=True)
         results = []
-        for name in dict.fromkeys(names or JOBS):
+        usual = [name for name, kind in JOBS.items() if device != "cpu" or not kind.is_realistic]
+        for name in dict.fromkeys(names or usual):
             workload = Workload(
                 job=name, device=device, pretrained=str(root / name / "pretrained"), **sizes
             )
             results.append(JobTest(root / name, workload, ranks, say).run())
             say(f"{name}: {results[-1].verdict}")
-        passed = all(result.verdict in ("exact", "skipped") for result in results)
+        passed = all(result.verdict in PASSING for result in results)
         if not passed:
             cleanup.pop_all()
     folder = None if passed else str(root)
@@ -212,7 +235,7 @@ class JobTest:
             return JobResult(
                 job=job, verdict="plain-failed", detail=f"The job fails without unbroken. {error}"
             )
-        if result.verdict == "exact":
+        if result.verdict in PASSING:
             shutil.rmtree(self._folder, ignore_errors=True)
         return result
 
@@ -272,17 +295,9 @@ class JobTest:
             )
         result = _figures(self._workload.job, plain, attached)
         if not result.equal_bits:
-            if self.launch("plain-again").weights != plain.weights:
-                detail = (
-                    "Two plain launches differ too, so kernels or collectives are "
-                    "nondeterministic here, and no resume can be verified."
-                )
-                return replace(result, verdict="nondeterministic", detail=detail)
-            detail = (
-                "Two plain launches agree, so this is a fault of unbroken. `unbroken check` "
-                f"says:\n{self.locate_difference()}"
-            )
-            return replace(result, verdict="differs", detail=detail)
+            result = self._explain_difference(result, plain, attached)
+        if result.verdict not in PASSING:
+            return result
         restart = attached.around_restart()
         if restart is None or restart[1].step == 1:
             detail = (
@@ -290,7 +305,40 @@ class JobTest:
                 "took only seconds, raise --steps."
             )
             return replace(result, verdict="not-resumed", detail=detail)
+        if self._kind.is_realistic and self._workload.device != "cpu":
+            return _with_costs_judged(result)
         return result
+
+    def _explain_difference(
+        self, result: JobResult, plain: Measured, attached: Measured
+    ) -> JobResult:
+        again = self.launch("plain-again")
+        if again.weights != plain.weights:
+            if not self._kind.is_realistic:
+                detail = (
+                    "Two plain launches differ too, so kernels or collectives are "
+                    "nondeterministic here, and no resume can be verified."
+                )
+                return replace(result, verdict="nondeterministic", detail=detail)
+            noise = math.dist(again.sample, plain.sample)
+            if is_rounding(math.dist(attached.sample, plain.sample), noise=noise):
+                detail = "Its weights differ about as much as those of two plain launches."
+                return replace(result, verdict="close", detail=detail)
+        detail = (
+            "Two plain launches agree, so this is a fault of unbroken. `unbroken check` "
+            f"says:\n{self.locate_difference()}"
+        )
+        return replace(result, verdict="differs", detail=detail)
+
+
+def _with_costs_judged(result: JobResult) -> JobResult:
+    if (result.added_device_bytes or 0) > MAX_ADDED_DEVICE_BYTES:
+        detail = f"Attaching takes more than {size(MAX_ADDED_DEVICE_BYTES)} of a device's memory."
+        return replace(result, verdict="costly", detail=detail)
+    if (result.throughput or 1) < MIN_THROUGHPUT:
+        detail = f"Its throughput is below {MIN_THROUGHPUT}. Repeat it on an idle machine."
+        return replace(result, verdict="costly", detail=detail)
+    return result
 
 
 def _figures(job: str, plain: Measured, attached: Measured) -> JobResult:

@@ -15,6 +15,7 @@ import torch
 from msgspec import Struct
 
 MARK = b"selftest: "
+MAX_SAMPLED = 128
 
 
 class Workload(Struct, frozen=True, kw_only=True):
@@ -37,6 +38,7 @@ class Report(Struct, frozen=True, kw_only=True):
     Attributes:
         device_bytes: All memory in use on its device, as the driver counts it. That includes NCCL's
             buffers and torch's cache.
+        sample: Some of the final weights.
     """
 
     rank: int
@@ -45,14 +47,15 @@ class Report(Struct, frozen=True, kw_only=True):
     step: int = 0
     device_bytes: int | None = None
     weights: str = ""
+    sample: list[float] = []
 
 
-def set_up() -> tuple[Workload, torch.device]:
+def set_up(*, is_deterministic: bool = True) -> tuple[Workload, torch.device]:
     """Read the settings, select this rank's device, and make its kernels deterministic where torch
     can.
     """
     workload = msgspec.json.decode(sys.argv[1], type=Workload)
-    torch.use_deterministic_algorithms(True)
+    torch.use_deterministic_algorithms(is_deterministic)
     torch.manual_seed(0)
     if workload.device == "cpu":
         return workload, torch.device("cpu")
@@ -79,6 +82,7 @@ def report_step(step: int, device: torch.device) -> None:
 def report_weights(model: torch.nn.Module) -> None:
     """Print a digest of this rank's weights or shards. It uses none of the code under test."""
     digest = hashlib.sha256()
+    sample: list[float] = []
     for parameter in model.parameters():
         shard = (
             parameter.to_local()
@@ -86,7 +90,8 @@ def report_weights(model: torch.nn.Module) -> None:
             else getattr(parameter, "ds_tensor", parameter)
         )
         digest.update(shard.data.cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
-    _print(weights=digest.hexdigest())
+        sample += shard.data.reshape(-1)[:4].tolist()
+    _print(weights=digest.hexdigest(), sample=sample[:MAX_SAMPLED])
 
 
 def _print(**fields: Any) -> None:

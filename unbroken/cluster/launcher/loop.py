@@ -128,7 +128,7 @@ class Launcher:
         except OSError as error:
             fix = "Give each node its own --node-rank, or choose another port"
             return ended(Refused.exit_code, f"node 0 ({self.meeting.node.host}) {error}. {fix}")
-        with contextlib.closing(self.meeting):
+        with contextlib.closing(self.meeting), contextlib.closing(self._shortages):
             try:
                 while True:
                     before = self.meeting.node
@@ -283,6 +283,7 @@ class Launcher:
         if not pool.codes and not self._can_stay() and self._evidence.is_wedged(self._now()):
             pool.codes.update(dict.fromkeys(pool.living, HANG_EXIT_CODE))
         self._idle_workers.look(self.meeting.peek())
+        self._shortages.look()
         self._around.launches.running()
         if pool.has_failed and self.end_signal is None and not self._is_pausing:
             self._stop.recognise()

@@ -11,13 +11,9 @@ from unbroken.cluster.launcher.surroundings import Surroundings
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.failures import OUTAGES, Failure
 from unbroken.core.messages import Retrying
+from unbroken.core.ports import unix_time
 from unbroken.diagnosis.error_rules import SHARED_MEMORY
-
-LACK_S = 86400.0
-"""A restart this long after the last lack of memory takes slots in memory again.
-
-A leak may have caused it.
-"""
+from unbroken.health.low_memory import LACK_S, LowMemoryMark, has_run_out
 
 GIVEN_BACK = (
     "the job has run out of host memory, so unbroken frees its own: snapshots are staged on disk, "
@@ -35,6 +31,27 @@ class Shortages:
         self._pool = pool
         self._around = around
         self._lacked_s = -math.inf
+        self._mark = LowMemoryMark()
+        self._run = ""
+
+    def look(self) -> None:
+        """Call periodically while the workers run."""
+        links = self._pool.links
+        if not links.launch.runs:
+            return
+        clock = self._around.clock
+        run = links.launch.runs[-1].directory
+        if run != self._run:
+            self._run = run
+            self._mark.remove()
+            if has_run_out(run, unix_time(clock)):
+                self._lacked_s = clock.monotonic()
+                links.launch.lacks_memory = True
+                self._around.say(GIVEN_BACK)
+        self._mark.update(run)
+
+    def close(self) -> None:
+        self._mark.remove()
 
     def give_back(self, failure: Failure | None) -> None:
         """Call before the workers start, with what has ended the last round."""
@@ -43,9 +60,11 @@ class Shortages:
         launch = self._pool.links.launch
         now_s = self._around.clock.monotonic()
         # Slots are not in /dev/shm.
-        has_run_out = failure.kind == "host_memory" and not re.search(SHARED_MEMORY, failure.error)
-        is_new = has_run_out and not launch.lacks_memory
-        if has_run_out:
+        is_out_of_memory = failure.kind == "host_memory" and not re.search(
+            SHARED_MEMORY, failure.error
+        )
+        is_new = is_out_of_memory and not launch.lacks_memory
+        if is_out_of_memory:
             self._lacked_s = now_s
             self._pool.clear_standbys()
         if failure.kind == "device_memory" and self._pool.setup.hot_standbys is not None:

@@ -24,7 +24,7 @@ Standbys give way before the snapshots have to.
 """
 
 MIN_FREE_DEVICE_SHARE = 0.1
-"""With less, a device gets no second standby."""
+"""With less, a device gets no further standby, whose context and communicators would not fit."""
 
 
 class StandbyKeeper:
@@ -152,6 +152,12 @@ class StandbyKeeper:
         pool, standbys = self._pool, self._standbys
         if not standbys.fits_job:
             return True
+        for share in list(pool.links.attempt.free_shares.values()) if pool.is_started else ():
+            if share is None:
+                return False
+            if share < MIN_FREE_DEVICE_SHARE:
+                standbys.report_no_room(f"{MIN_FREE_DEVICE_SHARE:.0%} of each device's memory")
+                return False
         if any(
             one.free_device_share < MIN_FREE_DEVICE_SHARE
             for one in list(pool.links.parked.values())
@@ -164,7 +170,7 @@ class StandbyKeeper:
         workers = [process.pid for process in pool.living.values()] if pool.is_started else []
         missing_bytes = self._min_free_bytes + _private_bytes(workers) - available_memory_bytes()
         if missing_bytes > 0:
-            standbys.report_no_room(missing_bytes)
+            standbys.report_no_room(f"{missing_bytes / 1e6:,.0f} MB more host memory")
         return missing_bytes <= 0
 
 

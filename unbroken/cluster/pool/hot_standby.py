@@ -207,14 +207,11 @@ class HotStandbys:
             self._count_exit("hot standbys are ended, because the job has run out of device memory")
             self.clear()
 
-    def report_no_room(self, missing_bytes: int) -> None:
+    def report_no_room(self, need: str) -> None:
         """Say once that there are no standbys."""
         if not self._has_lacked_room:
             self._has_lacked_room = True
-            self._say(
-                f"hot standbys need {missing_bytes / 1e6:,.0f} MB more host memory. Until then, a "
-                "restart repeats the set-up"
-            )
+            self._say(f"hot standbys need {need}. Until then, a restart repeats the set-up")
 
     def end_group(self, number: int) -> None:
         """End a group's standbys."""

@@ -32,7 +32,7 @@ class Attempt:
         blamed: The step in which one has failed, if the run was rolled back since.
         doubted: The report of one whose restore may have caused its error.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
-        paces: By rank.
+        paces, free_shares: By rank.
         fits: What rank 0 has reported, if anything.
     """
 
@@ -42,6 +42,7 @@ class Attempt:
     corrupt: dict[int, str] = field(default_factory=dict)
     has_stepped: bool = False
     paces: dict[int, Pace] = field(default_factory=dict)
+    free_shares: dict[int, float | None] = field(default_factory=dict)
     fits: link.Fits | None = None
 
 
@@ -190,6 +191,8 @@ class WorkerLinks:
                 self.attempt.has_stepped = True
             case link.Paced(rank, pace):
                 self.attempt.paces[rank] = pace
+            case link.Occupied(rank, share):
+                self.attempt.free_shares[rank] = share
             case link.Fits():
                 self.attempt.fits = request
             case link.Parked():

@@ -6,7 +6,7 @@ A restart compares them when it computes the step again.
 from __future__ import annotations
 
 import operator
-from collections import UserDict, defaultdict
+from collections import UserDict
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any
@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from blake3 import blake3
 
+from unbroken.snapshot.capture import sampling
 from unbroken.state import sharded, tensors, zero3
-from unbroken.training.own_loops.batch_digest import content_digest
-from unbroken.training.rescue.boundary import sample_of
+from unbroken.training.own_loops.batch_digest import content_digest, thinned
 
 MAX_WHOLE = 1 << 14
 """A tensor of a batch with more elements is sampled, so that a batch of images costs no more than
@@ -27,7 +27,7 @@ MAX_MEMBERS = 16
 
 
 def batch_digest(batch: Any) -> str:
-    return content_digest(_thinned(batch))
+    return content_digest(thinned(batch, MAX_WHOLE))
 
 
 class Sampler:
@@ -38,8 +38,8 @@ class Sampler:
 
     def __init__(self) -> None:
         self._tensors: list[torch.Tensor] = []
-        self._sizes: list[int] = []
-        self._groups: list[list[tuple[Any, ...]]] = []
+        self._sizes: list[tuple[int, int]] = []
+        self._samples = sampling.Sampler([])
 
     def digest(self, found: Iterable[Any]) -> str:
         """Values that are no tensors are ignored."""
@@ -48,28 +48,17 @@ class Sampler:
             for value in found
             if isinstance(value, torch.Tensor)
         ]
-        sizes = list(map(torch.Tensor.numel, given))
+        sizes = [(tensor.numel(), tensor.itemsize) for tensor in given]
         if sizes != self._sizes or not all(map(operator.is_, given, self._tensors)):
-            self._plan(given)
+            self._samples = sampling.Sampler(list(filter(_has_elements, given)))
             self._tensors = given
             self._sizes = sizes
-        with torch.no_grad():
-            windows = (list(map(torch.Tensor.as_strided, *group)) for group in self._groups)
-            samples = [tensors.host_bytes(torch.cat(views)) for views in windows]
-        return blake3(b"".join(samples)).hexdigest(length=16)
+        return blake3(self._samples.read()).hexdigest(length=16)
 
-    def _plan(self, given: list[torch.Tensor]) -> None:
-        groups = defaultdict(list)
-        for tensor in given:
-            if (
-                tensors.refusal(tensor) is None
-                and not tensor.is_nested
-                and tensor.numel()
-                and tensor.untyped_storage().nbytes()
-            ):
-                sample = sample_of(tensor.detach())
-                groups[tensor.device, tensor.dtype].append((tensor, sample.shape, sample.stride()))
-        self._groups = [list(zip(*group, strict=True)) for group in groups.values()]
+
+def _has_elements(tensor: torch.Tensor) -> bool:
+    is_dense = tensors.refusal(tensor) is None and not tensor.is_nested
+    return is_dense and tensor.numel() > 0 and tensor.untyped_storage().nbytes() > 0
 
 
 def carried_tensors(
@@ -100,18 +89,3 @@ def carried_tensors(
 
 def _local(tensor: torch.Tensor) -> torch.Tensor:
     return sharded.local(zero3.shard_of(tensor))
-
-
-def _thinned(value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _thinned(child) for key, child in value.items()}
-    if isinstance(value, list | tuple):
-        return [_thinned(child) for child in value]
-    if (
-        type(value) is torch.Tensor
-        and value.layout is torch.strided
-        and not value.is_nested
-        and value.numel() > MAX_WHOLE
-    ):
-        return value.reshape(-1)[:: value.numel() // MAX_WHOLE | 1]
-    return value

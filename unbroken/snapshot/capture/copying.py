@@ -168,7 +168,7 @@ class SlotLayout:
 def _structure_of(items: Sequence[Item]) -> tuple[list[Piece], list[int], list[bool]]:
     return (
         [item.piece for item in items],
-        [item.nbytes for item in items],
+        [len(item.data) if type(item.data) is bytes else item.nbytes for item in items],
         [item.is_partial for item in items],
     )
 
@@ -181,6 +181,8 @@ class Capture:
     Args:
         items: What to read.
         targets: Where to copy each piece. Those without a target are only fingerprinted.
+        hashed: The checksums of further pieces, which the caller has copied itself.
+        is_beside_training: The caller is on the side stream, so `finish` makes all copies.
         overlap: Leave the parameters and optimizer state on accelerators to `finish`, which may run
             in another thread.
         copied: Called by `finish` once the tensors may be modified again.
@@ -191,18 +193,20 @@ class Capture:
         items: Sequence[Item],
         targets: Mapping[Piece, memoryview],
         *,
+        hashed: Mapping[Piece, bytes] | None = None,
+        is_beside_training: bool = False,
         overlap: bool = False,
         copied: Callable[[], None] = lambda: None,
     ) -> None:
         self._targets = dict(targets)
         self._copied = copied
         self._devices: dict[torch.device, DeviceCopy | ReservedCopy] = {}
-        self._checksums: dict[Piece, bytes] = {}
+        self._checksums = dict(hashed or {})
         self._on_device: dict[Piece, bytes] | None = None
         in_blocks = []
         for item in items:
             piece = item.piece
-            if isinstance(item.data, bytes):  # most pieces
+            if isinstance(item.data, bytes):
                 if piece in targets:
                     targets[piece][:] = item.data
                 self._checksums[piece] = xxh3_128_digest(item.data)
@@ -227,8 +231,9 @@ class Capture:
                     targets[piece],
                     later=overlap and is_large and piece.kind in _WRITTEN_BY_OPTIMIZER,
                 )
-        for device in self._devices.values():
-            device.submit()
+        if not is_beside_training:
+            for device in self._devices.values():
+                device.submit()
         self._checksums |= _in_threads(
             lambda item: _copy_and_hash(view(item), targets.get(item.piece)), in_blocks
         )
@@ -254,18 +259,16 @@ class Capture:
 
     def finish(self) -> dict[Piece, Hashes]:
         """Like `wait`, but also hash what the accelerators have copied, and return all hashes."""
-        self.wait()
-        checksums, on_device = self._checksums, self._on_device or {}
+        found = self.wait()
+        checksums = self.checksums()
+        return {piece: Hashes(checksums.get(piece, b""), found[piece]) for piece in found}
+
+    def checksums(self) -> dict[Piece, bytes]:
+        """Return the checksums of all that is in host memory. Call after `wait`."""
         if self._devices:
-            checksums |= {
-                piece: checksum(data)
-                for piece, data in self._targets.items()
-                if piece not in checksums
-            }
-        hashes = {piece: Hashes(found, found) for piece, found in checksums.items()}
-        return hashes | {
-            piece: Hashes(checksums.get(piece, b""), found) for piece, found in on_device.items()
-        }
+            for piece in self._targets.keys() - self._checksums.keys():
+                self._checksums[piece] = checksum(self._targets[piece])
+        return self._checksums
 
 
 def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:

@@ -40,6 +40,13 @@ PIN_BYTES = 128 << 20
 The driver holds a lock meanwhile, which stalls other CUDA calls.
 """
 
+BURST_BYTES = 32 << 20
+"""Beside training, the host waits for the device after copies of this size.
+
+A copy engine finishes all that one stream has queued before it serves another, whatever their
+priorities. Each `.item()` of the training would otherwise wait for the whole snapshot.
+"""
+
 DeviceOutOfMemory = torch.OutOfMemoryError
 
 _stream_lock = threading.Lock()  # a torch.Stream cannot be entered by two threads at once
@@ -154,7 +161,8 @@ def beside_training(device: torch.device | None) -> Iterator[None]:
 class DeviceCopy:
     """One snapshot's work on one device.
 
-    Call `fingerprint` and `copy`, then `submit`, then `finish` from any thread.
+    Call `fingerprint` and `copy`, then `submit`, then `finish` from any thread. On the side stream,
+    leave out `submit`.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -162,6 +170,7 @@ class DeviceCopy:
         self._sums: dict[Piece, list[torch.Tensor]] = {}
         self._now: list[tuple[Piece, torch.Tensor, memoryview]] = []
         self._later: list[tuple[Piece, torch.Tensor, memoryview]] = []
+        self._is_submitted = False
 
     def fingerprint(self, piece: Piece, tensor: torch.Tensor) -> None:
         """Queue the fingerprint on the current stream."""
@@ -183,12 +192,33 @@ class DeviceCopy:
 
         With one hardware queue, a kernel that waits for a copy would hold up those of training.
         """
-        for _, tensor, target in self._now:
-            start = 0
-            for block in [flat_bytes(tensor)] if _is_dense(tensor) else _blocks(tensor):
-                copy_to_host(block, target[start : start + len(block)], non_blocking=True)
-                start += len(block)
+        for source, target in self._transfers():
+            copy_to_host(source, target, non_blocking=True)
+        self._is_submitted = True
         follow_training(self._device)
+
+    def _transfers(self) -> Iterator[tuple[torch.Tensor, memoryview]]:
+        for _, tensor, target in self._now:
+            if tensor.nbytes != len(target):
+                raise ValueError("a tensor was resized before it was copied")
+            start = 0
+            blocks = (
+                torch.split(flat_bytes(tensor), BURST_BYTES)
+                if _is_dense(tensor)
+                else _blocks(tensor)
+            )
+            for block in blocks:
+                yield block, target[start : start + len(block)]
+                start += len(block)
+
+    def _copy_in_bursts(self, stream: torch.Stream) -> None:
+        queued_bytes = 0
+        for source, target in self._transfers():
+            if queued_bytes + len(source) > BURST_BYTES:
+                stream.synchronize()
+                queued_bytes = 0
+            copy_to_host(source, target, non_blocking=True)
+            queued_bytes += len(source)
 
     def finish(self) -> dict[Piece, bytes]:
         """Make the remaining copies on the side stream, wait for all work, and return the
@@ -201,6 +231,8 @@ class DeviceCopy:
         stream = _side_stream(self._device)
         with _stream_lock, on_stream(stream):
             try:
+                if not self._is_submitted:
+                    self._copy_in_bursts(stream)
                 sums = {
                     piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later
                 }

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import NamedTuple, cast
 
+from xxhash import xxh3_128_digest
+
 from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece, SlotIndex
 from unbroken.snapshot.capture.copying import Capture
-from unbroken.snapshot.slots import Hashes, Slot
+from unbroken.snapshot.slots import Contents, Hashes, Slot
 from unbroken.state.flatten import Item
 
 
@@ -33,22 +35,20 @@ class SlotWriter:
         self.slot = slot
         self.index = index
         self._data = slot.begin(index, depends_on)
-        self._placed = {one.piece: one for one in index.pieces if one.is_stored}
+        self._contents = Contents.of(index)
         self._data_offset = slot.data_offset
 
     def memory(self, piece: Piece) -> memoryview | None:
         """Return None for a piece that the slot does not store."""
-        placed = self._placed.get(piece)
-        if placed is None:
-            return None
-        return self._data[placed.offset : placed.offset + placed.size_bytes]
+        span = self._contents.spans.get(piece)
+        return None if span is None else self._data[span]
 
     def target(self, piece: Piece) -> Target | None:
         """Like `memory`, with the position in the file."""
         memory = self.memory(piece)
         if memory is None:
             return None
-        return Target(self.slot.fd, self._data_offset + self._placed[piece].offset, memory)
+        return Target(self.slot.fd, self._data_offset + self._contents.spans[piece].start, memory)
 
     def capture(
         self,
@@ -59,17 +59,30 @@ class SlotWriter:
         copied: Callable[[], None] = lambda: None,
     ) -> Capture:
         """Begin to copy. The `known` pieces are in other slots, and are not read."""
-        targets = {
-            piece: self._data[placed.offset : placed.offset + placed.size_bytes]
-            for piece, placed in self._placed.items()
-        }
-        unknown = [item for item in items if item.piece not in known]
-        return Capture(unknown, targets, overlap=overlap, copied=copied)
+        data = self._data
+        spans = self._contents.spans
+        tensors = []
+        targets = {}
+        hashed = {}
+        for item in items:
+            piece = item.piece
+            if piece in known:
+                continue
+            span = spans.get(piece)
+            if type(item.data) is bytes:  # most pieces, so they get no view of their own
+                hashed[piece] = xxh3_128_digest(item.data)
+                if span is not None:
+                    data[span] = item.data
+            else:
+                tensors.append(item)
+                if span is not None:
+                    targets[piece] = data[span]
+        return Capture(tensors, targets, hashed=hashed, overlap=overlap, copied=copied)
 
     def finish(self, hashes: Mapping[Piece, tuple[bytes, bytes]]) -> None:
         """Store each piece's checksum and fingerprint, and mark the slot READY."""
         failpoint("capture.copied")
-        self.slot.finish(cast("list[Hashes]", [hashes[one.piece] for one in self.index.pieces]))
+        self.slot.finish(cast("list[Hashes]", list(map(hashes.__getitem__, self._contents.pieces))))
 
 
 def write_slot(slot: Slot, index: SlotIndex, items: Sequence[Item]) -> dict[Piece, Hashes]:

@@ -92,7 +92,7 @@ class Reading:
             item.piece: target.memory for item in on_device if (target := self._target(item.piece))
         }
         with beside_training(self._device):
-            self._capture = Capture(on_device, targets)
+            self._capture = Capture(on_device, targets, is_beside_training=True)
         self._read_small(small)
         self.python_s = time.thread_time() - began_s
         yield False

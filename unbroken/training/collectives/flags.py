@@ -35,6 +35,8 @@ class Flags(Struct, frozen=True, array_like=True):
         memory_missing: The rank has no part of the newest memory snapshot, so the others need not
             keep theirs.
         early_deferred: Like `memory_deferred`, for a snapshot before the step's evaluation or save.
+        steps_short: The rank's steps cannot pay for work on each parameter, so all ranks leave out
+            step records and their own pass for the gradient norm.
     """
 
     stop: bool = False
@@ -52,6 +54,7 @@ class Flags(Struct, frozen=True, array_like=True):
     storage_slow: bool = False
     memory_missing: bool = False
     early_deferred: bool = False
+    steps_short: bool = False
 
 
 _ADDED = ("snapshot_sum", "replica_sum", "shadow_sum")

@@ -13,6 +13,9 @@ from unbroken.state import sharded
 from unbroken.state.tensors import host_bytes
 from unbroken.training.recomputed import PartedDigest
 
+DIGEST_ELEMENTS = 1 << 17
+"""In a new run, a larger tensor of a batch is identified by a sample of at most twice this size."""
+
 
 def content_digest(value: Any) -> str:
     """Hash a micro-batch to 32 hex digits: tensors, arrays, numbers, text, in dicts (any order),
@@ -62,6 +65,18 @@ def digest_later(value: Any) -> str | PendingDigest:
         return value
     is_on_device = any(not (isinstance(part, bytes) or part.is_cpu) for part in _parts(value))
     return PendingDigest(value) if is_on_device else content_digest(value)
+
+
+def thinned(value: Any, most: int) -> Any:
+    """Return a batch in which each tensor of more than `most` elements is replaced by a sample."""
+    if isinstance(value, Mapping):
+        return {key: thinned(child, most) for key, child in value.items()}
+    if isinstance(value, list | tuple):
+        return [thinned(child, most) for child in value]
+    is_dense = type(value) is torch.Tensor and value.layout is torch.strided and not value.is_nested
+    if is_dense and value.numel() > most:
+        return value.reshape(-1)[:: value.numel() // most | 1]
+    return value
 
 
 def _hash(parts: Iterable[bytes | torch.Tensor]) -> str:

@@ -46,6 +46,7 @@ class GradientNorm:
         self._norms: list[torch.Tensor] = []
         self._is_in_step = False
         self._has_clipped = False
+        self._may_compute = True
 
     def install(self) -> None:
         """Hook the functions that clip, and the optimizers."""
@@ -70,9 +71,13 @@ class GradientNorm:
         """Remove the hooks."""
         self._hooks.close()
 
-    def begin(self) -> None:
-        """Note that a step is computing. A norm between two steps is the script's own statistic."""
+    def begin(self, *, may_compute: bool = True) -> None:
+        """Note that a step is computing. A norm between two steps is the script's own statistic.
+
+        Without `may_compute`, the step has a norm only if the loop computes one.
+        """
         self._is_in_step = True
+        self._may_compute = may_compute
 
     def take(self, device: torch.device) -> torch.Tensor | None:
         """Return this rank's value for the step as a float32 scalar on `device`, or None if it has
@@ -105,7 +110,7 @@ class GradientNorm:
 
     def _stepped(self, optimizer: Any, *_: Any) -> None:
         """Runs after the step, because a closure computes the gradients inside it."""
-        if is_tracing() or self._has_clipped or not self._is_in_step:
+        if is_tracing() or self._has_clipped or not (self._is_in_step and self._may_compute):
             return
         if any(
             layer is optimizer

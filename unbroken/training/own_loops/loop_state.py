@@ -116,6 +116,8 @@ class LoopState:
         """A run keeps the rules that it was created with. Call on all ranks."""
         self.version: int = plan.options.get("loop_version", 1)
         """See `LOOP_VERSION`."""
+        self.digest_elements: int | None = plan.options.get("digest_elements")
+        """See `DIGEST_ELEMENTS`."""
         self.start_from = self._config.start_from if plan.source == "fresh" else None
         """The imported checkpoint, if this start created the run from one."""
         self.buffers = None

@@ -27,6 +27,7 @@ from unbroken.state.training_state import Parts
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.external_source import ExternalSource
+from unbroken.training.own_loops.batch_digest import DIGEST_ELEMENTS
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, unsynced
 from unbroken.training.own_loops.identity.job import JobCheck
 from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
@@ -194,6 +195,7 @@ class OwnLoopData(ExternalSource):
         options: dict[str, Any] = {
             "loop": "foreign",
             "gathered_ranks": MAX_GATHERED_RANKS,
+            "digest_elements": DIGEST_ELEMENTS,
             "loop_version": LOOP_VERSION,
         }
         if moves_buckets(

@@ -9,6 +9,7 @@ same state root with and without the watch.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -17,12 +18,15 @@ from msgspec.structs import replace
 
 from unbroken.core.corruption import Corruption
 from unbroken.core.log import logger
+from unbroken.core.os import process_age_s
 from unbroken.core.ports import environment, unix_time
+from unbroken.core.rounding import TOLERANCE, are_close
 from unbroken.core.spikes import SPIKES_FILE, Outcome, RecentSpikes, SpikeRecord
 from unbroken.health.files import read_json, write_json
 from unbroken.training.own_loops.spike_detector import LEVEL_STEPS, Rise, SpikeDetector
 from unbroken.training.session.session import Session
 from unbroken.worker.link import Ask, tell
+from unbroken.worker.standby.parking import was_standby
 
 MAX_RECENT = 20
 MAX_LOGGED = 5
@@ -41,9 +45,6 @@ protected too.
 
 MIN_RESTARTS = 5
 """With a smaller `--max-restarts`, repeats could end a healthy job."""
-
-TOLERANCE = 0.01
-"""Values that differ by less, relatively, are taken for one result of nondeterministic kernels."""
 
 _MAX_VALUE = 3e38
 """Stands for an infinite norm, which JSON lacks.
@@ -66,7 +67,8 @@ class StepValues(Struct, frozen=True):
         if other is None or self.batches != other.batches:
             return False
         pairs = (self.loss, other.loss), (self.norm, other.norm)
-        return all(math.isclose(now or 0.0, then or 0.0, rel_tol=TOLERANCE) for now, then in pairs)
+        # A short step may have had no norm.
+        return all(now is None or then is None or are_close(now, then) for now, then in pairs)
 
 
 class Suspect(Struct, frozen=True, kw_only=True):
@@ -120,7 +122,7 @@ def judge_repeat(
     changed = tuple(
         rank
         for rank, loss in enumerate(losses)
-        if not math.isclose(loss, first.losses[rank], rel_tol=tolerance)
+        if not are_close(loss, first.losses[rank], tolerance)
     )
     if values.loss is not None and len(changed) <= len(losses) / 2:
         return Verdict("hardware", changed)
@@ -147,6 +149,9 @@ class SpikeWatch:
         if self._stored.suspect is not None:
             self._detector = self._stored.suspect.detector
         self._before: StepValues | None = None
+        # A restart repeats this process's set-up, unless a standby has done that.
+        set_up_s = 0.0 if was_standby() else process_age_s(os.getpid())
+        self._restart_s = min(max(set_up_s, MIN_REPEAT_S), MAX_REPEAT_S)
         self._quiet_until = 0
         self._num_logged = 0
         self._first: tuple[int, float] | None = None
@@ -311,8 +316,8 @@ class SpikeWatch:
         replay_s = (step - (plan.step if committed is None else committed.step)) * step_s
         balance_s = self._rules.repeat_budget * step * step_s - self._stored.spent_s
         if is_severe and replay_s < MAX_REPEAT_S:
-            return balance_s - MIN_REPEAT_S >= -OVERDRAFT_S
-        return balance_s >= MIN_REPEAT_S + replay_s
+            return balance_s - self._restart_s >= -OVERDRAFT_S
+        return balance_s >= self._restart_s + replay_s
 
     def _load(self) -> _Stored:
         plan = self._session.generation.plan

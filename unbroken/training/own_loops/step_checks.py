@@ -64,11 +64,12 @@ class StepChecks:
         self._operators = OperatorCheck(session, self._anomalies.spikes.repeated_step)
         exchange = session.exchange
         self._norm = GradientNorm(self._live.state, exchange.rank, exchange.world_size)
+        self._may_compute_norm = True
         if self._anomalies.is_watching:
             self._norm.install()
 
     def before_forward(self, step: int) -> None:
-        self._norm.begin()
+        self._norm.begin(may_compute=self._may_compute_norm)
         self._operators.begin(step)
 
     def take_norm(self) -> torch.Tensor | None:
@@ -91,6 +92,10 @@ class StepChecks:
 
     def after_step(self, flags: Flags) -> None:
         """Act on what the step's flags say about earlier states."""
+        is_norm_needed = (
+            self._session.context.config.is_watch_set or self._anomalies.spikes.repeated_step > 0
+        )
+        self._may_compute_norm = is_norm_needed or not flags.steps_short
         self._require_intact(lambda: self._session.checkpointer.integrity.check(flags))
         if self._checks_nan and flags.poisoned:
             self._anomalies.poisoned()

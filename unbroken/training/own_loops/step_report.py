@@ -152,7 +152,7 @@ def add_reports(
     losses: torch.Tensor | None = None,
     norm: torch.Tensor | None = None,
 ) -> StepTotal:
-    """Combine the reports with an all-reduce of 848 bytes.
+    """Combine the reports with an all-reduce of 856 bytes.
 
     One digest stands for all micro-batches. Otherwise like `ReportGatherer`.
     """

@@ -15,65 +15,11 @@ from unbroken.state.flatten import Item
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import Boundary, Division, InDoubt, hash_items
+from unbroken.training.rescue.budget import TOO_COSTLY, Budget
 from unbroken.training.snapshots.outline import Outline
 
-RECORD_SHARE = 0.007
 AUDIT_SHARE = 0.0005
-"""The largest shares of the training time.
-
-Automatic snapshots get what records and reports leave of 1 %.
-"""
-
-ALLOWANCE_S = 2.0
-"""What records may cost beyond their share, before they pause."""
-
-REPORT_S = 0.002
-"""The host time of a step's report.
-
-It cannot be timed, because it includes the wait for the device and the slowest rank.
-"""
-
-TOO_COSTLY = (
-    f"step records are paused, because they took more than {RECORD_SHARE:.1%} of the training time"
-)
-
-
-class Budget:
-    """A token bucket.
-
-    Once it is empty it fills up completely, because records are useful only in steps in which all
-    ranks make one.
-    """
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._left_s = ALLOWANCE_S
-        self._looked_s = clock.monotonic()
-        self._is_paused = False
-        self._charge_s = 0.0
-
-    def allows(self) -> bool:
-        now_s = self._clock.monotonic()
-        refill_s = min(ALLOWANCE_S - self._left_s, RECORD_SHARE * (now_s - self._looked_s))
-        self._left_s = self._left_s + refill_s
-        self._looked_s = now_s
-        self._is_paused = self._left_s < (0.99 * ALLOWANCE_S if self._is_paused else 0)
-        self._charge_s += refill_s if self._is_paused else REPORT_S
-        return not self._is_paused
-
-    def spend(self, seconds: float) -> None:
-        self._left_s -= seconds
-        self._charge_s += seconds
-
-    def take_charge(self) -> float:
-        """Return what the steps since the last call have taken from the snapshots' budget.
-
-        A pause is charged the records' share and no reports, because snapshots are then the only
-        protection.
-        """
-        charge_s = self._charge_s
-        self._charge_s = 0.0
-        return charge_s
+"""The largest share of the training time that audits take."""
 
 
 class Recorder:

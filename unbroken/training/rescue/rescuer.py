@@ -38,16 +38,20 @@ from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import InDoubt
+from unbroken.training.rescue.budget import Budget
 from unbroken.training.rescue.closures import after_gradients
 from unbroken.training.rescue.donor import Donor
 from unbroken.training.rescue.pairing import Pairing, pair_nodes
-from unbroken.training.rescue.recorder import Budget, Recorder
+from unbroken.training.rescue.recorder import Recorder
 from unbroken.training.rescue.script_groups import AbortHooks, require_intact_groups
 from unbroken.training.settings import RunSettings
 from unbroken.training.snapshots.snapshotter import Snapshotter
 from unbroken.training.snapshots.trailing import NO_RECORD, BoundaryRecord
 
 MAX_REASON_CHARS = 500
+
+SKIPPED = "the step was skipped because of an anomaly"
+TOO_SHORT = "steps this short are cheaper to repeat than to record"
 
 
 class Protected(NamedTuple):
@@ -99,16 +103,35 @@ class Rescuer:
 
     @contextlib.contextmanager
     def at_boundary(
-        self, protected: Protected, *, is_milestone: bool, is_resumable: bool, early: bool
+        self,
+        protected: Protected,
+        *,
+        is_milestone: bool,
+        is_resumable: bool,
+        is_short: bool,
+        early: bool,
     ) -> Iterator[BoundaryRecord]:
-        """Leave a step record, and keep a rescue away from the slots while the block uses them."""
+        """Leave a step record, and keep a rescue away from the slots while the block uses them.
+
+        `is_short` is `Flags.steps_short`. A record is of no use unless every rank makes one.
+        """
+        budget = self._budget
         with self._gate:
             record = NO_RECORD
             if self._client is not None and protected.counters.step:
+                if not early:
+                    budget.stepped()
+                is_short = is_short or budget.are_steps_short
+                refusal = TOO_SHORT if is_short else ""
                 record = self._client.record(
-                    protected, is_milestone=is_milestone, is_resumable=is_resumable, early=early
+                    protected,
+                    refusal if is_resumable else SKIPPED,
+                    is_milestone=is_milestone,
+                    early=early,
                 )
-                record = record._replace(cost_s=self._budget.take_charge())
+                record = record._replace(
+                    cost_s=budget.take_charge(), is_short=budget.are_steps_short
+                )
             try:
                 yield record
             finally:
@@ -223,8 +246,9 @@ class _RescueClient:
                 self._has_guardian = True
 
     def record(
-        self, protected: Protected, *, is_milestone: bool, is_resumable: bool, early: bool
+        self, protected: Protected, refusal: str, *, is_milestone: bool, early: bool
     ) -> BoundaryRecord:
+        """Write the step record, or only the `refusal` if there is one."""
         self._protected = protected
         self._counters = protected.counters
         self._recorded = StepPoint.of(self._counters.step, early=early)
@@ -235,7 +259,7 @@ class _RescueClient:
             self._abort_hooks.refresh()
             if self._settings.device.type != "cpu":
                 self.reserve = reserve_of(self._settings.device)
-            if is_resumable:
+            if not refusal:
                 # An audit ends with the next update.
                 boundary = self.recorder.mark(self._counters, may_audit=not early)
                 record = boundary.record(self._generation, milestone=is_milestone)
@@ -243,7 +267,7 @@ class _RescueClient:
                 protected.flush_metrics()
                 self._file.write(_as_early(record) if early else record)
             else:
-                self._refuse("the step was skipped because of an anomaly")
+                self._refuse(refusal)
         except Exception as error:  # noqa: BLE001  a snapshot reports what is wrong with the state
             self._refuse(_reason(error))
             self._tell_refusal()

@@ -18,8 +18,10 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import environment
 from unbroken.core.records import MAIN_LINEAGE, EventRecord
+from unbroken.core.wear import Wear
 from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk
+from unbroken.planner.tuning import AutoInterval
 from unbroken.snapshot.allocator import slot_directory
 from unbroken.store.logs.journal import read_ends
 from unbroken.store.tiers.choose import local_folder, tier_at
@@ -42,8 +44,6 @@ GRADES = {
     ),
 }
 """The explanation of each data grade."""
-
-PACED = "Slow storage lengthens the interval, so that writing takes at most a quarter of the time."
 
 
 def announce(context: RunContext, generation: Generation, memory: MemoryPlan) -> None:
@@ -78,7 +78,17 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
             "A node has no memory for a third snapshot slot. A failure while a checkpoint is "
             "written may go back to it."
         )
-    logger.info(_describe_start(context, plan))
+    is_restart = (
+        bool(attempt())
+        and plan.source != "fresh"
+        and plan.stored_world_size == context.exchange.world_size
+    )
+    # A process that rolls back or outlives another has logged them too.
+    logs_settings = not context.has_logged_settings and not is_restart
+    start = _describe_start(context, plan)
+    if logs_settings and context.settings.is_followed:
+        start += f" {_summary(context, memory)}"
+    logger.info(start)
     if plan.early:
         logger.info(f"Repeating the evaluation or save that follows step {plan.step}.")
     if plan.source != "fresh" and plan.last_step > plan.step:
@@ -86,13 +96,7 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
             f"Repeating {counted(plan.last_step - plan.step, 'step')}, up to step "
             f"{plan.last_step}: {_why_repeated(context, plan)}."
         )
-    is_restart = (
-        bool(attempt())
-        and plan.source != "fresh"
-        and plan.stored_world_size == context.exchange.world_size
-    )
-    # A process that rolls back or outlives another has logged them too.
-    if not context.has_logged_settings and not is_restart:
+    if logs_settings:
         context.has_logged_settings = True
         _log_settings(context, plan, memory, local)
     if plan.source == "fresh":
@@ -142,17 +146,10 @@ def _why_repeated(context: RunContext, plan: Plan) -> str:
 
 def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: str) -> None:
     config, disk = context.config, _judge_room(context, memory.state_bytes)
-    if context.settings.is_followed:
-        logger.info(_summary(context, memory))
-    else:
+    if not context.settings.is_followed:
         _log_details(context, plan, memory, disk)
     if len(context.connections.nodes.groups) > 1:
         logger.info(describe_peer_network())
-    if config.is_paced:
-        logger.info(
-            f"Losing the memory snapshots costs up to {config.interval.seconds:g} s of work, plus "
-            f"one write. {PACED}"
-        )
     if strange := told_strange_variables():
         logger.warning(strange)
     if config.copy_to:
@@ -215,7 +212,17 @@ def _summary(context: RunContext, memory: MemoryPlan) -> str:
         text += f". An exact resume needs the same number of ranks ({context.exchange.world_size})"
     if context.config.origins:
         text += f". Using {', '.join(context.config.origins)}"
-    return f"{text}."
+    return f"{text}.{_describe_wear(context, memory)}"
+
+
+def _describe_wear(context: RunContext, memory: MemoryPlan) -> str:
+    """Return a further sentence, if the interval is a fixed time."""
+    interval = context.config.interval
+    if not interval.seconds or isinstance(interval, AutoInterval):
+        return ""
+    changing_bytes = sum(rank.slot_bytes for rank in memory.ranks)
+    wear = Wear.of(context.settings.directory, changing_bytes, interval.seconds)
+    return f" This node's checkpoints write up to {wear}."
 
 
 def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Finding | None) -> None:
@@ -239,7 +246,7 @@ def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Find
     if config.origins:
         logger.info(", ".join(config.origins))
     if disk is not None:
-        logger.info(f"needs {disk.seen}")
+        logger.info(f"needs {disk.seen}.{_describe_wear(context, memory)}")
 
 
 def describe_memory(memory: MemoryPlan) -> str:

@@ -32,6 +32,7 @@ from unbroken.core.ports import position
 from unbroken.core.records import EventRecord
 from unbroken.core.step_point import StepPoint
 from unbroken.state.tree import Item
+from unbroken.state.walks import unchanging
 from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.flags import Flags
@@ -175,7 +176,7 @@ class Checkpointer:
         if self._counters.step == 0:
             parts = context.live.state.parts
             future = future_moments(parts.optimizers.values(), parts.engines.values())
-        self.tuner.grace.expect(items, future)
+        self.tuner.expect(items, future)
         plan = plan_slots(
             context.settings, context.connections, items, future, gradient_bytes=gradient_bytes
         )
@@ -216,6 +217,7 @@ class Checkpointer:
             memory_missing=self._memory.is_missing,
             early_deferred=saving.is_off or not self._memory.is_ready_early(),
             storage_slow=self._is_first_rank and outlook.is_storage_slow,
+            steps_short=self._memory.are_steps_short,
         )
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
@@ -295,7 +297,7 @@ class Checkpointer:
         self.tuner.pace(self.generation)
         if flags.memory_missing:
             self.snapshots.slots.mark_incomplete(self._memory.point.step)
-        self._memory.reached_boundary(self._counters.step, record)
+        self._memory.reached_boundary(self._counters.step, record, is_short=flags.steps_short)
         if self.integrity.take_snapshot_request():
             self._schedule.set_due(True)
 
@@ -343,7 +345,7 @@ class Checkpointer:
     def _report(self) -> None:
         self.journal.report()
         if self._is_first_rank:
-            self.tuner.grace.review(self._link.committed, self.tuner.timings)
+            self.tuner.grace.review(self.tuner.typical_commit, self.tuner.timings)
 
     # Saves on request
 
@@ -565,7 +567,11 @@ class Checkpointer:
         outline = self._outline if self._outlined_generation == self.generation else None
         if outline is None or not outline.is_current(outline.optimizer_values()):
             self._outline = None
-            return []
+            if not self._memory.are_steps_short:  # the next step record brings a new one
+                return []
+            with unchanging():
+                outline = self._outline = Outline(self._context.live)
+            self._outlined_generation = self.generation
         return outline.snapshot(outline.moving(self._counters))
 
     # The last boundary

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 from unbroken.core.limits import GRACE_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Committed
 from unbroken.core.ports import environment
-from unbroken.snapshot.capture.copying import is_frozen
-from unbroken.state.flatten import Item
 from unbroken.training.timing import Timings
 
 _MIN_STEPS = 4
@@ -42,22 +39,10 @@ def grace_warning(*, step_s: float, stall_s: float, write_s: float, grace_s: flo
 
 
 class GraceCheck:
-    """Judges the first measured write of a generation.
-
-    Attributes:
-        growth: The size of later checkpoints, relative to that of step 0.
-    """
+    """Judges a generation's first checkpoint after a step."""
 
     def __init__(self) -> None:
-        self.growth = 1.0
         self._is_done = False
-
-    def expect(self, items: Sequence[Item], future: Sequence[Item]) -> None:
-        """Note how later checkpoints differ from that of step 0: they add the optimizer's `future`
-        state, and reuse frozen tensors.
-        """
-        later_bytes = sum(item.nbytes for item in (*items, *future) if not is_frozen(item))
-        self.growth = later_bytes / max(1, sum(item.nbytes for item in items))
 
     def review(self, committed: Committed | None, timings: Timings) -> None:
         """Log the warning if it is due. Call at each boundary."""
@@ -67,9 +52,10 @@ class GraceCheck:
         if seen is None or len(timings.ends_s) < _MIN_STEPS:
             return
         self._is_done = True
-        growth = self.growth if committed.step == 0 else 1.0
-        write_s = growth * committed.seconds
         if text := grace_warning(
-            step_s=seen.step_s, stall_s=seen.stall_s, write_s=write_s, grace_s=grace_period_s()
+            step_s=seen.step_s,
+            stall_s=seen.stall_s,
+            write_s=committed.seconds,
+            grace_s=grace_period_s(),
         ):
             logger.warning(f"WARNING: {text}")

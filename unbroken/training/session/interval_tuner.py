@@ -5,7 +5,7 @@ steering. Only rank 0 does.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
@@ -26,6 +26,8 @@ from unbroken.planner.tuning import (
     paced_interval_s,
     retune,
 )
+from unbroken.snapshot.capture.copying import is_frozen
+from unbroken.state.flatten import Item
 from unbroken.training.connections import Connections
 from unbroken.training.progress import Counters
 from unbroken.training.session.grace import GraceCheck
@@ -56,7 +58,6 @@ class IntervalTuner:
     """Owns the checkpoint schedule, and writes each change of its interval to `journal`.
 
     Attributes:
-        grace: Knows how much the checkpoints will grow.
         timings: The measurements that it decides from.
         steering: The source of decisions if the run is steered.
         write_s: How long the next checkpoint is expected to take, or 0 while that is unknown. Kept
@@ -92,6 +93,21 @@ class IntervalTuner:
         self.write_s = 0.0
         self._measured: Committed | None = None
         self._paced: Committed | None = None
+        self._growth = 1.0
+        self._first_step = plan.step
+
+    @property
+    def typical_commit(self) -> Committed | None:
+        """The newest commit, unless its write had to compete with the start of the job."""
+        committed = self._connections.link.committed
+        return committed if committed is not None and committed.step > self._first_step else None
+
+    def expect(self, items: Sequence[Item], future: Sequence[Item]) -> None:
+        """Note how later checkpoints differ from that of step 0: they add the optimizer's `future`
+        state, and reuse frozen tensors.
+        """
+        later_bytes = sum(item.nbytes for item in (*items, *future) if not is_frozen(item))
+        self._growth = later_bytes / max(1, sum(item.nbytes for item in items))
 
     def look_ahead(self, slots: SlotPool, generation: int) -> Outlook:
         """Plan the boundary after the coming one. Only rank 0's answer counts."""
@@ -153,8 +169,12 @@ class IntervalTuner:
         committed = self._connections.link.committed
         if committed is not None and committed is not self._measured:
             self._measured = committed
-            self.write_s = committed.seconds * (self.grace.growth if committed.step == 0 else 1.0)
-        if not self._is_pacing or self.steering is not None or committed is self._paced:
+            self.write_s = committed.seconds * (self._growth if committed.step == 0 else 1.0)
+        if (
+            not self._is_pacing
+            or self.steering is not None
+            or self.typical_commit in (None, self._paced)
+        ):
             return
         if (seen := self.timings.observed(self._counters.step, generation, min_stalls=0)) is None:
             return

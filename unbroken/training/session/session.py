@@ -54,7 +54,9 @@ from unbroken.training.session.trial_course import TrialCourse
 from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.training.snapshots.trailing import BoundaryRecord
 from unbroken.training.timing import total_steps
+from unbroken.worker.link import Occupied, tell
 from unbroken.worker.preempt import Signalled, StopRequest
+from unbroken.worker.standby.allocations import free_share
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
 
@@ -104,6 +106,7 @@ class Session:
         self.is_superseded = False
         self.paused_by = ""
         self._is_cut_short = False
+        self._owes_device_report = False
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
         self.rescuer = Rescuer(context.connections, context.live, context.settings.clock)
@@ -197,6 +200,7 @@ class Session:
         with OptionalPart("the start-up message", is_own=is_own_fault).guard():
             announce(context, generation, memory)
         self.journal.start()
+        self._report_device(has_stepped=False)
         if (
             not context.settings.policy.continues
         ):  # such a policy handles the launcher's notices itself
@@ -271,10 +275,12 @@ class Session:
         step = self.counters.step
         if trial is not None and trial.saves(step, self.exchange):
             self.checkpointer.request(SaveRequest(milestone=True, wait=True))
-        with self._recording(is_resumable=not put_off, early=False) as record:
+        with self._recording(flags, is_resumable=not put_off, early=False) as record:
             stop = self.checkpointer.boundary(flags, record, last=last, put_off=put_off)
             if trial is not None and self.exchange.rank == 0:
                 trial.copy(step, context.settings.directory)
+        if self._owes_device_report and step > self.generation.plan.step:
+            self._report_device(has_stepped=True)
         if self.exchange.world_size > 1:
             num_steps = partial(total_steps, context.settings, context.live.source)
             self._pace.stepped(context.settings.device, step, num_steps)
@@ -288,12 +294,14 @@ class Session:
 
         The driver must be able to resume there (`core.step_point`).
         """
-        with self._recording(is_resumable=True, early=True) as record:
+        with self._recording(flags, is_resumable=True, early=True) as record:
             self.checkpointer.before_evaluation(flags, record)
         self.heartbeat.has_paused = True
 
     @contextmanager
-    def _recording(self, *, is_resumable: bool, early: bool) -> Iterator[BoundaryRecord]:
+    def _recording(
+        self, flags: Flags, *, is_resumable: bool, early: bool
+    ) -> Iterator[BoundaryRecord]:
         """Leave the step record, from which a failure in the next step is rescued."""
         checkpointer = self.checkpointer
         settings = self.context.settings
@@ -310,6 +318,7 @@ class Session:
                 protected,
                 is_milestone=checkpointer.is_milestone,
                 is_resumable=is_resumable,
+                is_short=flags.steps_short,
                 early=early,
             ) as record:
                 yield record
@@ -471,6 +480,14 @@ class Session:
         finally:
             recorded_launch.run_closed()
             self._release()
+
+    def _report_device(self, *, has_stepped: bool) -> None:
+        """Keep hot standbys off an accelerator until a step has shown that they fit."""
+        device = self.context.settings.device
+        self._owes_device_report = not has_stepped
+        if device.type != "cpu":
+            share = free_share(device, if_unknown=1.0) if has_stepped else None
+            tell(Occupied(self.exchange.rank, share))
 
     def _journal_pause(self) -> None:
         self.checkpointer.journal.note(

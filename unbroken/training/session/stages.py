@@ -448,6 +448,8 @@ class Stages:
         context = self._context
         if context.exchange.rank == 0 and not is_object(context.settings.directory):
             context.room = look_around(context.settings.directory, 0)
+        if attempt():  # the first start has said it
+            return ()
         return nondeterminism(context.settings.device, context.live.state.parts.models.values())
 
     def _tell_launcher(self) -> None:

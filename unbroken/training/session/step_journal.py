@@ -9,11 +9,20 @@ from collections.abc import Mapping
 from typing import Any
 
 from unbroken.core.errors import SaveWarning
-from unbroken.core.events import CLOSED, DIVERGED, EVALUATION, STARTED_FROM, Closed, StartedFrom
+from unbroken.core.events import (
+    CLOSED,
+    DIVERGED,
+    EVALUATION,
+    ROUNDED,
+    STARTED_FROM,
+    Closed,
+    StartedFrom,
+)
 from unbroken.core.inexact import is_inexact
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.records import EventRecord, StepRecord
+from unbroken.state.environment import nondeterminism
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.progress import Applied
@@ -61,11 +70,13 @@ class StepJournal:
         self._digest_parts = _digest_parts(context, generation)
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
+            models = context.live.state.parts.models.values()
             self._recomputed = RecomputedSteps(
                 tier_at(context.settings.directory),
                 context.config.lineage,
                 generation.plan,
                 context.settings.clock,
+                may_round=bool(nondeterminism(context.settings.device, models)),
             )
 
     def start(self) -> None:
@@ -179,6 +190,8 @@ class StepJournal:
                 logger.info(NOT_CHECKED)
             return
         difference = self._recomputed.compare(self._counters.step, applied, self._digest_parts)
+        if self._recomputed.rounded_step == self._counters.step:
+            self.note(ROUNDED.record(self._counters.step, {}))
         if not difference:
             return
         self.note(DIVERGED.record(self._counters.step, {"reason": difference}))

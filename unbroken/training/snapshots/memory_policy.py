@@ -47,6 +47,7 @@ class MemoryPolicy:
     Attributes:
         is_missing: This rank has no part of the newest memory snapshot.
         point: That snapshot's step, and whether it is early.
+        are_steps_short: This rank's vote for `Flags.steps_short`.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class MemoryPolicy:
         )
         self.is_missing = False
         self.point = StepPoint(-1)
+        self.are_steps_short = False
         self._snapshots = snapshots
         self._clock = settings.clock
         self._is_automatic = every is None
@@ -108,8 +110,9 @@ class MemoryPolicy:
 
     # At the boundary
 
-    def reached_boundary(self, step: int, record: BoundaryRecord) -> None:
-        """Call at each boundary, before its snapshot."""
+    def reached_boundary(self, step: int, record: BoundaryRecord, *, is_short: bool) -> None:
+        """Call at each boundary, before its snapshot. `is_short` is `Flags.steps_short`."""
+        self.are_steps_short = record.is_short
         if step > self._first_step:
             self._was_recorded = record.recorded is not None
         self._refusal = record.refusal
@@ -120,7 +123,7 @@ class MemoryPolicy:
             self._snapshots.slots.generation,
             snapshot_step=step if is_as_requested else self._snapshots.fingerprints[0],
             obstacle=("failed", self._failure) if self._failure else self._obstacle,
-            refusal=record.refusal,
+            refusal="" if is_short else record.refusal,
         )
         self.schedule.reached_boundary()
 

@@ -120,7 +120,11 @@ class MemorySchedule:
         """
         if self._every is not None or self._has_failed:
             return False
-        if self._step_kind == "trailed" and self._slowdown.needs_plain_step:
+        if (
+            self._on_accelerator
+            and self._step_kind == "trailed"
+            and self._slowdown.needs_plain_step
+        ):
             return False
         now_s = self._clock.monotonic()
         costs_s = self._expected_costs_s(trails)

@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from unbroken.core.messages import Status, StatusReply
 from unbroken.core.os import available_memory_bytes
+from unbroken.core.ports import unix_time
+from unbroken.health.low_memory import has_run_out
 from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.state.tree import Item
 from unbroken.training.connections import Connections
@@ -71,7 +73,9 @@ def plan_slots(
     # The slots that the agent has kept from before a restart are used again, so they count as free.
     status, _ = connections.link.ask(Status(), StatusReply)
     free_bytes = available_memory_bytes() + status.facts.get("slots_bytes", 0)
-    needs, free = zip(*exchange.share((own, free_bytes), tuple[RankMemory, int]), strict=True)
+    was_killed = rank == 0 and has_run_out(settings.directory, unix_time(settings.clock))
+    shared = exchange.share((own, free_bytes, was_killed), tuple[RankMemory, int, bool])
+    needs, free, killed = zip(*shared, strict=True)
 
     # Any other node may be the one whose copy this node keeps.
     peer_bytes = max(
@@ -82,7 +86,7 @@ def plan_slots(
     memory = plan_memory(node_needs, node_free_bytes, peer_bytes)
     launch = tell(Ask())
     # The free memory at a start says nothing about the job's peak.
-    if launch is not None and launch.lacks_memory:
+    if any(killed) or (launch is not None and launch.lacks_memory):
         memory = on_disk(memory)
 
     # The coordinator assumes that all ranks have as many slots, so all get a third one or none

@@ -1,9 +1,8 @@
 """Measure how much a trailing snapshot lengthens a step on an accelerator.
 
-Its kernels compete with those of training, and with one hardware queue training may wait behind its
-copies. No timer on the host shows either. Neighbouring steps with and without a snapshot are
-therefore compared. Steps also vary with their data, so only the part of the difference that stands
-out from that noise is charged.
+Its kernels and copies compete with those of training, and no timer on the host shows that.
+Neighbouring steps with and without a snapshot are therefore compared. Steps also vary with their
+data, so a job with uneven steps leaves out more snapshots, until the pairs have settled the matter.
 """
 
 from __future__ import annotations
@@ -13,23 +12,30 @@ import statistics
 from collections import deque
 
 MIN_PAIRS = 5
-MAX_PAIRS = 21
+TRIAL_PAIRS = 32
+MAX_PAIRS = 128
+RUN_STEPS = 8
+"""A pair compares the medians of at most this many steps on each side."""
 
-FIRST_STREAK = 8
+LARGE_SHARE = 0.03
+"""While a cost of this share of a step could hide in the noise, the trial takes turns."""
+
+DOUBTFUL_STREAK = 8
 LATER_STREAK = 100
-"""After so many steps with a snapshot, one goes without for comparison.
+"""After so many steps with a snapshot, one goes without for comparison."""
 
-The first applies until there are MIN_PAIRS.
+DOUBTFUL_ERRORS = 1.0
+PROVEN_ERRORS = 1.5
+"""A difference of so many standard errors is measured more often, or charged in full.
+
+A false charge makes more pairs, and so corrects itself.
 """
 
-_MARGIN = 3.7
-"""Two standard errors of a median, in median absolute deviations times the square root of the
-number of values.
-"""
+_OUTLIER_DEVIATIONS = 4.0
 
 
 class Slowdown:
-    """Compares each step that a snapshot has trailed with the step before it, if that one had none.
+    """Compares each run of steps that snapshots have trailed with the plain steps before it.
 
     Attributes:
         seconds: The time that a snapshot adds to its step, or 0 if none can be shown.
@@ -38,30 +44,52 @@ class Slowdown:
     def __init__(self) -> None:
         self.seconds = 0.0
         self._differences_s: deque[float] = deque(maxlen=MAX_PAIRS)
-        self._plain_s: float | None = None
+        self._plain_s: deque[float] = deque(maxlen=RUN_STEPS)
+        self._trailed_s: list[float] = []
         self._streak = 0
+        self._longest_streak = 1
 
     @property
     def needs_plain_step(self) -> bool:
-        """True if it is time for a step without a snapshot."""
-        return self._streak >= (
-            FIRST_STREAK if len(self._differences_s) < MIN_PAIRS else LATER_STREAK
-        )
+        """True if the step after the running one, which has a snapshot, should go without."""
+        return self._streak + 1 >= self._longest_streak
 
     def add(self, step_s: float, *, was_trailed: bool) -> None:
         """Record the time from one boundary to the next."""
-        if not was_trailed:
-            self._plain_s = step_s
+        if was_trailed and self._plain_s:
+            self._trailed_s.append(step_s)
+        if self._trailed_s and (not was_trailed or len(self._trailed_s) == RUN_STEPS):
+            self._compare()
+        if was_trailed:
+            self._streak += 1
+        else:
             self._streak = 0
+            self._plain_s.append(step_s)
+
+    def _compare(self) -> None:
+        plain_s = statistics.median(self._plain_s)
+        self._differences_s.append(statistics.median(self._trailed_s) - plain_s)
+        self._plain_s.clear()
+        self._trailed_s.clear()
+        num_pairs = len(self._differences_s)
+        if num_pairs < MIN_PAIRS:
             return
-        self._streak += 1
-        if self._plain_s is None:
-            return
-        self._differences_s.append(step_s - self._plain_s)
-        self._plain_s = None
-        if len(self._differences_s) >= MIN_PAIRS:
-            median_s = statistics.median(self._differences_s)
-            deviation_s = statistics.median(abs(one - median_s) for one in self._differences_s)
-            self.seconds = max(
-                0.0, median_s - _MARGIN * deviation_s / math.sqrt(len(self._differences_s))
-            )
+
+        mean_s, error_s = _robust_mean(list(self._differences_s))
+        self.seconds = mean_s if mean_s > PROVEN_ERRORS * error_s else 0.0
+        if num_pairs < TRIAL_PAIRS and 2 * error_s > LARGE_SHARE * plain_s:
+            self._longest_streak = 1
+        elif DOUBTFUL_ERRORS * error_s < mean_s <= PROVEN_ERRORS * error_s:
+            self._longest_streak = DOUBTFUL_STREAK
+        else:
+            self._longest_streak = LATER_STREAK
+
+
+def _robust_mean(values: list[float]) -> tuple[float, float]:
+    """Return the mean and its standard error. Outliers, such as an evaluation, are clipped."""
+    median = statistics.median(values)
+    reach = _OUTLIER_DEVIATIONS * statistics.median(abs(one - median) for one in values)
+    clipped = [min(max(one, median - reach), median + reach) for one in values]
+    mean = statistics.fmean(clipped)
+    variance = sum((one - mean) ** 2 for one in clipped) / (len(values) - 1)
+    return mean, math.sqrt(variance / len(values))

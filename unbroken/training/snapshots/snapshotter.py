@@ -333,9 +333,13 @@ class Snapshotter:
         capture = writer.capture(items, staged, overlap=overlap, copied=copied.set)
 
         def finish() -> None:
-            hashes = {**staged, **capture.finish()}
-            writer.finish(hashes)
-            fingerprints = {piece: one.fingerprint for piece, one in hashes.items()}
+            fingerprints = capture.wait()
+            checksums = capture.checksums()
+            hashes = {
+                piece: (checksums.get(piece, b""), one) for piece, one in fingerprints.items()
+            }
+            writer.finish({**hashes, **staged})
+            fingerprints |= {piece: one.fingerprint for piece, one in staged.items()}
             self._publish(writer, fingerprints, memory_only=memory_only)
 
         if overlap and self.slots.device is not None:

@@ -51,12 +51,14 @@ class BoundaryRecord(NamedTuple):
         recorded: The record, if a snapshot may trail it.
         refusal: Why there is no record although records are on, or "".
         cost_s: What records have taken from the snapshots' budget since the last one.
+        is_short: This rank's steps are too short to pay for their records.
     """
 
     outline: Outline | None = None
     recorded: Recorded | None = None
     refusal: str = ""
     cost_s: float = 0.0
+    is_short: bool = False
 
 
 NO_RECORD = BoundaryRecord()

@@ -69,7 +69,7 @@ class AllocationLimit:
         return _storage_to(storage, device, *args, **kwargs)
 
     def _reserve(self, device: torch.device, num_bytes: int) -> None:
-        self.parking.free_device_share = functools.partial(_free_share, device)
+        self.parking.free_device_share = functools.partial(free_share, device)
         self._num_bytes += num_bytes
         if self._num_bytes > BUDGET_BYTES:
             where = f"before its first large allocation on {device}"
@@ -148,8 +148,9 @@ def describe_memory(device: torch.device) -> str:
     return ""
 
 
-def _free_share(device: torch.device) -> float:
+def free_share(device: torch.device, if_unknown: float = 0.0) -> float:
+    """Return how much of the device's memory no process holds."""
     with contextlib.suppress(AttributeError, RuntimeError):
         free_bytes, total_bytes = torch.get_device_module(device).mem_get_info(device)
         return float(free_bytes / total_bytes)
-    return 0.0
+    return if_unknown

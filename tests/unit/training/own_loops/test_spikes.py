@@ -35,6 +35,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 @pytest.fixture
 def launcher(monkeypatch):
     monkeypatch.setattr(spike_watch, "tell", lambda request: request)
+    monkeypatch.setattr(spike_watch, "process_age_s", lambda pid: 1.0)
     monkeypatch.setenv("TORCHELASTIC_MAX_RESTARTS", "100")
 
 

@@ -17,7 +17,7 @@ from unbroken.core.rescue_messages import Rescue
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.rescue import recorder, rescuer
+from unbroken.training.rescue import rescuer
 from unbroken.training.rescue.donor import Donor
 from unbroken.training.rescue.pairing import Pairing
 
@@ -320,27 +320,3 @@ def test_a_milestone_whose_snapshot_was_interrupted_is_still_made(directory, mon
 def test_the_rescue_can_be_turned_off(directory):
     train(directory, fail_in=5, rescue=False)
     assert resume(directory) == (4, 0, [])
-
-
-def test_records_pause_while_they_cost_more_than_their_share():
-    clock = SimpleNamespace(now_s=0.0)
-    budget, spent_s, charged_s = (
-        recorder.Budget(SimpleNamespace(monotonic=lambda: clock.now_s)),
-        0.0,
-        0.0,
-    )
-
-    def step(step_s, record_s):
-        nonlocal spent_s, charged_s
-        clock.now_s += step_s
-        is_recorded = budget.allows()
-        budget.spend(record_s * is_recorded)
-        spent_s, charged_s = spent_s + record_s * is_recorded, charged_s + budget.take_charge()
-        return is_recorded
-
-    assert all(step(1.0, 0.002) for _ in range(5000))
-    assert all(step(1.0, 0.009) for _ in range(100))  # beyond their share, within the allowance
-    assert charged_s == pytest.approx(spent_s + 5100 * recorder.REPORT_S)
-    recorded = [step(0.1, 0.01) for _ in range(20_000)]
-    assert recorded[:180] == [True] * 180 and 0.05 < sum(recorded) / len(recorded) < 0.1
-    assert spent_s <= recorder.ALLOWANCE_S + recorder.RECORD_SHARE * clock.now_s

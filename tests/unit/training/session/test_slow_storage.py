@@ -77,19 +77,25 @@ def _taking(outcome, seconds):
     return persist.Outcome(**vars(outcome) | {"seconds": seconds})
 
 
-def test_a_slow_first_write_lengthens_the_interval_and_the_user_is_told(
-    tmp_path, monkeypatch, caplog
-):
+def test_the_write_that_competes_with_the_start_is_no_measure(tmp_path, monkeypatch, caplog):
+    job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[6])
+    job.train(6)
+    job.exit()
+    assert job.session.checkpointer._schedule.interval.seconds == 60
+    assert "WARNING" not in caplog.text
+
+
+def test_a_slow_write_lengthens_the_interval_and_the_user_is_told(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "unbroken")
     job = Job(tmp_path / "run", monkeypatch, write_s=200)
-    job.train(4)
+    job.train(6, lambda step: step == 2 and job.run.save(wait=True))
     job.exit()
     assert (
         job.session.checkpointer._schedule.interval.seconds
         >= 4 * job.session.checkpointer.tuner.write_s
         > 400
     )
-    assert "Losing the memory snapshots costs up to 60 s" in caplog.text
+    assert "a checkpoint every 60 s" in caplog.text
     assert caplog.text.count("of work is at risk") == 1
 
 
@@ -123,6 +129,7 @@ def test_no_checkpoint_is_queued_behind_an_unmeasured_write(tmp_path, monkeypatc
 
 def test_a_write_that_ends_during_a_step_is_measured_before_the_next_is_due(tmp_path, monkeypatch):
     job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[0])
+    job.session.checkpointer.tuner._first_step = -1  # so that this write counts
 
     def end_write_in_step_4(*_):
         if job.run.completed == 3:

@@ -307,7 +307,7 @@ def test_I10_a_fresh_start_says_that_it_is_one(capsys: pytest.CaptureFixture[str
     assert "Starting a new run in runs/x." in capsys.readouterr().err
 
 
-def test_a_followed_loop_gets_two_plain_lines(capsys):
+def test_a_followed_loop_gets_one_plain_line(capsys):
     made = startup()
     made.live.source = OwnLoopData({}, per_step=1)
     config = replace(made.config, origins=("keep=3 from UNBROKEN_KEEP",))
@@ -315,10 +315,10 @@ def test_a_followed_loop_gets_two_plain_lines(capsys):
     made.room = Capacity(available_bytes=2 << 20, held_bytes=0, free_bytes=9 << 20, stored_bytes=0)
     announce(made, Generation(Plan(generation=3, step=12, source="disk")), MEMORY)
     assert capsys.readouterr().err.splitlines() == [
-        "unbroken: Resumed from step 12 (checkpoint) in 0.4 s. The run is in runs/x.",
-        "unbroken: Writing a checkpoint every 60 s. This adds 5.1 MiB of host memory on this node "
+        "unbroken: Resumed from step 12 (checkpoint) in 0.4 s. The run is in runs/x. "
+        "Writing a checkpoint every 60 s. This adds 5.1 MiB of host memory on this node "
         "and up to 4.0 MiB on disk. An exact resume needs the same number of ranks (1). Using "
-        "keep=3 from UNBROKEN_KEEP.",
+        "keep=3 from UNBROKEN_KEEP. This node's checkpoints write up to 1.4 GiB a day.",
     ]
 
 

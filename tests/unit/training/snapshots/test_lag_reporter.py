@@ -14,7 +14,7 @@ from tests.rigs.waiting import wait_until
 from unbroken.cli.app import app
 from unbroken.core.lag import LagTable
 from unbroken.core.ports import SystemClock
-from unbroken.training.rescue.recorder import Budget
+from unbroken.training.rescue.budget import Budget
 from unbroken.training.snapshots import lag_reporter, memory_schedule
 from unbroken.training.snapshots.lag_reporter import LagReporter
 from unbroken.web.concerns import concerns_of

@@ -168,7 +168,7 @@ def test_snapshots_that_stay_slow_are_tried_within_the_budget():
 
 @pytest.mark.parametrize("device_s", [0.065, 0.4])
 def test_the_time_that_a_snapshot_takes_on_the_device_is_charged(device_s):
-    until_measured = 45
+    until_measured = 6
     count = trail_for_an_hour(device_s=device_s, noise_s=0.01, on_accelerator=True)
     assert 0.5 * BUDGET < (count - until_measured) * device_s / 3600 < 1.1 * BUDGET
 
@@ -176,3 +176,7 @@ def test_the_time_that_a_snapshot_takes_on_the_device_is_charged(device_s):
 @pytest.mark.parametrize("noise_s", [0.0, 0.5])
 def test_steps_of_uneven_length_are_not_taken_for_a_cost(noise_s):
     assert trail_for_an_hour(noise_s=noise_s, on_accelerator=True) > 0.97 * 1740
+
+
+def test_steps_of_uneven_length_do_not_hide_a_cost():
+    assert trail_for_an_hour(device_s=0.3, noise_s=0.7, on_accelerator=True) * 0.3 / 3600 < 0.015

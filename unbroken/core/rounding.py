@@ -1,0 +1,32 @@
+"""Tell the rounding of nondeterministic kernels from lost state and from a faulty device."""
+
+from __future__ import annotations
+
+TOLERANCE = 0.01
+"""Of a value's scale, for a few steps after two computations have had the same state."""
+
+FORWARD_TOLERANCE = 0.001
+"""Of a loss that is computed from the very same weights.
+
+It is usually equal, but cuDNN may choose other kernels in each process.
+"""
+
+NOISE_FACTOR = 10.0
+
+
+def is_rounding(
+    difference: float, *, scale: float = 0.0, noise: float = 0.0, tolerance: float = TOLERANCE
+) -> bool:
+    """Return True if kernels can explain the difference between two results.
+
+    Args:
+        scale: The size of what was computed.
+        noise: The difference between two results that are known to have had the same inputs.
+    """
+    return abs(difference) <= max(tolerance * scale, NOISE_FACTOR * noise)
+
+
+def are_close(one: float, other: float, tolerance: float = TOLERANCE) -> bool:
+    """Like `is_rounding`, for two numbers."""
+    scale = min(abs(one), abs(other))
+    return one == other or is_rounding(one - other, scale=scale, tolerance=tolerance)

@@ -1,0 +1,64 @@
+"""Tell a container's successor that it was killed for lack of memory.
+
+Where the OOM killer ends a whole container, nobody is left to say so afterwards. Its launcher
+therefore keeps a mark in the run folder for as long as memory is nearly used up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from pathlib import Path
+
+from unbroken.core import cgroups
+
+LACK_S = 86400.0
+"""A restart this long after the last lack of memory takes slots in memory again.
+
+A leak may have caused it.
+"""
+
+LOW_SHARE = 0.1
+RECOVERED_SHARE = 0.12
+FOLDER = "health/low-memory"
+
+
+def has_run_out(run: str, now_s: float) -> bool:
+    """Return True if a container of this run has left a mark lately. `now_s` is Unix time."""
+    if cgroups.is_killed_whole():
+        with contextlib.suppress(OSError):
+            marks = Path(run, FOLDER).iterdir()
+            return any(now_s - mark.stat().st_mtime < LACK_S for mark in marks)
+    return False
+
+
+class LowMemoryMark:
+    """Touches the run folder only when the free memory crosses a threshold."""
+
+    def __init__(self) -> None:
+        self._is_needed = cgroups.is_killed_whole()
+        self._path: Path | None = None
+
+    def update(self, run: str) -> None:
+        """Call about once a second."""
+        if not self._is_needed:
+            return
+        limits = cgroups.limits()
+        if not limits.memory_bytes or limits.memory_free_bytes is None:
+            return
+        share = limits.memory_free_bytes / limits.memory_bytes
+        if share > RECOVERED_SHARE:
+            self.remove()
+        elif share < LOW_SHARE and self._path is None and os.path.isdir(run):
+            self._path = Path(run, FOLDER, secrets.token_hex(8))
+            with contextlib.suppress(OSError):
+                self._path.parent.mkdir(parents=True, exist_ok=True)
+                self._path.touch()
+
+    def remove(self) -> None:
+        """Also call at an orderly end."""
+        if self._path is not None:
+            with contextlib.suppress(OSError):
+                self._path.unlink()
+        self._path = None

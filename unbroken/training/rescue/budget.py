@@ -1,0 +1,104 @@
+"""Decide whether a rank's steps pay for their records.
+
+Long steps are recorded within a share of the training time. Short steps that cannot pay for a
+record get none: repeating a few of them costs little, so snapshots take the whole budget.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+
+from unbroken.core.ports import Clock
+
+RECORD_SHARE = 0.007
+"""The largest share of the training time.
+
+Automatic snapshots get what records and reports leave of 1 %.
+"""
+
+ALLOWANCE_S = 2.0
+"""What records may cost beyond their share, before they pause."""
+
+LONG_STEP_S = 1.0
+TRIAL_STEPS = 100
+TRIAL_S = 0.5
+"""Shorter steps are judged after so many records, once these have overdrawn their share by so much.
+
+The first steps say little about the later ones.
+"""
+
+_NUM_RECENT = 9
+
+REPORT_S = 0.002
+"""The host time of a step's report.
+
+It cannot be timed, because it includes the wait for the device and the slowest rank.
+"""
+
+TOO_COSTLY = (
+    f"step records are paused, because they took more than {RECORD_SHARE:.1%} of the training time"
+)
+
+
+class Budget:
+    """A token bucket.
+
+    Once it is empty it fills up completely, because records are useful only in steps in which all
+    ranks make one.
+
+    Attributes:
+        are_steps_short: They do not pay for their records, and are not worth a rescue.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._left_s = ALLOWANCE_S
+        self._looked_s = clock.monotonic()
+        self._is_paused = False
+        self._charge_s = 0.0
+
+        self.are_steps_short = False
+        self._boundary_s = self._looked_s
+        self._steps_s: deque[float] = deque(maxlen=_NUM_RECENT)
+        self._costs_s: deque[float] = deque(maxlen=_NUM_RECENT)
+        self._num_records = 0
+        self._is_on_trial = True
+
+    def stepped(self) -> None:
+        """Call once at each boundary, whether it gets a record or not."""
+        now_s = self._clock.monotonic()
+        self._steps_s.append(now_s - self._boundary_s)
+        self._boundary_s = now_s
+        if not self._is_on_trial:
+            step_s = statistics.median_high(self._steps_s)
+            paying_step_s = statistics.median_low(self._costs_s) / RECORD_SHARE
+            self.are_steps_short = step_s < min(LONG_STEP_S, paying_step_s)
+
+    def allows(self) -> bool:
+        now_s = self._clock.monotonic()
+        refill_s = min(ALLOWANCE_S - self._left_s, RECORD_SHARE * (now_s - self._looked_s))
+        self._left_s = self._left_s + refill_s
+        self._looked_s = now_s
+        self._is_paused = self._left_s < (0.99 * ALLOWANCE_S if self._is_paused else 0)
+        self._charge_s += refill_s if self._is_paused else REPORT_S
+        return not self._is_paused
+
+    def spend(self, seconds: float) -> None:
+        self._left_s -= seconds
+        self._charge_s += seconds
+        self._costs_s.append(seconds)
+        self._num_records += 1
+        limit_s = TRIAL_S if self._num_records >= TRIAL_STEPS else ALLOWANCE_S
+        if ALLOWANCE_S - self._left_s > limit_s:
+            self._is_on_trial = False
+
+    def take_charge(self) -> float:
+        """Return what the steps since the last call have taken from the snapshots' budget.
+
+        A pause is charged the records' share and no reports, because snapshots are then the only
+        protection.
+        """
+        charge_s = self._charge_s
+        self._charge_s = 0.0
+        return charge_s
