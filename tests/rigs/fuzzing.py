@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
 TIMES = int(os.environ.get("UNBROKEN_FUZZ", "1"))
-"""How many times the examples of a short run; `make fuzz` sets it."""
+"""How many times the examples of a short run; `make campaign NAME=fuzz` sets it."""
 
 MAX_BYTES = 50 << 20
 """No parser may hold more for a file of some kilobytes that lies about its sizes."""

@@ -113,7 +113,7 @@ class RecordedJob:
         if record.resumes_outputs:
             record.call(
                 record.resume_outputs,
-                merged([self.snapshots[record.phase, step]]),
+                [] if is_new else merged([self.snapshots[record.phase, step]]),
                 is_early=False,
                 has_lost_steps=True,
             )

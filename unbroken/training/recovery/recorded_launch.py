@@ -108,7 +108,7 @@ class JobLogs:
         self._needs_barriers = False
         if self._record is not None:
             self._record.completed = completed
-        if plan.source != "fresh":
+        if plan.source != "fresh" or plan.generation > 0:
             own = msgspec.msgpack.decode(saved, type=list[Length]) if saved else []
             record = self._record
             has_files = record is not None and (

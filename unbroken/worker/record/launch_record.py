@@ -120,7 +120,7 @@ class LaunchRecord:
         )
         self._inside = threading.local()
         self._directory = ""
-        self._is_new = False
+        self._is_other_training = False
         self._opened: list[str] = []
 
         now_s = unix_time(SystemClock())
@@ -350,8 +350,9 @@ class LaunchRecord:
                 packages,
             )
         )
+        # A run that was lost before its first checkpoint is new too, but repeats its steps.
+        self._is_other_training = is_new and (is_branch or self._is_changed)
         self._is_changed = False
-        self._is_new = is_new
         self.on_phase()
         if is_first_rank:
             self.storage.share()
@@ -386,7 +387,7 @@ class LaunchRecord:
             self.phase,
             self.completed(),
             is_early=is_early,
-            repeats_steps=repeats_steps and not self._is_new,
+            repeats_steps=repeats_steps and not self._is_other_training,
         )
         if self.logs.cut and self.storage.rank == 0:
             logger.info(

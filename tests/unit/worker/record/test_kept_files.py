@@ -461,6 +461,17 @@ def test_rows_that_a_lost_node_has_not_counted_are_not_written_twice(job, has_co
     assert files() == {"out/rows": b"1\n2\n3\nof another job\n4\n"}
 
 
+def test_a_node_that_is_lost_before_the_first_checkpoint_leaves_no_row_twice(job):
+    for node in ("a", "spare"):
+        with job.start(node=node):
+            os.makedirs("out", exist_ok=True)
+            job.train()
+            for step in job.steps(3):
+                append("out/rows", step)
+        job.snapshots.clear()
+    assert files() == {"out/rows": b"1\n2\n3\n"}
+
+
 def test_a_log_that_the_script_empties_and_keeps_open_is_cut_without_any_counts(job):
     for first, node in ((0, "a"), (1, "spare")):
         with job.start(node=node), open("rows", "w") as file:
