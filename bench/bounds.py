@@ -1,4 +1,4 @@
-"""Check speed bounds that hold on an idle machine: `make bench-bounds`.
+"""Check speed bounds that hold on an idle machine: `make bench NAME=bounds`.
 
 Prints JSON and exits with 1 if a bound is missed.
 

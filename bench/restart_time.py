@@ -332,7 +332,7 @@ def main() -> None:
     args = parser.parse_args()
     if "ft_launcher" in args.arms and not importlib.util.find_spec("nvidia_resiliency_ext"):
         parser.error(
-            "ft_launcher is not installed: use `make bench-recovery`, or leave it out of --arms"
+            "ft_launcher is not installed: use `make bench NAME=recovery`, or change --arms"
         )
     trials = (
         json.loads(args.add_to.read_text())["trials"]

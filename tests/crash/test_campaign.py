@@ -1,4 +1,4 @@
-"""The crash campaign in short; in full by `make campaign-crash`.
+"""The crash campaign in short; in full by `make campaign NAME=crash`.
 
 And that it would find a store that loses something.
 """

@@ -16,6 +16,7 @@ import typer.main
 
 import unbroken
 from tests.rigs.spec_reader import Broken, Folder
+from tests.tiers import all_areas
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH
@@ -132,6 +133,8 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
             assert set(re.findall(r"--[a-z-]+", match[2].partition(".py")[0])) <= flags, line
         if match := re.match(r"make ([a-z-]+)", line):
             assert match[1] in targets
+        if match := re.match(r"make (\w+) NAME=([a-z-]+)", line):
+            assert f"\n{match[1]}-{match[2]}:" in text_of("bench/recipes.mk"), line
 
 
 @pytest.mark.parametrize("document", DOCS, ids=lambda path: path.name)
@@ -309,3 +312,9 @@ def test_I3_a_reader_written_from_the_page_finds_a_changed_byte(
         folder = Folder(tmp_path)
         for commit in folder.visible():
             folder.pieces(commit)
+
+
+def test_the_nightly_workflow_has_every_area() -> None:
+    assert (
+        re.findall(r"^ +- (\w+)$", text_of(".github/workflows/long-tests.yml"), re.M) == all_areas()
+    )

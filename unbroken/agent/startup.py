@@ -143,11 +143,12 @@ class StartHandler:
             and any(entry.step > plan.step for entry in clock)
             and (mixed := why_mixed(clock))
         ):
+            self._say(f"the newest memory snapshots are of different steps: {mixed}")
             plan = structs.replace(
                 plan,
                 notes=(
                     *plan.notes,
-                    f"passed over: the newest memory snapshots are of different steps: {mixed}",
+                    "A later snapshot cannot be used, because some ranks' parts are missing.",
                 ),
             )
         is_successor = (
@@ -202,8 +203,8 @@ class StartHandler:
         """Explain the steps that were lost with the coordinator, whose journal cannot say why."""
         if newest > plan.last_step:
             return [
-                f"passed over: step {newest} is in memory, but node 0 was lost when its journal in "
-                f"the run folder had only reached step {plan.last_step}"
+                f"The snapshot of step {newest} cannot be used, because node 0 was lost when it "
+                f"had only recorded step {plan.last_step}."
             ]
         inventories = self._registry.table.inventories.by_agent.values()
         reasons = [one.not_rescued for one in inventories if one.not_rescued]

@@ -24,6 +24,7 @@ from unbroken.cli.output import (
     say,
     styled,
 )
+from unbroken.core.amounts import counted
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.records import MAIN_LINEAGE
@@ -232,9 +233,7 @@ def _print_cost(cost: Cost) -> None:
 def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     from unbroken.health.job.reports import DATA_REMEDY
 
-    progress = [
-        f"step {status.step:,}" + (f" of {status.total_steps:,}" if status.total_steps else "")
-    ]
+    progress = []
     if status.steps_per_s:
         progress.append(f"{duration(1 / status.steps_per_s)} per step")
     if status.eta_s is not None:
@@ -245,11 +244,12 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     if clear:
         out.clear()
     state = "finished" if status.finished else status.state
-    out.print(styled(state, _STYLES[state], f": {status.text}"))
+    out.print(styled(state, _STYLES[state], f": {_answer(status)}"))
     _print_concerns(status)
     if status.state == "running" and health is not None and (wait := health.data_wait()):
         out.print(styled(wait, "bold yellow", f" {DATA_REMEDY}"))
-    out.print(", ".join(progress))
+    if progress:
+        out.print(", ".join(progress))
     names = status.node_names or status.hosts
     out.print(
         f"ranks: {status.ranks}, nodes: {status.nodes}"
@@ -257,7 +257,7 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     )
     if status.job:
         out.print(f"job: {status.job}")
-    rows = [["tier", "newest step", "steps at risk"]]
+    rows = [["saved in", "newest step", "steps at risk"]]
     for name, tier in status.tiers.items():
         rows.append(
             [
@@ -270,6 +270,18 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     planning.print_rows(rows)
     if status.wear is not None:
         out.print(f"Checkpoints write {status.wear}.")
+
+
+def _answer(status: Status) -> str:
+    step = f"step {status.step:,}" + (f" of {status.total_steps:,}" if status.total_steps else "")
+    tier = status.nearest_tier
+    if status.state != "running" or status.generation is None:
+        return f"{status.text.rstrip('.')}. The job is at {step}."
+    restarts = f", after {counted(status.generation, 'restart')}" if status.generation else ""
+    if tier is None:
+        return f"the job is at {step}{restarts}, and nothing is saved yet."
+    work = duration(tier.at_risk_s) if tier.at_risk_s else counted(tier.at_risk_steps, "step")
+    return f"the job is at {step}{restarts}. If a worker fails now, it repeats up to {work}."
 
 
 def _print_concerns(status: Status) -> None:

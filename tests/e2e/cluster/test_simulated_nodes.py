@@ -1,4 +1,4 @@
-"""The real coordinator and leader with simulated nodes, through the events of `make bench-nodes`.
+"""The real coordinator and leader with simulated nodes, as in `make bench NAME=nodes`.
 
 Only bytes are checked.
 """

@@ -72,7 +72,7 @@ def test_a_straggler_is_named_and_causes_one_snapshot_and_a_crash_keeps_its_tele
         assert "rank 3" in status(run) and f"without {slow}: too few nodes" in status(run)
         nodes[1].host.processes()[int((tmp_path / "rank3.pid").read_text())].kill()
         cluster.until(lambda: list(run.glob("health/nodes/*/failure-*.csv")), "preserved telemetry")
-        cluster.until(lambda: "running: generation 1" in status(run), "the restart")
+        cluster.until(lambda: "after 1 restart" in status(run), "the restart")
         nodes[0].process.send_signal(signal.SIGTERM)
         assert [node.wait() for node in nodes] == [0, 0]
     (alert,) = [record["facts"] for record in journal(run) if record.get("name") == "health"]

@@ -112,7 +112,7 @@ def test_I15_all_nodes_keep_a_common_step_while_one_takes_no_snapshots(job):
     wait_until(lambda: not status(job.directory).facts["members"], "all ranks have left")
     plan = job.start()
     assert (plan.source, plan.step) == ("memory", 1)
-    assert "ranks 0-1 at step 4 of generation 0, rank 2 at step 1 of generation 0" in plan.notes[-1]
+    assert "some ranks' parts are missing" in plan.notes[-1]
     assert all(
         rank.ask(m.FindSlots(generation=0, step=1), m.FindSlots).slots for rank in job.ranks[1:]
     )

@@ -28,6 +28,7 @@ from unbroken.training.anomalies import Action
 from unbroken.training.batch_scaling import scale_learning_rates
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.flags import Flags
+from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Applied
 from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
@@ -49,7 +50,6 @@ from unbroken.training.run_loop.step.update import (
     refuse_scaled,
 )
 from unbroken.training.run_loop.verification.verifier import Verifier
-from unbroken.training.session.context import RunContext
 from unbroken.training.session.session import Session
 from unbroken.training.settings import RunSettings
 
@@ -77,7 +77,14 @@ class Stepper:
         self._is_ring = context.config.reduce == "ring"
         roles = roles_of(self._state, self._exchange)
         interleave = _interleave(context.settings, context.live, roles.world_size)
-        self._update = _make_update(context, roles, interleave, policy.options.continues)
+        self._update = _make_update(
+            context.settings,
+            context.connections,
+            context.live,
+            roles,
+            interleave=interleave,
+            outlives_replicas=policy.options.continues,
+        )
         self._shadows = ShadowCheck(
             context.connections, context.live, checkpointer.integrity, self._update
         )
@@ -612,18 +619,21 @@ def _interleave(settings: RunSettings, live: LiveState, data_ranks: int) -> int:
 
 
 def _make_update(
-    context: RunContext, roles: Roles, interleave: int, outlives_replicas: bool
+    settings: RunSettings,
+    connections: Connections,
+    live: LiveState,
+    roles: Roles,
+    *,
+    interleave: int,
+    outlives_replicas: bool,
 ) -> Update:
-    common = (
-        context.live.state,
-        context.settings.num_units,
-        context.exchange,
-        full_weight(context.live.source.facts(), context.settings.num_units),
-    )
-    if context.config.reduce == "ring" and not context.live.state.is_sharded:
+    num_units = settings.num_units
+    weight = full_weight(live.source.facts(), num_units)
+    common = live.state, num_units, connections.exchange, weight
+    if settings.config.reduce == "ring" and not live.state.is_sharded:
         return RingUpdate(*common)
-    per_host = ranks_per_host(context.connections.nodes.groups, roles.degree)
-    if context.live.state.is_sharded:
+    per_host = ranks_per_host(connections.nodes.groups, roles.degree)
+    if live.state.is_sharded:
         return ShardedUpdate(
             *common,
             roles=roles,

@@ -4,27 +4,23 @@ the checkpoint.
 
 from __future__ import annotations
 
-import contextlib
 import warnings
 
-from unbroken.core import rescues
 from unbroken.core.amounts import counted, size
-from unbroken.core.errors import EnvironmentChanged, StoreError
-from unbroken.core.events import ROLLBACK
+from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.hosts import interface_towards, is_loopback, own_node_name
 from unbroken.core.interfaces import named_interface, requested_interfaces
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import environment
-from unbroken.core.records import MAIN_LINEAGE, EventRecord
+from unbroken.core.records import MAIN_LINEAGE
 from unbroken.core.wear import Wear
 from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.planner.tuning import AutoInterval
 from unbroken.snapshot.allocator import slot_directory
-from unbroken.store.logs.journal import read_ends
-from unbroken.store.tiers.choose import local_folder, tier_at
+from unbroken.store.tiers.choose import local_folder
 from unbroken.training.config import RunConfig, told_strange_variables
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.schedulers import warn_of_unsaved_plateau
@@ -92,10 +88,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     if plan.early:
         logger.info(f"Repeating the evaluation or save that follows step {plan.step}.")
     if plan.source != "fresh" and plan.last_step > plan.step:
-        logger.info(
-            f"Repeating {counted(plan.last_step - plan.step, 'step')}, up to step "
-            f"{plan.last_step}: {_why_repeated(context, plan)}."
-        )
+        steps = counted(plan.last_step - plan.step, "step")
+        logger.info(f"Repeating {steps}, up to step {plan.last_step}.")
     if logs_settings:
         context.has_logged_settings = True
         _log_settings(context, plan, memory, local)
@@ -120,28 +114,6 @@ def _describe_start(context: RunContext, plan: Plan) -> str:
     source = "memory snapshot" if plan.source == "memory" else "checkpoint"
     seconds = context.settings.clock.monotonic() - context.moments["process"]
     return f"Resumed from step {plan.step} ({source}) in {seconds:.1f} s. The run is in {where}."
-
-
-def _why_repeated(context: RunContext, plan: Plan) -> str:
-    events = []
-    # A missing explanation must not stop the restart.
-    with contextlib.suppress(OSError, StoreError):
-        _, tail = read_ends(
-            tier_at(context.settings.directory, retry_s=0),
-            context.config.lineage,
-            plan.generation - 1,
-        )
-        events = [record for record in tail if isinstance(record, EventRecord)]
-    if any(event.name == ROLLBACK.name for event in events):
-        return "the run was rolled back"
-    outcome = rescues.outcome_of(
-        [event for event in events if event.name in rescues.EVENTS], plan.step
-    )
-    if outcome is not None and not outcome.is_used:
-        return str(outcome).rstrip(".")
-    if plan.source == "memory":
-        return "no later step had a usable snapshot"
-    return "no later step had a usable checkpoint or memory snapshot"
 
 
 def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: str) -> None:

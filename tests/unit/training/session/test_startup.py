@@ -16,7 +16,6 @@ from torch.utils.data import TensorDataset
 
 from tests.rigs.step_rank import CPU, raw, stack_of
 from tests.rigs.thread_exchange import all_ranks
-from tests.rigs.timed_run import TimedRun
 from unbroken.core.errors import EnvironmentChanged, LayoutMismatch, Refused
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock
@@ -414,21 +413,8 @@ def test_variables_that_nothing_reads_are_told_at_every_start(
     assert (told in capsys.readouterr().err) is not by_launcher
 
 
-@pytest.mark.parametrize(
-    ("event", "why"),
-    [
-        ("not_rescued", "step 33 was not rescued: the update had begun"),
-        ("rollback", "the run was rolled back"),
-        ("captured", "no later step had a usable checkpoint or memory snapshot"),
-    ],
-)
-def test_a_restart_says_how_many_steps_it_repeats_and_why(capsys, tmp_path, event, why):
-    run = TimedRun(tmp_path)
-    run.start()
-    run.train(33)
-    run.event(event, reason="the update had begun")
+def test_a_restart_says_how_many_steps_it_repeats(capsys):
     made = startup()
-    made.change_settings(directory=str(tmp_path))
     announce(
         made,
         Generation(
@@ -436,4 +422,4 @@ def test_a_restart_says_how_many_steps_it_repeats_and_why(capsys, tmp_path, even
         ),
         MEMORY,
     )
-    assert f"unbroken: Repeating 12 steps, up to step 33: {why}.\n" in capsys.readouterr().err
+    assert "unbroken: Repeating 12 steps, up to step 33.\n" in capsys.readouterr().err

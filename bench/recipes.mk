@@ -1,0 +1,125 @@
+# What `make bench NAME=x` and `make campaign NAME=x` run.
+BENCH := $(BIN)/python -W ignore -m bench
+# $(call record,NAME[,MODULE AND ARGUMENTS[,VARIABLES]]) runs a benchmark and writes bench/results/NAME.json with its commit.
+record = $3 $(BENCH).record $1 $2
+
+bench-quick: $(STAMP) ## The short benchmarks, and the default.
+	$(BIN)/python -m bench
+
+bench-short-steps: $(STAMP) $(ENGINES) ## What attaching costs three jobs with short steps. 12 minutes on an idle machine.
+	$(call record,short_steps)
+
+bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
+	$(call record,stacks)
+
+campaign-exact: $(STAMP) ## The long form of the exactness tests.
+	UNBROKEN_CAMPAIGN=1 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 600 tests/e2e/run/test_exact.py
+
+campaign-all: campaign-exact $(ENGINES) servers hosts schedulers ## Every test marked `slow`: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
+	$(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 -m slow
+
+SEEDS ?= 1000:1300
+campaign-programs: $(STAMP) ## Generated programs with faults, against their plain commands. SEEDS=1000:1300 selects.
+	$(BIN)/python -m tests.generator --seeds $(SEEDS) --jobs $(WORKERS)
+
+campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
+	$(call record,corruption)
+
+campaign-sharded: $(STAMP) ## 300 kills of the ranks and nodes of an FSDP2 job, against the plain script; about 20 minutes.
+	$(call record,sharded_campaign)
+
+campaign-rescue: $(STAMP) ## 300 kills at random moments on 3 ranks, against the plain script; about 20 minutes.
+	$(call record,rescue_campaign)
+
+campaign-integrations: STACKS = torchtitan
+campaign-integrations: stacks ## 30 kills from outside under each of the Trainer, Lightning, Accelerate and torchtitan, on 3 ranks. Needs an idle machine.
+	$(call record,integration_kills)
+
+campaign-fleet: $(STAMP) $(ENGINES) ## 200 faults and incidents in a ZeRO 3 job, tight limits, 20 jobs with a bug, and a pretrained model through an outage. Two hours, as root.
+	$(call record,fleet_faults,fleet faults)
+	$(call record,fleet_incidents,fleet faults --mix byterobust,unshare -m env)
+	$(call record,fleet_controls,fleet faults --mix controls,unshare -m env)
+	$(call record,fleet_tight,fleet tight,unshare -m env)
+	$(call record,fleet_bugs,fleet bugs)
+	$(call record,fleet_model,fleet model)
+
+campaign-diagnosis: $(STAMP) ## 132 hangs, mismatches and errors, the hangs again on a simulated device, and 20 healthy jobs.
+	$(BENCH).diagnosis faults
+	$(BENCH).diagnosis faults --device standin --jobs 4 --per-job 5
+	$(BENCH).diagnosis healthy
+
+bench-steering: $(STAMP) ## Time lost with and without --steer when the fault rate rises tenfold. 3 minutes on an idle machine.
+	$(call record,steering)
+
+campaign-soak: $(STAMP) ## Inject 200 seeded faults into one job on three nodes. Its run must be exact, and nothing may leak. About 6 minutes.
+	$(call record,soak)
+
+bench-nodes: $(STAMP) ## The cost of a transfer between nodes, and of leading and coordinating up to 12,500 simulated nodes. 3 minutes.
+	$(call record,transfer)
+	$(call record,coordinator,nodes,TORCH_CPP_LOG_LEVEL=ERROR)
+
+campaign-crash: $(STAMP) servers ## Inject about 13,000 kills, power losses and I/O errors into checkpoint writers. Nothing may be lost.
+	$(call record,crash)
+	$(call record,crash_nodes,crash --kinds nodes --points 10000)
+
+campaign-fuzz: $(STAMP) ## The long form of the parsers' fuzz tests, about 20 minutes.
+	UNBROKEN_FUZZ=60 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 tests/fuzz
+
+bench-bounds: $(STAMP) ## Check speed bounds: import, restart, stop, growth with size. Needs an idle machine.
+	$(BENCH).bounds
+
+bench-ettr: $(STAMP) ## 50 live faults beside torchrun with DCP, and the prediction of the simulator. Up to 12 minutes on an idle machine.
+	$(call record,ettr)
+
+$(VENV)/torchft: $(STAMP)
+	rm -rf $@
+	$(INSTALL) --no-deps --target $@ torchft==0.2.0
+	$(INSTALL) --target $@ opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
+	touch $@
+
+bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, their ETTR, and the loss under approximations. 16 minutes.
+	$(call record,policies,policies pauses,PYTHONPATH=$(abspath $<))
+	$(call record,policies_ettr,policies ettr)
+	$(call record,compensation)
+
+bench-planner: $(STAMP) ## Time and memory of simulate at 131,072 GPUs, and of status and report at a million steps.
+	$(call record,planner)
+
+$(NVRX): $(STAMP)
+	rm -rf $@
+	$(INSTALL) --no-deps --target $@ nvidia-resiliency-ext==0.4.1 defusedxml packaging nvidia-ml-py
+
+bench-dashboard: $(STAMP) monitoring ## The dashboard of a million steps and 1,024 nodes, in Chromium.
+	$(call record,dashboard)
+
+bench-many-runs: $(STAMP) monitoring ## status, report and the dashboard on a folder of 200 runs, in Chromium.
+	$(call record,many_runs)
+
+bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
+	$(call record,recovery,restart_time,PYTHONPATH=$(abspath $(NVRX)))
+
+bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3, against torchrun. 20 minutes.
+	$(call record,random_kills,random_kills --layouts zero3 --span 8)
+
+bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a real set-up, with and without hot standbys. Downloads a 270 MB model.
+	$(call record,real_restart)
+
+bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
+	$(call record,lost_time)
+
+bench-overhead: $(STAMP) ## What keeping a run costs, against plain training and torch's own checkpoints; leave the machine alone meanwhile.
+	$(call record,overhead,run_throughput --others)
+
+bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
+	$(call record,snapshot_stall,snapshot_cost stall)
+	$(call record,throughput,snapshot_cost throughput)
+
+bench-store: $(STAMP) ## Saving and loading 706 and 831 MB against the raw disk and others; then what histories of checkpoints take.
+	$(call record,store,checkpoint_libraries)
+	$(call record,history,history_size)
+
+bench-scale: $(STAMP) servers ## 4,096 stand-in ranks on 512 nodes against an S3 server, and a folder of 10,000 checkpoints.
+	$(call record,scale,storage_scale)
+
+bench-predict: $(STAMP) ## Score failure prediction on the Calchas data in DATA=DIR.
+	$(BIN)/python -m bench.predict "$(or $(DATA),$(error Set DATA to the directory of the Calchas data))"
