@@ -112,10 +112,17 @@ def say(line: str) -> None:
 
 
 def say_on_own_line(line: str) -> None:
-    """Like `say`, on a terminal where a worker may have left a progress bar."""
+    """Like `say`, where a worker may have left a progress bar."""
     with suppress(OSError, ValueError):  # no terminal
         # A row of spaces wraps only if the cursor was not at the start of its line.
         print(" " * os.get_terminal_size(sys.stderr.fileno()).columns, end="\r", file=sys.stderr)
+    with suppress(OSError, ValueError):  # an empty or unreadable log
+        path = f"/proc/self/fd/{sys.stderr.fileno()}"
+        if os.path.isfile(path):
+            with open(path, "rb") as log:
+                log.seek(-1, os.SEEK_END)
+                if log.read(1) != b"\n":
+                    print(file=sys.stderr)
     say(line)
 
 

@@ -280,8 +280,8 @@ def _answer(status: Status) -> str:
     restarts = f", after {counted(status.generation, 'restart')}" if status.generation else ""
     if tier is None:
         return f"the job is at {step}{restarts}, and nothing is saved yet."
-    work = duration(tier.at_risk_s) if tier.at_risk_s else counted(tier.at_risk_steps, "step")
-    return f"the job is at {step}{restarts}. If a worker fails now, it repeats up to {work}."
+    work = counted(tier.at_risk_steps, "step")
+    return f"the job is at {step}{restarts}. A failed worker would cost up to {work}."
 
 
 def _print_concerns(status: Status) -> None:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
+import signal
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 import unbroken
+from tests.rigs.attached import Job
 from tests.rigs.warm import CHECKOUT, run_python
+from unbroken.cli.app import app
 
 pytestmark = pytest.mark.long
 
@@ -46,6 +51,39 @@ def execute(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
+def missing_from(output: str, examples: list[str]) -> list[str]:
+    """Return the lines of the examples that the output lacks, whatever their figures."""
+
+    def masked(text: str) -> str:
+        return re.sub(r"\d([\d.,]*\d)?( (ms|s|min|steps?)\b)?", "#", " ".join(text.split()))
+
+    assert examples
+    lines = [masked(line.removesuffix("...")) for line in "".join(examples).splitlines()]
+    return [line for line in lines if line not in masked(output)]
+
+
+@pytest.mark.defaults
+@pytest.mark.timeout(900)
+def test_the_outputs_that_the_tutorial_and_the_readmes_show(tmp_path: Path) -> None:
+    command = ["python", ROOT / "examples/plain_trainer.py", "out", 800]
+    env = {"UNBROKEN_LOSE_AT_MOST": "1h", "UNBROKEN_SNAPSHOT_EVERY": "100 steps"}
+    job = Job(tmp_path, command, attach=[], env=env)
+
+    def output_of(name: str) -> str:
+        return CliRunner().invoke(app, [name, str(job.run)]).stdout
+
+    job.wait_for(lambda: len(job.steps()) > 110, "it has a snapshot")
+    os.kill(pid := job.events()[-1][-1], signal.SIGSTOP)
+    job.wait_for(
+        lambda: re.search(r"memory +[1-9].*\(.*\ndisk", output_of("status")), "that is shown"
+    )
+    output = output_of("status")
+    os.kill(pid, signal.SIGKILL)
+    output += job.finish().errors + output_of("report") + output_of("certify")
+    for page in ("docs/getting-started.md", "README.md", "README.zh.md"):
+        assert not missing_from(output, blocks(page, "text")), output
+
+
 def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_script(
     tmp_path: Path,
 ) -> None:
@@ -57,6 +95,10 @@ def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_scri
 
     printed = {command[1]: execute(command, tmp_path) for command in commands("docs/porting.md")}
 
+    assert not missing_from(
+        printed["check"],
+        [one for one in blocks("docs/attach.md", "text") if one.startswith("exact")],
+    )
     assert set(printed["run"].splitlines()) == set(
         execute(["python", "plain.py"], tmp_path).splitlines()
     )
