@@ -28,6 +28,7 @@ from unbroken.worker.record.inputs import Inputs, has_changed, installed_package
 from unbroken.worker.record.logs import Length, Logs
 from unbroken.worker.record.outputs import Outputs, looks_like_checkpoint
 from unbroken.worker.record.repeats import Moment, Repeats
+from unbroken.worker.record.rewrites import Rewrites
 from unbroken.worker.record.side_effects import SideEffects
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
@@ -127,6 +128,7 @@ class LaunchRecord:
         self.storage = Storage(process.private, process.program, process.round, process.rank)
         self.storage.is_paused = process.is_standby or process.is_helper
         self._load()
+        self.rewrites = Rewrites(process.private / "rewrites", self.storage)
         self.seed = [process.seed, *(opened.seed for opened in self.history.entries(Opened))][-1]
         self._take_earlier_place()
         self.inputs = Inputs(
@@ -166,6 +168,8 @@ class LaunchRecord:
 
     def before_set_up(self, number: int, *, keeps: bool) -> None:
         """Wait until the launcher has kept the job's files, if the run with this number exists."""
+        if not self.storage.is_paused:
+            self.rewrites.undo()
         answer = self.process.ask(Repeating(number, self.process.private.name, keeps))
         self.show_versions(answer.versions if self.is_replaying else {})
 
@@ -367,6 +371,7 @@ class LaunchRecord:
 
     def lengths(self) -> list[Length]:
         """Return the job's files at a boundary: its logs, and this step's checkpoints as empty."""
+        self.rewrites.drop_all()
         lengths = self.logs.lengths(*self.moment)
         saves = self.repeats.saves_after(self.completed()) - {length.path for length in lengths}
         return lengths + [
@@ -409,6 +414,7 @@ class LaunchRecord:
         self.completed = lambda: last_step  # lets go of the run
         self.phase += 1
         self.storage.add(Closed())
+        self.rewrites.drop_all()
         self.logs.flush()
         self.logs.tallies.share_final()
         if self.has_outputs:

@@ -25,6 +25,7 @@ from unbroken.core.os import forget_pages
 from unbroken.core.ports import Tier
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.entries import Closed, Entry, Input, Line, Opened, Polled, Started
+from unbroken.worker.standby.parking import parking
 
 FOLDER = ".launch"
 
@@ -147,6 +148,8 @@ class Storage:
         path = self._private / _CONTENTS / version
         if path.exists():
             return path
+        if (standby := parking()) is not None:  # the folder may be that of an outer launcher
+            standby.allow(str(self._private))
         with contextlib.suppress(OSError):
             partial = f"{path}.{os.getpid()}"
             _write(partial, "wb", content)

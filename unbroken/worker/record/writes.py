@@ -89,7 +89,11 @@ class Writes:
             opened = open_file(opener=lambda *_: _open(os.devnull, os.O_WRONLY))
             record.call(record.logs.write_anew, target.path, opened, now=not record.is_replaying)
             return opened
+        is_rewrite = "w" in mode and not target.continues and is_training(record.phase)
+        copy = record.call(record.rewrites.begin, target.path) if is_rewrite else None
         opened = open_file(opener=lambda _, flags: target.open(flags))
+        if copy is not None:
+            record.call(record.rewrites.drop_on_close, copy, opened)
         self._follow(target, opened, mode)
         return opened
 

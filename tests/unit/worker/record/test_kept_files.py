@@ -472,6 +472,30 @@ def test_a_node_that_is_lost_before_the_first_checkpoint_leaves_no_row_twice(job
     assert files() == {"out/rows": b"1\n2\n3\n"}
 
 
+@pytest.mark.parametrize("mode", ["w", "wb"])
+@pytest.mark.parametrize(
+    ("ending", "left"), [("kill", b"old"), ("close", b"n"), ("snapshot", b"n")]
+)
+def test_a_file_that_a_kill_has_torn_gets_its_last_version_back(job, mode, ending, left):
+    with job.start():
+        job.train()
+        for _ in job.steps(1):
+            Path("answers").write_text("old")
+        file = open("answers", mode)  # noqa: SIM115
+        os.write(file.fileno(), b"n")
+        file.flush()
+        if ending == "close":
+            file.close()
+        if ending == "snapshot":
+            job.boundary()
+    with job.start():
+        job.train(1)
+    assert files() == {"answers": left}
+    if ending == "kill":
+        assert (job.run / ".launch/cut-0.log").read_text().endswith("answers <==\nn")
+    file.close()
+
+
 def test_a_log_that_the_script_empties_and_keeps_open_is_cut_without_any_counts(job):
     for first, node in ((0, "a"), (1, "spare")):
         with job.start(node=node), open("rows", "w") as file:
