@@ -567,7 +567,8 @@ class Checkpointer:
         outline = self._outline if self._outlined_generation == self.generation else None
         if outline is None or not outline.is_current(outline.optimizer_values()):
             self._outline = None
-            if not self._memory.are_steps_short:  # the next step record brings a new one
+            # Step records bring a new one, and have shown whether this state can have one at all.
+            if outline is None or not self._memory.are_steps_short:
                 return []
             with unchanging():
                 outline = self._outline = Outline(self._context.live)
