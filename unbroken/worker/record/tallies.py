@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import math
 import os
 import threading
 from collections.abc import Iterable
@@ -85,8 +86,10 @@ class Tallies:
         self._period_s = SHARE_S if storage.rank else FIRST_RANK_SHARE_S
         self._stored = self._read([storage.rank]).get(storage.rank, _Stored(0.0, True, {}))
         self._logs = self._stored.logs
-        self._lagging = set() if self._stored.is_exact else set(self._logs)
-        self._lagged_until_s = self._stored.time_s + LAG_SHARES * self._period_s
+        self._lagging = set(self._logs)
+        self._lagged_until_s = -math.inf
+        if not self._stored.is_exact:
+            self._lagged_until_s = self._stored.time_s + LAG_SHARES * self._period_s
         self._uncounted = set(filter(_is_in_folder, earlier - self._logs.keys()))
         """The node was lost before it had shared their first counts."""
         self._announced: set[str] = set()
@@ -181,10 +184,11 @@ class Tallies:
         return num_bytes
 
     def _catch_up(self, path: str) -> None:
-        """Add the last writes of a lost node, if it was the file's only writer until then.
+        """Add the last writes of the earlier start, if it was the file's only writer until then.
 
-        If the file has changed much later, its end may be another job's. That is not cut, but
-        compared with the repeated rows.
+        A kill may come between a write and its count, and a lost node's counts lag by seconds. Any
+        other end of the file may be another job's. So the end is cut only in the second case, and
+        otherwise compared with the repeated rows.
         """
         tally = self._logs.get(path)
         if tally is None or path not in self._lagging:
@@ -193,7 +197,7 @@ class Tallies:
             status = os.stat(path)
             self._lagging.discard(path)
             was_alone = tally.base + tally.num_bytes == tally.end
-            if not was_alone or not _is_in_folder(path):
+            if not was_alone or status.st_size < tally.end or not _is_in_folder(path):
                 return
             tally.add_span(tally.end, status.st_size)
             if status.st_mtime <= self._lagged_until_s:

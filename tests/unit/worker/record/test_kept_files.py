@@ -496,6 +496,20 @@ def test_a_file_that_a_kill_has_torn_gets_its_last_version_back(job, mode, endin
     file.close()
 
 
+def test_a_kill_between_a_row_and_its_count_leaves_it_once(job):
+    with job.start():
+        os.mkdir("out")
+        job.train()
+        for step in job.steps(2):
+            append("out/rows", step)
+        natively(job, append, "out/rows", 3)
+    with job.start():
+        job.train(1)
+        for step in job.steps(4):
+            append("out/rows", step)
+    assert files() == {"out/rows": b"1\n2\n3\n4\n"}
+
+
 def test_a_log_that_the_script_empties_and_keeps_open_is_cut_without_any_counts(job):
     for first, node in ((0, "a"), (1, "spare")):
         with job.start(node=node), open("rows", "w") as file:
