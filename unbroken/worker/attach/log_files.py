@@ -24,11 +24,15 @@ from unbroken.loggers.recordio import tf_records
 from unbroken.worker.attach.remembered import choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.record.current import put_back_log, show_output
+from unbroken.worker.standby.parking import parking
 
 _logs = OptionalPart("the continuation of log files")
 
 _LOGGED = "_unbroken_logged"
 """The attribute of a writer that has the keys of what earlier starts have logged."""
+
+_IS_STALE = "_unbroken_is_stale"
+"""A hot standby has read the writer's file, and the job has gone on logging since."""
 
 
 def patch_csv_logger(module: ModuleType) -> None:
@@ -79,6 +83,8 @@ def _patch_csv_writer(writer_class: Any) -> None:
     def log_new_metrics(
         writer: Any, metrics_dict: Mapping[str, Any], step: int | None = None
     ) -> None:
+        if getattr(writer, _IS_STALE, False):
+            _logs.call(lambda: _read_csv(writer))
         logged = getattr(writer, _LOGGED, None)
         if not (logged and _logs.call(lambda: _row_key({**metrics_dict, "step": step}) in logged)):
             log_metrics(writer, metrics_dict, step)
@@ -92,19 +98,27 @@ def _patch_csv_writer(writer_class: Any) -> None:
 def _continue_csv(writer: Any) -> bool:
     """Make a new writer append to the file of an earlier start. Returns False if there is none."""
     path = writer.metrics_file_path
-    files = writer._fs
     if (made := choice("csv", without_time(path))) is None:
         return False
     made.keep(True)
     setattr(writer, _LOGGED, set())
     put_back_log(path)
-    if made.earlier is None or not files.isfile(path):
+    return made.earlier is not None and _read_csv(writer)
+
+
+def _read_csv(writer: Any) -> bool:
+    """Tell a writer the rows and columns that its file has. Returns False if it has none."""
+    path = writer.metrics_file_path
+    files = writer._fs
+    is_standby = parking() is not None
+    setattr(writer, _IS_STALE, is_standby)
+    if not files.isfile(path):
         return False
     content = files.cat_file(path)
     whole = content[: content.rfind(b"\n") + 1]  # the kill may have torn the last row
     if not whole:
         return False
-    if whole != content:
+    if whole != content and not is_standby:
         files.pipe_file(path, whole)
     rows = csv.DictReader(io.StringIO(whole.decode(), newline=""))
     filled = ({name: value for name, value in row.items() if value != ""} for row in rows)
