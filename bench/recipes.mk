@@ -6,7 +6,7 @@ record = $3 $(BENCH).record $1 $2
 bench-quick: $(STAMP) ## The short benchmarks, and the default.
 	$(BIN)/python -m bench
 
-bench-short-steps: $(STAMP) $(ENGINES) ## What attaching costs three jobs with short steps. 12 minutes on an idle machine.
+bench-short-steps: $(STAMP) $(ENGINES) ## What attaching costs three jobs with short steps. 16 minutes on an idle machine.
 	$(call record,short_steps)
 
 bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
