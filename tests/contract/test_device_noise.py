@@ -44,7 +44,7 @@ def test_kills_raise_no_alarm_and_standbys_stay_away(kind, driver, tmp_path):
     for _ in range(KILLS):
         job.wait_for(lambda: len(steps()) > 24, "it has trained")
         assert not job.standbys()
-        time.sleep(dice.uniform(0, 0.1))
+        time.sleep(dice.uniform(0, 0.1))  # so that the kill comes at any moment of a step
         killed.add(pid := steps()[-1])
         os.kill(pid, signal.SIGKILL)
     job.finish()

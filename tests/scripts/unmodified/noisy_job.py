@@ -14,7 +14,7 @@ class Model(nn.Module):
         self.layers = nn.Sequential(nn.Linear(64, 128), nn.Tanh(), nn.Dropout(), nn.Linear(128, 64))
 
     def forward(self, rows):
-        time.sleep(0.02)
+        time.sleep(0.02)  # stands for the device's work
         os.write(1, b"step of %d\n" % os.getpid())
         return {"loss": (self.layers(rows) - rows).square().mean()}
 

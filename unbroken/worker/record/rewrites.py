@@ -16,6 +16,7 @@ from typing import IO, Any
 from xxhash import xxh3_128_hexdigest
 
 from unbroken.core.log import logger
+from unbroken.core.os import is_alive
 from unbroken.worker.record.storage import Storage
 
 MAX_BYTES = 16 << 20
@@ -24,7 +25,7 @@ _unlink = os.unlink
 
 
 class Rewrites:
-    """Each copy in the private `folder` holds a path, a zero byte and the file's content."""
+    """Each copy in the private `folder` has the writer's pid, the path and the content."""
 
     def __init__(self, folder: Path, storage: Storage) -> None:
         self._folder = folder
@@ -41,7 +42,7 @@ class Rewrites:
                 return None
             self._folder.mkdir(mode=0o700, exist_ok=True)
             partial = copy.with_suffix(f".{os.getpid()}")
-            partial.write_bytes(name + b"\0" + Path(path).read_bytes())
+            partial.write_bytes(b"%d\0%s\0%s" % (os.getpid(), name, Path(path).read_bytes()))
             partial.replace(copy)
             self._open.add(copy)
             return copy
@@ -58,12 +59,14 @@ class Rewrites:
             self._drop(copy)
 
     def undo(self) -> None:
-        """Call at a start, while no rank trains."""
+        """Call at a start. Another process of the same program may be training meanwhile."""
         for copy in self._folder.glob("*.old"):
             with contextlib.suppress(OSError), open(copy, "rb") as locked:
                 fcntl.flock(locked, fcntl.LOCK_EX)
                 # This fails if another rank has been first.
-                name, _, content = copy.read_bytes().partition(b"\0")
+                writer, name, content = copy.read_bytes().split(b"\0", 2)
+                if int(writer) != os.getpid() and is_alive(int(writer)):
+                    continue
                 with contextlib.suppress(FileNotFoundError):
                     self._put_back(os.fsdecode(name), content)
                 copy.unlink()

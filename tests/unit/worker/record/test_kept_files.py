@@ -18,6 +18,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.ports import SystemClock
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.worker.attached_link import HandedOver
+from unbroken.worker.record.rewrites import Rewrites
 
 
 def files(folder="."):
@@ -494,6 +495,17 @@ def test_a_file_that_a_kill_has_torn_gets_its_last_version_back(job, mode, endin
     if ending == "kill":
         assert (job.run / ".launch/cut-0.log").read_text().endswith("answers <==\nn")
     file.close()
+
+
+def test_I28_a_start_leaves_the_rewrite_of_a_live_process_alone(tmp_path, monkeypatch):
+    answers = tmp_path / "answers"
+    answers.write_text("old")
+    with monkeypatch.context() as other_process:
+        other_process.setattr(os, "getpid", os.getppid)
+        assert Rewrites(tmp_path / "copies", None).begin(str(answers))
+    answers.write_text("")
+    Rewrites(tmp_path / "copies", None).undo()
+    assert answers.read_text() == ""
 
 
 def test_a_kill_between_a_row_and_its_count_leaves_it_once(job):
