@@ -20,6 +20,7 @@ import msgspec
 
 import unbroken
 from unbroken.agent.warm import claim_warm
+from unbroken.core.attachment import BOOTSTRAP
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.interfaces import SELECTORS
@@ -352,7 +353,8 @@ def agent_environment() -> dict[str, str]:
         if name in SELECTORS or not name.startswith(_FOREIGN_PREFIXES)
     }
     package = str(Path(unbroken.__file__).resolve().parent.parent)
-    env["PYTHONPATH"] = os.pathsep.join(filter(None, (package, env.get("PYTHONPATH", ""))))
+    entries = package, *env.get("PYTHONPATH", "").split(os.pathsep)
+    env["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry not in ("", BOOTSTRAP))
     env["PYTHONSAFEPATH"] = "1"
     env |= {
         name: os.path.abspath(env[name])

@@ -387,6 +387,8 @@ class Coordinator(NodeAgent):
         self._server.tell(note, rank=0)  # it may ask for a snapshot
 
     def _status(self, client: Client, message: m.Status) -> None:
+        if client.rank >= 0:  # a worker asks when it waits for a checkpoint
+            self._registry.end_restart()
         if message.ends and client.rank >= 0 and self._registry.phase == "idle":
             self._copier.finish()
         facts = {"pid": os.getpid(), "directory": self._directory, "failures": list(self._failures)}

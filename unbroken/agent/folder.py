@@ -20,6 +20,7 @@ from unbroken.agent.remover import Remover
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.restore_plan import Choice, Key, MemoryCut, choose
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, StoreError, UnbrokenError
+from unbroken.core.events import LOADED
 from unbroken.core.hosts import is_first_round
 from unbroken.core.limits import MAX_HANG_FILES, REMOVAL_WAIT_S
 from unbroken.core.messages import Bad, Begin, Opened, Plan, Rules
@@ -294,6 +295,8 @@ class RunFolder:
             base=choice.commit,
             differences=message.differences,
         )
+        if choice.cut is not None and not message.loaded_root:
+            journal.add([LOADED.record(choice.step, {"generation": choice.generation})])
         entry = journal.generation
         if entry.number != plan.generation:
             raise Refused(

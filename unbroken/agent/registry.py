@@ -39,8 +39,9 @@ SYNC_LINES = 256
 """The journal is made durable after so many lines even without a checkpoint."""
 
 RESTART_S = 30.0
-"""After a failure, a memory snapshot is written once the job has restored it, or else after this
-long.
+FIRST_STEP_S = 5.0
+"""After a failure, a memory snapshot is written once the job has restored it and made a step. It
+waits at most this long for each.
 """
 
 SYNC_INTERVAL_S = 5.0
@@ -174,7 +175,8 @@ class SnapshotRegistry:
         self._current = journal
         self._has_lost_rank = False
         self._has_closed = False
-        self._restart_ends_s = None
+        if self._restart_ends_s is not None:
+            self._restart_ends_s = self._folder.clock.monotonic() + FIRST_STEP_S
         self._bases &= {stamp[:2] for stamp in self._held}
         self._bases.add(
             (
@@ -257,6 +259,8 @@ class SnapshotRegistry:
                 self._unsynced = 0
         events = {record.name for record in records if isinstance(record, EventRecord)}
         self._has_closed |= CLOSED.name in events
+        if not self._has_lost_rank and (self._has_closed or self.last_applied != self._base_step):
+            self._restart_ends_s = None
         # without "continued" on disk, the steps that it takes over from the previous journal would
         # count as lost
         is_urgent = bool(events & {CLOSED.name, CONTINUED.name})
@@ -358,11 +362,7 @@ class SnapshotRegistry:
         self._hold(cuts)
         self._tell_overtaken()
         waiting = self._next()
-        if (
-            waiting is not None
-            and self._restart_ends_s is not None
-            and not self._is_checkpoint(_stamp(waiting))
-        ):
+        if waiting is not None and self._yields_to_restart(_stamp(waiting)):
             return
         if self._draining is None and waiting is not None:
             if waiting.early:
@@ -616,9 +616,13 @@ class SnapshotRegistry:
             or (keep is not None and keep.best is not None and stamp in self._announced)
         )
 
-    def _is_checkpoint(self, stamp: Stamp) -> bool:
-        """Return False for a snapshot that is persisted only because of a failure."""
-        return stamp in self._announced or self._must_persist(stamp)
+    def _yields_to_restart(self, stamp: Stamp) -> bool:
+        """Only a snapshot that is persisted because of a failure does, and only to one restart."""
+        if self._restart_ends_s is None:
+            return False
+        if self._has_lost_rank:
+            return stamp not in self._announced and not self._must_persist(stamp)
+        return not self._announced and not stamp.milestone
 
     def _is_base(self, stamp: Stamp) -> bool:
         """Return True if this generation or an earlier one resumed from this snapshot."""

@@ -357,8 +357,11 @@ class NodeAgent(ABC):
         )
 
     def _old_slots(self, client: Client, message: m.OldSlots) -> None:
-        only_workers(client)
-        slots = self._table.find(message.slots)
+        if message.of_rank is None:
+            only_workers(client)
+            slots = self._table.find(message.slots)
+        else:
+            slots = self._table.slots_of(message.of_rank)
         client.send(
             m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots]
         )

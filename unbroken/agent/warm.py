@@ -1,5 +1,4 @@
-"""Start the agent of a spare node ahead of time, so that a replacement does not wait for its
-imports.
+"""Start an agent ahead of time, so that a first start or a spare does not wait for its imports.
 
 The agent's ranks are not known yet. The process therefore waits on a socket in the launcher's
 private folder, until the first worker that needs an agent sends it the arguments and the
@@ -39,7 +38,7 @@ class _Order(Struct, frozen=True):
 def start_warm(module: str, env: Mapping[str, str]) -> None:
     """Start an agent that waits for `claim_warm`, unless this launcher has one.
 
-    Best effort. It exits with the launcher if unused.
+    Best effort. It exits with the caller if unused.
     """
     if not (path := _path()) or os.path.exists(path):
         return

@@ -81,6 +81,12 @@ class CaughtUp(TypedDict):
     lost_step: int
 
 
+class Loaded(TypedDict):
+    """The generation that has taken the snapshot."""
+
+    generation: int
+
+
 class Duration(TypedDict):
     """How long it took."""
 
@@ -107,6 +113,8 @@ STARTED_FROM = EventType[StartedFrom]("started_from")
 BRANCHED = EventType[Branched]("branched")
 RESTORED = EventType[Mapping[str, int]]("restored")
 """The bytes that a restore has read, as `<origin>_bytes`."""
+LOADED = EventType[Loaded]("loaded")
+"""The live state has the checksums of a memory snapshot whose root the agent has yet to compute."""
 CONTINUED = EventType[Continued]("continued")
 """The generation keeps the live state of the one before, so no step is lost."""
 CAUGHT_UP = EventType[CaughtUp]("caught_up")
@@ -166,6 +174,14 @@ class CopyProblem(TypedDict):
     reason: str
 
 
+class Overhead(TypedDict):
+    """How much of the generation's time so far rank 0's training thread has spent in our code."""
+
+    seconds: float
+    of_s: float
+
+
+OVERHEAD = EventType[Overhead]("overhead")
 CAPTURED = EventType[Captured]("captured")
 STAGED = EventType[Nothing]("staged")
 """A DCP save is in memory."""

@@ -192,7 +192,8 @@ class Bad(Struct, frozen=True, kw_only=True, tag="bad"):
 class Opened(Struct, frozen=True, kw_only=True, tag="opened"):
     """Rank 0: all ranks have loaded the planned step with `loaded_root`.
 
-    The agent writes the generation entry, then echoes this.
+    The agent writes the generation entry, then echoes this. An empty root leaves it to the agent,
+    which computes it when it writes the planned memory snapshot.
 
     `origin` describes a new run's `start_from`, or is empty. It is fixed when the run is created.
     """
@@ -229,9 +230,13 @@ class NeedSlots(Struct, frozen=True, kw_only=True, tag="need_slots"):
 
 
 class OldSlots(Struct, frozen=True, kw_only=True, tag="old_slots"):
-    """Request these slots for reading. The reply is a `Slots` in the same order."""
+    """Request these slots for reading. The reply is a `Slots` in the same order.
+
+    A hot standby asks for all slots `of_rank` instead, because it knows no plan yet.
+    """
 
     slots: tuple[SlotSource, ...]
+    of_rank: int | None = None
 
 
 class Slots(Struct, frozen=True, kw_only=True, tag="slots"):

@@ -21,6 +21,7 @@ from unbroken.core.events import (
     CORRUPTION,
     GAVE_UP,
     HANG,
+    OVERHEAD,
     RECOVERY,
     ROLLBACK,
     START,
@@ -263,6 +264,7 @@ def account(
             *_spike_notes(spikes),
             *_skip_notes(attempts, surviving),
             *_steering_notes(attempts),
+            *_overhead_notes(attempts),
             *restart_notes([incident.stages_s for incident in incidents], attempts),
         ],
         corruptions=corruptions,
@@ -574,6 +576,14 @@ def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[s
         if steps
         else []
     )
+
+
+def _overhead_notes(attempts: Sequence[Attempt]) -> list[str]:
+    spent_s = sum(attempt.number(OVERHEAD, "seconds") or 0.0 for attempt in attempts)
+    of_s = sum(attempt.number(OVERHEAD, "of_s") or 0.0 for attempt in attempts)
+    if of_s <= 0:
+        return []
+    return [f"unbroken took {spent_s / of_s:.1%} of the time of rank 0's training thread."]
 
 
 def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:

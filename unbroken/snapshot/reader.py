@@ -34,6 +34,7 @@ class SnapshotReader:
         world_size: The number of ranks that saved the step.
         bytes_from: The bytes read so far from "memory", "peer" and "storage".
         checksums: By pointer, those of the logical pieces that were hashed on arrival from a peer.
+        has_assembled: A box was put together from other shards, so no stored checksum covers it.
 
     Raises:
         Damaged: Here and in all methods, if no source has a valid copy.
@@ -44,6 +45,7 @@ class SnapshotReader:
         self._stored = stored
         self.bytes_from: Counter[str] = Counter()
         self.checksums: dict[str, bytes] = {}
+        self.has_assembled = False
         layouts: dict[int, Layout] = {}
         # Replicas have the same layout, so one of them is asked for it.
         by_id: dict[str, Layout] = {}
@@ -161,6 +163,7 @@ class SnapshotReader:
             return _first(lambda source: self._read(source, Key(pointer, shard), *span), holders)
 
         want = box or tiling.whole
+        self.has_assembled |= want not in tiling.holders
         return read(want) if want in tiling.holders else tiling.assemble([want], read)
 
     def _read(self, source: Source, key: Key, *span: int) -> Buffer:

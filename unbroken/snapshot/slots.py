@@ -145,8 +145,11 @@ class Slot:
     Owns `fd`. One writer, the trainer; the agent reads, holds and frees.
     """
 
+    _mapped_ahead: ClassVar[dict[tuple[int, int], mmap.mmap]] = {}
+
     def __init__(self, fd: int, size_bytes: int) -> None:
-        actual = os.fstat(fd).st_size
+        status = os.fstat(fd)
+        actual = status.st_size
         if not HEADER_BYTES <= size_bytes <= actual:
             raise Damaged(
                 f"slot of descriptor {fd}",
@@ -154,9 +157,18 @@ class Slot:
             )
         self.fd = fd
         self.size_bytes = size_bytes
-        self._map = mmap.mmap(fd, size_bytes)
+        self._file = status.st_dev, status.st_ino
+        self._map = self._mapped_ahead.get(self._file) or mmap.mmap(fd, size_bytes)
         self._view = memoryview(self._map)
         self._words = self._view[:HEADER_BYTES].cast("I")
+
+    @classmethod
+    def map_ahead(cls, slots: Sequence[Slot]) -> None:
+        """Let later objects for these files, and for no others, use their populated mappings."""
+        filled = [slot for slot in slots if not slot.is_on_disk and not slot.unallocated_bytes]
+        for slot in filled:
+            slot.populate()
+        cls._mapped_ahead = {slot._file: slot._map for slot in filled}
 
     @property
     def state(self) -> State:
@@ -266,7 +278,7 @@ class Slot:
         """Map those pages at once, which is several times faster than taking a fault on the first
         write to each.
         """
-        if not self.is_on_disk:
+        if not self.is_on_disk and self._file not in self._mapped_ahead:
             with contextlib.suppress(OSError):  # needs Linux 5.14
                 self._map.madvise(_MADV_POPULATE_READ, 0, size_bytes or self.size_bytes)
 
@@ -436,6 +448,8 @@ class Slot:
         self.fd = -1
         self._words.release()
         self._view.release()
+        if self._file in self._mapped_ahead:
+            return
         # Somebody still looks at the data: the mapping goes away with that view.
         with contextlib.suppress(BufferError):
             self._map.close()

@@ -52,6 +52,7 @@ class PaceMeter:
         self._is_started = False
         self._closing = threading.Event()
         self._num_samples = self._num_own = self._num_steps = 0
+        self._step = 0
         self._since_s = 0.0
         self._probe: tuple[torch.Event, torch.Event] | None = None
         self._probes_s: deque[float] = deque(maxlen=3)
@@ -65,7 +66,9 @@ class PaceMeter:
         """
         if not self._is_started:
             self._start()
-        self._num_steps += 1
+            self._step = step
+        self._num_steps += max(1, step - self._step)  # short steps leave out boundaries
+        self._step = step
         window_s = self._clock.monotonic() - self._since_s
         if self._num_samples and window_s >= WINDOW_S and self._num_steps >= MIN_STEPS:
             total = total_steps()

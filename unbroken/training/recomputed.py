@@ -15,7 +15,7 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.events import ROLLBACK
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.messages import Plan
-from unbroken.core.order.ledger import fold_digests
+from unbroken.core.order.ledger import UNKNOWN_PART, fold_digests, units_differ
 from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.core.rounding import FORWARD_TOLERANCE, TOLERANCE, are_close
@@ -159,9 +159,9 @@ def _is_loss_close(before: str, now: str, number: int) -> bool:
 def _differing(before: Sequence[str], now: Sequence[str], parts: Sequence[str] | None) -> str:
     """Name the first part that differs. With parts, a small job has one unit for each rank."""
     if parts is None:
-        return "" if before == now else "batch"
+        return "batch" if units_differ(before, now) else ""
     for number, name in enumerate(parts):
         for rank, pair in enumerate(zip(before, now, strict=False)):
-            if len({PartedDigest(digest).parts()[number] for digest in pair}) > 1:
+            if len({PartedDigest(digest).parts()[number] for digest in pair} - {UNKNOWN_PART}) > 1:
                 return f"{name} on rank {rank}" if len(now) > 1 else name
     return ""

@@ -105,9 +105,7 @@ class Doubted(Struct, frozen=True, tag=True):
 
 
 class Blamed(Struct, frozen=True, tag=True):
-    """A worker has rolled the run back, and is about to exit with an error that belongs to this
-    step.
-    """
+    """A worker is about to exit with an error in this step, which the journal does not show."""
 
     step: int
 

@@ -1,14 +1,24 @@
 """A loop whose steps cannot pay for step records."""
 
+import contextlib
+
 import pytest
 import torch
 
-from tests.rigs.trailed_job import plain, train
+import unbroken
+from tests.rigs.journals import events, journal
+from tests.rigs.trailed_job import build, forward, plain, train, update
+from unbroken.core.order.ledger import units_differ
+from unbroken.planner.ledger import read_ledger
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.own_loops import step_report
 from unbroken.training.own_loops.batch_digest import content_digest, thinned
 from unbroken.training.own_loops.gradient_norm import GradientNorm
 from unbroken.training.rescue import budget
 from unbroken.training.rescue.recorder import Recorder
-from unbroken.training.snapshots import lag_reporter
+from unbroken.training.session import interval_tuner, step_journal
+from unbroken.training.snapshots import lag_reporter, memory_schedule
 
 pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")]
 
@@ -56,3 +66,81 @@ def test_only_a_large_batch_is_identified_by_a_sample():
     batch = {"images": (torch.arange(10_000),), "labels": torch.arange(100)}
     assert content_digest(thinned(batch, 10_000)) == content_digest(batch)
     assert len(thinned(batch, 100)["images"][0]) == 100
+
+
+@pytest.fixture
+def loop(directory, calls, monkeypatch):
+    """Returns a function that trains 30 steps. From step 7 on, every fifth is read."""
+    monkeypatch.setattr(interval_tuner, "MAX_IDLE_BOUNDARIES", 4)
+    monkeypatch.setattr(interval_tuner, "MAX_IDLE_S", 999)
+    monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: False)
+
+    def run_steps(after=lambda run: False, **options):
+        job = build()
+        options = {"lose_at_most": "1h", "keep": 10} | options
+        run = unbroken.follow(directory, model=job.model, optimizer=job.optimizer, **options)
+        run.job = job
+        with contextlib.closing(run):
+            for index in run.steps(30):
+                forward(job)
+                update(job)
+                run.step(job.weight.sum() * 0 + 1 / (1 + index))
+                run.log(number=index + 1)
+                if after(run):
+                    break
+
+    return run_steps
+
+
+def stored(directory):
+    return [commit.step for commit in Repository.open(DiskTier(str(directory))).visible()]
+
+
+def test_few_steps_wait_for_the_device_and_all_are_journalled(directory, loop, monkeypatch):
+    reads, waited = [], []
+    read = step_report._read_alone
+    monkeypatch.setattr(step_report, "_read_alone", lambda *args: reads.append(1) or read(*args))
+    monkeypatch.setattr(step_journal, "MIN_OVERHEAD_S", 1e-3)
+    loop(lambda run: waited.append(len(reads) == run.completed))
+    assert waited[6:] == [step % 5 == 1 for step in range(7, 31)]
+    order = [
+        (record["step"], record.get("facts"))
+        for record in journal(directory)
+        if "loss" in record or record.get("name") == "metrics"
+    ]
+    assert order == [(step, facts) for step in range(1, 31) for facts in (None, {"number": step})]
+    assert unbroken.open(directory).certify().certified
+    assert 0 < (last := events(directory, "overhead")[-1].facts)["seconds"] < last["of_s"]
+    assert "unbroken took" in read_ledger(Repository.open(DiskTier(str(directory)))).notes[-1]
+
+
+def test_the_loss_saves_and_a_break_do_not_wait_for_the_next_read(directory, loop):
+    def after(run):
+        assert run.loss == pytest.approx(1 / run.completed)
+        if run.completed == 8:
+            run.save(wait=True)
+        return run.completed == 23
+
+    loop(after, milestone_every=13)
+    assert stored(directory)[-3:] == [8, 13, 23]
+
+
+def test_checkpoints_by_steps_stay_on_their_steps(directory, loop):
+    loop(lose_at_most="9 steps")
+    assert [event.step for event in events(directory, "captured")] == [0, 9, 18, 27, 30]
+
+
+def test_a_nan_in_a_deferred_step_is_found_and_never_stored(directory, loop):
+    def after(run):
+        if run.completed == 7:
+            run.job.weight.data.fill_(torch.nan)
+
+    with pytest.raises(unbroken.GaveUp, match="in step 8"):
+        loop(after)
+    assert stored(directory) == [0]
+
+
+def test_a_digest_without_its_state_is_compared_by_its_batch():
+    assert not units_differ(["a" * 8 + "0" * 24], ["a" * 32])
+    assert units_differ(["b" * 8 + "0" * 24], ["a" * 32])
+    assert units_differ(["a" * 8 + "b" * 24], ["a" * 32])

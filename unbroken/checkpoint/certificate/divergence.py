@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from unbroken.core.order.ledger import fold_digests
+from unbroken.core.order.ledger import units_differ
 from unbroken.core.records import RootRecord, StepRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.log import branch_of, reach
@@ -55,9 +55,7 @@ def part_ways(a: Repository, b: Repository, until: tuple[int, int]) -> Parting:
             continue
         steps += 1
         samples = (
-            mine.step
-            if samples is None and fold_digests(mine.units) != fold_digests(other.units)
-            else samples
+            mine.step if samples is None and units_differ(mine.units, other.units) else samples
         )
         losses = mine.step if losses is None and mine.loss != other.loss else losses
         mine, other = next(ours, None), next(theirs, None)

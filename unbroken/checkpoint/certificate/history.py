@@ -27,6 +27,7 @@ from unbroken.core.events import (
     CONTINUED,
     DIVERGED,
     IRREPRODUCIBLE,
+    LOADED,
     ROLLBACK,
     ROUNDED,
     START,
@@ -92,6 +93,8 @@ class Attempt:
     skipped: dict[int, str] = field(default_factory=dict)
     rescue_events: list[EventRecord] = field(default_factory=list)
     start: EventRecord | None = None
+    loaded_generation: object = None
+    """The one whose memory snapshot it has loaded before that had a root."""
 
     @property
     def base(self) -> int:
@@ -314,6 +317,8 @@ class _Reader:
             self._take_begin(number, record)
         elif record.name == START.name:
             self._attempt.start = record
+        elif record.name == LOADED.name:
+            self._attempt.loaded_generation = record.facts.get("generation")
         elif record.name == ROUNDED.name:
             self._attempt.has_rounded = True
         elif record.name == DIVERGED.name:
@@ -466,7 +471,10 @@ def _check_bases(history: History) -> None:
         begin = attempt.begin
         if begin is None or attempt.generation.parent is None or begin.source == "fresh":
             continue
-        saved, loaded = _saved_root(attempt, by_number), begin.loaded_root
+        saved = _saved_root(attempt, by_number)
+        loaded: str | None = begin.loaded_root
+        if isinstance(number := attempt.loaded_generation, int) and number in by_number:
+            loaded = by_number[number].roots.get(attempt.base)
         if loaded in history.early_roots and any(
             other.roots.get(attempt.base) == loaded for other in history.own
         ):
@@ -479,9 +487,9 @@ def _check_bases(history: History) -> None:
             f"generation {attempt.generation.number}, continued at step {attempt.base} from "
             f"{begin.source}"
         )
-        if saved is None and _is_given_up(attempt, history):
+        if None in (saved, loaded) and _is_given_up(attempt, history):
             continue
-        if saved is None:
+        if None in (saved, loaded):
             history.problems.append(
                 f"{where}: no root of that step is stored to compare with the one loaded"
             )

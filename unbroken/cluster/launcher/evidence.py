@@ -233,7 +233,7 @@ class Evidence:
                 is_shared=len(corrupt) > 1,
             )
         if attempt.blamed is not None:
-            return replace(failure, step=attempt.blamed)
+            failure = replace(failure, step=attempt.blamed)
         if (doubted := attempt.doubted) is not None and failure.kind in ("script", "data"):
             return replace(failure, step=doubted.step, way_out=doubted.way_out, is_mistake=False)
         if attempt.skippable is not None and failure.kind in SKIPPABLE:

@@ -172,12 +172,16 @@ class Launcher:
         self._offer_imports()
 
     def _may_import(self) -> bool:
-        """The fork server repeats the workers' imports, which must not take a core from a first
-        start.
+        """The fork server repeats the workers' imports, which must not take a core from their start
+        or their first step.
         """
         has_free_core = len(os.sched_getaffinity(0)) > len(self._pool.processes)
-        is_late = self._rounds.job.round > 0 or self._now() - self._rounds.started_s > FIRST_START_S
-        return has_free_core or is_late or self._pool.links.has_looped
+        is_late = self._now() - self._rounds.started_s > FIRST_START_S
+        if has_free_core or is_late:
+            return True
+        if self._around.monitor.directory is None:  # no step will be reported without a run
+            return self._rounds.job.round > 0
+        return self._evidence.has_stepped()
 
     def _offer_imports(self) -> None:
         imports, job = self._idle.spare.imports, self.meeting.peek()

@@ -29,7 +29,7 @@ class Attempt:
 
     Attributes:
         skippable: The step in which one has failed, if it may be left out.
-        blamed: The step in which one has failed, if the run was rolled back since.
+        blamed: The step in which one has failed, if the journal does not end there.
         doubted: The report of one whose restore may have caused its error.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         paces, free_shares: By rank.

@@ -50,6 +50,21 @@ def unit_digest(ids: NDArray[np.int64]) -> str:
     return blake3(np.ascontiguousarray(ids, dtype="<i8").tobytes()).hexdigest(length=_DIGEST_BYTES)
 
 
+UNKNOWN_PART = "0" * 8
+UNKNOWN_UNIT = 4 * UNKNOWN_PART
+"""A short step may leave out the later three quarters of a unit's digest, or all of it."""
+
+
+def units_differ(first: Sequence[str], second: Sequence[str]) -> bool:
+    """Compare the digests of two steps, as far as both are known."""
+    if UNKNOWN_UNIT in (*first, *second):
+        return False
+    is_partial = any(unit.endswith(3 * UNKNOWN_PART) for unit in (*first, *second))
+    known = slice(len(UNKNOWN_PART) if is_partial else None)
+    ours, theirs = (fold_digests([unit[known] for unit in units]) for units in (first, second))
+    return ours != theirs
+
+
 def fold_digests(digests: Sequence[str] | NDArray[np.bytes_]) -> tuple[str, ...]:
     """Return a step's unit digests as the journal stores them: a few as they are, and more as one
     digest of their concatenation.

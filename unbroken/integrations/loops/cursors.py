@@ -113,7 +113,7 @@ class Cursor:
         streams, fetches = LOADERS.streams, LOADERS.num_fetches
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
-        before = streams.read()
+        before = {} if self._fetches else streams.read()
         began_s = _clock.monotonic()
         item = next(self._iterator)
         if self.count:

@@ -33,6 +33,7 @@ from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.state.discovery.origins import LIBRARIES, library_attributes
 from unbroken.state.generators import KINDS
 from unbroken.state.rng import RngState
+from unbroken.training.cost_meter import CostMeter
 from unbroken.worker.attach.wrapping import process_rank
 
 VERSION = 2
@@ -87,6 +88,7 @@ class Loaders:
 
     def __init__(self) -> None:
         self.streams = RngState(0, torch.device("cpu"))
+        self.meter = CostMeter()
         self.consumers: list[Consumer] = []
         self.trackers: dict[int, Tracker] = {}
         self.is_replaying = self.is_fetching = False
@@ -603,7 +605,7 @@ class Pass:
             tracker.length = self._fetched
             raise StopIteration
         if is_tracked:
-            tracker.record(batch)
+            self._loaders.meter.measure(lambda: tracker.record(batch))
         return batch
 
     def _enter_kept(self, saved: Mapping[str, Any]) -> None:

@@ -23,6 +23,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.order.ledger import UNKNOWN_PART
 from unbroken.core.trial import PROGRESS, trial_in_force
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
@@ -269,6 +270,7 @@ class LoopRun(Adapter):
         if not self.open():
             return False
         LOADERS.streams = self.own_loop.streams
+        LOADERS.meter = self.own_loop.session.context.meter
         LOADERS.may_skip = self.own_loop.may_skip
         root = self._levels[0]
         try:
@@ -556,6 +558,8 @@ class LoopRun(Adapter):
         """Look at the variables after a step, and return its digest in the order
         of `DIGEST_PARTS`.
         """
+        if self.own_loop.reports.may_defer:
+            return PartedDigest.of([text_digest(batches), *3 * [UNKNOWN_PART]])
         assert self._live is not None
         variables = Stack(self._levels, self._live).read()
         if process_rank() == 0:

@@ -37,6 +37,8 @@ class Flags(Struct, frozen=True, array_like=True):
         early_deferred: Like `memory_deferred`, for a snapshot before the step's evaluation or save.
         steps_short: The rank's steps cannot pay for work on each parameter, so all ranks leave out
             step records and their own pass for the gradient norm.
+        idle_boundaries: So many boundaries after the coming one have nothing to do, if the steps
+            are short. Set by rank 0.
     """
 
     stop: bool = False
@@ -55,6 +57,7 @@ class Flags(Struct, frozen=True, array_like=True):
     memory_missing: bool = False
     early_deferred: bool = False
     steps_short: bool = False
+    idle_boundaries: int = 0
 
 
 _ADDED = ("snapshot_sum", "replica_sum", "shadow_sum")

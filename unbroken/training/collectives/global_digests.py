@@ -63,6 +63,14 @@ def global_root(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> 
     return state_root(whole_digests(exchange, held).values())
 
 
+def require_one_state(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]) -> ShardMap:
+    """Make the checks of `whole_digests`, which read no data, and return who holds what."""
+    logical = [(piece, value) for piece, _, value in held if piece.scope == "logical"]
+    shards = _shard_map(exchange, Layout.of(piece for piece, _ in logical))
+    _compare_replicas(exchange, shards, {shard_key(piece): value for piece, value in logical})
+    return shards
+
+
 def whole_digests(
     exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]
 ) -> dict[str, tuple[Piece, str]]:
@@ -83,9 +91,7 @@ def whole_digests(
         for piece, data, value in held
         if piece.scope == "logical"
     }
-    shards = _shard_map(exchange, Layout.of(piece for piece, _, _ in own.values()))
-    digests = {key: value for key, (_, _, value) in own.items()}
-    _compare_replicas(exchange, shards, digests)
+    shards = require_one_state(exchange, own.values())
     joiner = {
         pointer: number % exchange.world_size for number, pointer in enumerate(shards.tilings)
     }

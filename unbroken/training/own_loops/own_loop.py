@@ -30,7 +30,6 @@ import torch
 from typing_extensions import Unpack
 
 from unbroken.agent.heartbeat import Phase
-from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.data.failed import FailedBatch
@@ -38,7 +37,6 @@ from unbroken.data.foreign import num_samples
 from unbroken.state import sharded
 from unbroken.state.training_state import Parts
 from unbroken.store.tiers.choose import absolute
-from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.config import Options
 from unbroken.training.live_state import LiveState
@@ -51,9 +49,8 @@ from unbroken.training.own_loops.own_data import OwnLoopData, config_of
 from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
 from unbroken.training.own_loops.safeguard import Safeguard, guarded
 from unbroken.training.own_loops.step_checks import StepChecks
-from unbroken.training.own_loops.step_report import ReportGatherer, StepTotal, add_reports
+from unbroken.training.own_loops.step_queue import StepQueue
 from unbroken.training.own_loops.uneven_steps import UnevenSteps
-from unbroken.training.progress import Applied
 from unbroken.training.recovery.attempts import attempt, launch_id
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.context import RunContext
@@ -62,6 +59,7 @@ from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt
+from unbroken.worker.link import Blamed, tell
 
 __all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
 
@@ -84,8 +82,8 @@ class OwnLoop:
     All ranks make the same calls in the same order.
 
     The constructor restores the newest state into the live objects, or creates the run from them.
-    Each step costs a small collective and one wait for the device; see `step_report`. A snapshot
-    costs one copy of the state.
+    Each step costs a small collective and at most one wait for the device; see `step_queue`. A
+    snapshot costs one copy of the state.
 
     Args:
         parts: The live objects.
@@ -103,7 +101,6 @@ class OwnLoop:
             then still to come after `enter`.
         split_change: How the batch split differs from the checkpoint's, or None. The driver must
             convert its position before the next snapshot.
-        loss: That of the last step, or NaN.
     """
 
     def __init__(
@@ -137,8 +134,6 @@ class OwnLoop:
         self.streams = self.state.training.streams
 
         self._phase = StepPhase.AT_BOUNDARY
-        self._flags = Flags()
-        self.loss = float("nan")
 
         # The step in progress.
         self._units: list[MicroBatch] = []
@@ -170,6 +165,7 @@ class OwnLoop:
         self.resumes_early = session.generation.plan.early
         self.split_change = session.generation.split_change
         self._bad_steps = session.context.bad_steps
+        self._meter = session.context.meter
         if self.resumes_early:
             self._move_to(StepPhase.IN_STEP)
 
@@ -184,6 +180,7 @@ class OwnLoop:
             is_state_guessed=self._data.is_state_guessed,
         )
         self._hooks.callback(self.checks.close)
+        self.reports = StepQueue(session, self.state, self.checks)
         self.state.resume(session, seeded, lambda: self.completed)
         if session.exchange.world_size > 1:
             self.joins.start()
@@ -191,17 +188,18 @@ class OwnLoop:
 
     def _adopt_options(self, generation: Generation) -> int:
         """Take over the settings of the run, which keeps those that it was created with."""
-        world_size = self.session.exchange.world_size
-        # A run without this option always gathers, so that its journals stay comparable.
-        is_small = world_size <= generation.plan.options.get("gathered_ranks", world_size)
-        self._combine = ReportGatherer() if is_small else add_reports
         self.state.adopt_options(generation.plan, self.session.exchange)
         return 0
 
     @property
     def completed(self) -> int:
         """The number of steps since the run was created."""
-        return self.session.counters.step + len(self._uneven.steps)
+        return self.session.counters.step + len(self.reports.unread) + len(self._uneven.steps)
+
+    @property
+    def loss(self) -> float:
+        """That of the last step, or NaN."""
+        return self.reports.loss
 
     @property
     def rank_state(self) -> dict[str, Any]:
@@ -355,56 +353,21 @@ class OwnLoop:
         if self.joins.has_lost_ranks():
             self.checks.suspend()
             self._uneven.steps.append(step)
+        elif self.reports.may_defer and not self.joins.is_inside:
+            self.reports.defer(step)
+            self._move_to(StepPhase.RECORDED)
         else:
             self._record(step)
         self.session.heartbeat.done()
         failpoint("step.applied")
-        if not self._uneven.steps:
-            self.checks.after_step(self._flags)
+        if not self._uneven.steps and not self.reports.unread:
+            self.checks.after_step(self.reports.flags)
 
     def _record(self, step: RankStep, *, is_uneven: bool = False) -> None:
         """Combine the ranks' reports of a step, journal it and open its boundary."""
-        session = self.session
-        buffers = self.state.buffers
-        flags = session.checkpointer.flags(session.stop.requested)
-        wrote_buffers = buffers is not None and buffers.were_written()
-        report, losses = step.report(session.exchange.device, flags, wrote_buffers=wrote_buffers)
-        failpoint("step.reduce")
-        with as_connection_lost(f"step {session.counters.step + 1} was applied, but"):
-            total = self._combine(session.exchange, report, losses, step.norm)
-            if total.wrote_buffers and buffers is not None:
-                buffers.settle()
-            self.state.check_restore()
-        self._flags = total.flags
-
-        applied = self._applied(total, is_uneven=is_uneven)
-        if not is_uneven:
-            self.checks.judge(applied, step, total)
-
-        self.loss = applied.loss
-        session.counters.advance(applied)
-        session.checkpointer.stepped(0, applied, self._clock.monotonic())
+        self.reports.record(step, is_uneven=is_uneven)
         self._move_to(StepPhase.RECORDED)
         self._uneven.has_voted = False
-        self.log(step.metrics)
-
-    def _applied(self, total: StepTotal, *, is_uneven: bool) -> Applied:
-        """Return the step's journal entry.
-
-        The loss is the mean over all ranks that can have one.
-        """
-        is_divided = self.state.has_stages or self.state.parts.divider is not None
-        has_ranks_without_loss = is_uneven or is_divided
-        needed = 1 if has_ranks_without_loss else self.session.exchange.world_size
-        loss = total.loss_sum / total.num_losses if total.num_losses >= needed else None
-        return Applied(
-            loss=float("nan") if loss is None else loss,
-            loss_bits=loss_bits(loss),
-            status="skipped" if total.skipped else "applied",
-            num_samples=total.samples // self.state.ranks_per_batch,
-            units=total.units,
-            reason=self._bad_steps.reason(self.session.counters.step + 1),
-        )
 
     # Its boundary
 
@@ -415,8 +378,9 @@ class OwnLoop:
         Call at most once for each step.
         """
         if self._is_recorded and not self.joins.is_inside:
+            self.reports.catch_up()
             with Interrupt().waiting():
-                self.session.before_evaluation(self._flags)
+                self._meter.boundary(lambda: self.session.before_evaluation(self.reports.flags))
 
     def pass_boundary(self) -> None:
         """Leave out the coming boundary, because the loop cannot describe its position there."""
@@ -433,6 +397,10 @@ class OwnLoop:
         if not self._is_recorded:
             return
         self._require_open()
+        is_idle = not last and self.session.checkpointer.requested is None
+        if self.reports.unread and is_idle and not self.joins.is_inside:
+            self._move_to(StepPhase.AT_BOUNDARY)
+            return
         self.pass_boundary()  # in case that it fails
         self._take_boundary(last=last)
 
@@ -440,10 +408,13 @@ class OwnLoop:
     def _take_boundary(self, *, last: bool) -> None:
         if self.joins.is_inside and not self._all_go_on(goes_on=True):
             return
+        self.reports.catch_up()
         self.state.before_boundary(last=last)
         self.checks.before_commit(last=last)
         with Interrupt().waiting():  # or the agent's pending reply would answer the next request
-            stop = self.session.boundary(self._flags, last=last)
+            stop = self._meter.boundary(
+                lambda: self.session.boundary(self.reports.flags, last=last)
+            )
             self._move_to(StepPhase.AT_BOUNDARY)
         if stop:
             self.session.stop_and_exit()
@@ -472,15 +443,15 @@ class OwnLoop:
                 has_gradients=self._has_computed, has_boundary=self._is_recorded
             )
         for step in end.steps:
-            checkpointer.pass_over(self._flags)
+            checkpointer.pass_over(self.reports.flags)
             self._record(step, is_uneven=True)
         if end.has_boundary:
             self._move_to(StepPhase.RECORDED)
         else:
-            checkpointer.pass_over(self._flags)
+            checkpointer.pass_over(self.reports.flags)
             self._move_to(StepPhase.IN_STEP if end.has_gradients else StepPhase.AT_BOUNDARY)
         if end.steps:
-            self.checks.after_step(self._flags)
+            self.checks.after_step(self.reports.flags)
 
     # What the script asks for
 
@@ -491,24 +462,27 @@ class OwnLoop:
         They are dropped if its boundary has passed.
         """
         if self._is_recorded and not self.session.is_closed and self.completed:
-            self.session.checkpointer.log(metrics)
+            self._log_last_step(metrics)
 
     @guarded
     def log_anytime(self, metrics: Mapping[str, Any]) -> None:
         """Like `log`, but if it is too late for the last step, the metrics go to the next one."""
         if self.session.is_closed:
             return
-        checkpointer = self.session.checkpointer
-        is_unsaved = bool(checkpointer.num_unsaved) and not self._has_computed
-        if self.completed and not self._uneven.steps and (self._is_recorded or is_unsaved):
-            checkpointer.log(metrics)
-            return
-        kept = self._early_metrics
-        if self._uneven.steps and not self._has_computed:
-            kept = self._uneven.steps[-1].metrics
-        # The script may overwrite a tensor before the step ends.
-        for name, value in metrics.items():
-            kept[name] = value.detach().clone() if torch.is_tensor(value) else value
+        is_unsaved = bool(self.reports.unread or self.session.checkpointer.num_unsaved)
+        is_open = self._is_recorded or (is_unsaved and not self._has_computed)
+        if self.completed and not self._uneven.steps and is_open:
+            self._log_last_step(metrics)
+        elif self._uneven.steps and not self._has_computed:
+            self._uneven.steps[-1].metrics.update(_copied(metrics))
+        else:
+            self._early_metrics.update(_copied(metrics))
+
+    def _log_last_step(self, metrics: Mapping[str, Any]) -> None:
+        if self.reports.unread:
+            self.reports.unread[-1].own.metrics.update(_copied(metrics))
+        else:
+            self.session.checkpointer.log(metrics)
 
     def once(self, key: str) -> bool:
         """See `Run.once`."""
@@ -538,6 +512,7 @@ class OwnLoop:
         if not self._can_save or needs_gradients or self.joins.is_inside:
             return
         if self.session.checkpointer.requested is not None:
+            self.reports.catch_up(judges=not last)
             self.session.rescuer.forget_boundary()
         with Interrupt().waiting(), self.session.heartbeat.within(Phase.SAVE):
             self.session.checkpointer.save_requested_late()
@@ -549,6 +524,7 @@ class OwnLoop:
         A milestone is never pruned.
         """
         if (self._is_recorded or self._uneven.steps) and not self.session.is_closed:
+            self.reports.catch_up()
             self.session.checkpointer.request(SaveRequest(milestone=milestone, explicit=False))
 
     @guarded
@@ -558,6 +534,7 @@ class OwnLoop:
         if self.joins.defer(lambda: self.boundary(last=True)):
             return
         if self._can_save:
+            self.reports.catch_up(judges=False)
             self._move_to(StepPhase.AT_BOUNDARY)
             self.session.rescuer.forget_boundary()
             with Interrupt().waiting():
@@ -605,6 +582,8 @@ class OwnLoop:
         """Report that this rank is exiting with an error, so that the others do not wait for it."""
         with self.safeguard.guard():  # a second error must not hide the script's
             self.checks.suspend()
+            if self.reports.unread:  # the journal cannot tell the launcher
+                tell(Blamed(self.completed + 1))
             self.session.leave(error)
 
     def close(self) -> None:
@@ -616,6 +595,8 @@ class OwnLoop:
         is_whole = self._phase is StepPhase.AT_BOUNDARY and self.session.is_active
         if is_whole and not self.resumes_early:
             self.state.warn_if_finished_before()
+        if is_whole:
+            self.safeguard.call(lambda: self.reports.catch_up(judges=False))
         with self.safeguard.guard():
             self.session.close()
         self.state.close()
@@ -634,15 +615,17 @@ class OwnLoop:
                 SaveWarning,
                 stacklevel=4,
             )
-        return self._phase is StepPhase.AT_BOUNDARY
+        return self._phase is StepPhase.AT_BOUNDARY and not self.reports.unread
 
     def _turn_off(self) -> None:
         self._bad_steps.computing = 0
+        self.session.counters.step += len(self.reports.unread)
         self._hooks.close()
         self._stop_saving()
 
     def _stop_saving(self) -> None:
         self._move_to(StepPhase.ABANDONED)
+        self.reports.unread.clear()
         self.session.rescuer.resign()
 
     # The phase
@@ -670,3 +653,11 @@ class OwnLoop:
     def _require_open(self) -> None:
         if self.session.is_closed:
             raise RuntimeError("this run is closed; its loop has ended, or close() was called")
+
+
+def _copied(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """The script may overwrite a tensor before its step is journalled."""
+    return {
+        name: value.detach().clone() if torch.is_tensor(value) else value
+        for name, value in metrics.items()
+    }

@@ -44,6 +44,9 @@ class Safeguard(OptionalPart):
         self._has_given_up = has_given_up
         self._stop_driver = stop_driver
 
+    def call(self, action: Callable[[], T]) -> T | None:
+        return super().call(functools.partial(self._session.context.meter.measure, action))
+
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:
         """Also keep our requests to restart or stop from an attached script."""

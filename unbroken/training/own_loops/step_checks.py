@@ -68,6 +68,11 @@ class StepChecks:
         if self._anomalies.is_watching:
             self._norm.install()
 
+    @property
+    def can_wait(self) -> bool:
+        """Whether the next steps may be judged after later ones have been computed."""
+        return not self._may_compute_norm and not self._session.context.config.verify
+
     def before_forward(self, step: int) -> None:
         self._norm.begin(may_compute=self._may_compute_norm)
         self._operators.begin(step)

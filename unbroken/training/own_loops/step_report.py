@@ -4,15 +4,15 @@ A small job gathers the reports, so that its journal lists every micro-batch. A 
 up in one all-reduce of a fixed size. All summands are integers, so the result does not depend on
 the order in which the backend adds them.
 
-The losses and the gradient norm are written into the message on the device. The host therefore
-waits only once, to read the result.
+The losses and the gradient norm are written into the message on the device. Sending it therefore
+waits for nothing. The sender gets a function that waits for the device once, and reads the result.
 """
 
 from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from fractions import Fraction
 from itertools import islice
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.codec.losses import bits, from_bits
+from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags, as_summands, from_sums
 from unbroken.training.recomputed import PartedDigest
@@ -96,54 +97,64 @@ class ReportGatherer:
         report: StepReport,
         losses: torch.Tensor | None = None,
         norm: torch.Tensor | None = None,
-    ) -> StepTotal:
+        *,
+        is_read_later: bool = False,
+    ) -> Callable[[], StepTotal]:
         """Call on all ranks.
 
-        `losses` is a float32 vector on the device, whose sum stands for `report.loss`. `norm` is a
-        scalar there.
+        Args:
+            losses: A float32 vector on the device, whose sum stands for `report.loss`.
+            norm: A scalar there.
+            is_read_later: One rank alone may read the result, so the rows cannot grow. A report
+                that does not fit goes without its digests.
         """
         if exchange.world_size == 1:
-            rows = [_read_alone(report, losses, norm)]
-        else:
-            rows = self._gather(exchange, msgspec.json.encode(report, enc_hook=str), losses, norm)
-        ranks, norms = zip(*rows, strict=True)
-        counts = [sum(column) for column in zip(*map(_counts, ranks), strict=True)]
-        units = tuple(str(digest) for rank in ranks for digest in rank.units)
-        return _total(
-            counts,
-            units,
-            sum(from_bits(rank.loss) for rank in ranks if rank.loss),
-            math.hypot(*norms) / math.sqrt(len(norms)),
-        )
+            return lambda: _gathered_total([_read_alone(report, losses, norm)])
+        width = self._num_words
+        words = _encoded(report, losses)
+        if is_read_later and len(words) > width:
+            report, _ = _read_alone(report, losses, None)
+            losses = None
+            words = _encoded(msgspec.structs.replace(report, units=(UNKNOWN_UNIT,)), None)
+        own = np.zeros(width, np.int64)
+        own[: min(width - 1, len(words))] = words[: width - 1]
+        row = torch.from_numpy(own).to(exchange.device, non_blocking=True)
+        if len(words) <= width and losses is not None:
+            row[2 : 2 + len(losses)] = losses.view(torch.int32)
+        if len(words) <= width and norm is not None:
+            row[len(words) - 2] = norm.view(torch.int32)
+        gathered = exchange.gather(_sealed(row), aside=True)
 
-    def _gather(
-        self,
-        exchange: Exchange,
-        text: bytes,
-        losses: torch.Tensor | None,
-        norm: torch.Tensor | None,
-    ) -> list[tuple[StepReport, float]]:
-        """A row holds the number of words that it needs, the number of losses, their bits, the
-        report, the norm's bits and a checksum.
-        """
-        num_losses = 0 if losses is None else len(losses)
-        words = np.frombuffer(text + b" " * (-len(text) % 8), np.int64)
-        needed = 2 + num_losses + len(words) + 2
-        while True:
-            fits = needed <= self._num_words
-            own = np.zeros(self._num_words, np.int64)
-            own[:2] = needed, num_losses
-            if fits:
-                own[2 + num_losses : needed - 2] = words
-            row = torch.from_numpy(own).to(exchange.device, non_blocking=True)
-            if fits and losses is not None:
-                row[2 : 2 + num_losses] = losses.view(torch.int32)
-            if fits and norm is not None:
-                row[needed - 2] = norm.view(torch.int32)
-            table = _read(exchange, exchange.gather(_sealed(row), aside=True), self._num_words, 1)
-            if table[:, 0].max() <= self._num_words:
-                return list(map(_decode_row, table))
-            self._num_words = 2 * int(table[:, 0].max())
+        def read() -> StepTotal:
+            table = _read(exchange, gathered, width, 1)
+            needed = int(table[:, 0].max())
+            if needed <= width:
+                return _gathered_total(list(map(_decode_row, table)))
+            self._num_words = 2 * needed
+            return self(exchange, report, losses, norm)()
+
+        return read
+
+
+def _encoded(report: StepReport, losses: torch.Tensor | None) -> NDArray[np.int64]:
+    """A row holds the number of words that it needs, the number of losses, their bits, the report,
+    the norm's bits and a checksum. The bits and the checksum are filled in on the device.
+    """
+    text = msgspec.json.encode(report, enc_hook=str)
+    words = np.frombuffer(text + b" " * (-len(text) % 8), np.int64)
+    num_losses = 0 if losses is None else len(losses)
+    row = np.zeros(2 + num_losses + len(words) + 2, np.int64)
+    row[:2] = len(row), num_losses
+    row[2 + num_losses : -2] = words
+    return row
+
+
+def _gathered_total(rows: list[tuple[StepReport, float]]) -> StepTotal:
+    ranks, norms = zip(*rows, strict=True)
+    counts = [sum(column) for column in zip(*map(_counts, ranks), strict=True)]
+    units = tuple(str(digest) for rank in ranks for digest in rank.units)
+    loss_sum = sum(from_bits(rank.loss) for rank in ranks if rank.loss)
+    return _total(counts, units, loss_sum, math.hypot(*norms) / math.sqrt(len(norms)))
 
 
 def add_reports(
@@ -151,8 +162,8 @@ def add_reports(
     report: StepReport,
     losses: torch.Tensor | None = None,
     norm: torch.Tensor | None = None,
-) -> StepTotal:
-    """Combine the reports with an all-reduce of 856 bytes.
+) -> Callable[[], StepTotal]:
+    """Combine the reports with an all-reduce of 864 bytes.
 
     One digest stands for all micro-batches. Otherwise like `ReportGatherer`.
     """
@@ -176,10 +187,15 @@ def add_reports(
             (norm * _norm_scales(norm.device)).square().clamp(max=_NORM_LIMIT).nan_to_num()
         )
     added = exchange.add_up(_sealed(row))
-    sums = iter(_read(exchange, added, len(own), exchange.world_size)[0].tolist())
-    squares, counts, digest, limbs, non_finite, _ = (
-        list(islice(sums, len(section))) for section in sections
-    )
+    lengths = list(map(len, sections))
+    return lambda: _added_total(exchange, added, lengths, has_parts=_has_parts(report.units))
+
+
+def _added_total(
+    exchange: Exchange, added: torch.Tensor, lengths: list[int], *, has_parts: bool
+) -> StepTotal:
+    sums = iter(_read(exchange, added, sum(lengths), exchange.world_size)[0].tolist())
+    squares, counts, digest, limbs, non_finite, _ = (list(islice(sums, one)) for one in lengths)
     # The sum itself could overflow the division.
     mean = _join(limbs) / (_LOSS_SCALE * exchange.world_size)
     loss_sum = mean * exchange.world_size + sum(
@@ -191,8 +207,10 @@ def add_reports(
         if one < _NORM_LIMIT
     )
     total_norm = next(norms, math.inf)
-    if _has_parts(report.units):
-        parted = PartedDigest.of(text_digest(str(limb)) for limb in digest)
+    if has_parts:
+        parted = PartedDigest.of(
+            text_digest(str(limb)) if limb else UNKNOWN_PART for limb in digest
+        )
         return _total(counts, (str(parted),), loss_sum, total_norm)
     return _total(counts, (text_digest(str(digest))[:32],), loss_sum, total_norm)
 
@@ -225,7 +243,7 @@ def _digest_limbs(rank: int, units: Sequence[str]) -> list[int]:
     """Each part of a `PartedDigest` has its own limb, so that the sum still tells them apart."""
     if _has_parts(units):
         return [
-            int(text_digest(str(rank), part)[: _LIMB_BITS // 4], 16)
+            int(text_digest(str(rank), part)[: _LIMB_BITS // 4], 16) if part != UNKNOWN_PART else 0
             for part in PartedDigest(units[0]).parts()
         ]
     return _split(int(text_digest(str(rank), *units)[:32], 16), _DIGEST_LIMBS)

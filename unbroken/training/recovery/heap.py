@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import ctypes
 import platform
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from unbroken.core.ports import environment
 from unbroken.state.flatten import Item
 from unbroken.state.tensors import DTYPES, empty_host
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4
+_DEFAULT_MMAP_MAX = 65536
 _MMAP_BYTES = 32 << 20
 """Where glibc's self-adjusting mmap threshold ends.
 
@@ -49,16 +50,24 @@ def keep_heap(items: Sequence[Item]) -> None:
     reserved.clear()
 
 
-def prefault_heap(state_bytes: int, size_bytes: int) -> None:
+def prefault_heap(
+    state_bytes: int, size_bytes: int, is_cancelled: Callable[[], bool] = bool
+) -> None:
     """Take the page faults for `size_bytes` of later allocations now, in a process that has time to
     spare.
     """
-    if _keep(state_bytes):
-        touched = [
-            empty_host((_MMAP_BYTES // 2,), DTYPES["uint8"]).zero_()
-            for _ in range(size_bytes // (_MMAP_BYTES // 2))
-        ]
-        touched.clear()
+    if not _keep(state_bytes):
+        return
+    # One stretch of the heap, because glibc maps new memory for a tensor that fits no free one.
+    libc = ctypes.CDLL(None)
+    libc.mallopt(_M_MMAP_MAX, 0)
+    try:
+        stretch = empty_host((min(size_bytes, _MAX_INT - _MMAP_BYTES),), DTYPES["uint8"])
+    finally:
+        libc.mallopt(_M_MMAP_MAX, _DEFAULT_MMAP_MAX)
+    for block in stretch.split(_MMAP_BYTES):
+        if not is_cancelled():
+            block.zero_()
 
 
 def _keep(size_bytes: int) -> bool:

@@ -79,7 +79,7 @@ def from_own_slot(
     for slot in {one.slot for one in staged if one.slot is not None and one.rank == rank}:
         slot.populate()
     # The agent computed the root from bytes with the same checksums.
-    loaded = Loaded({}, own=True, root=root)
+    loaded = Loaded({}, own=True, root=root, is_as_captured=True)
     for one in staged:
         pointer = one.piece.pointer
         is_large = (
@@ -148,15 +148,20 @@ def loaders_in(snapshot: NodeSnapshot) -> list[dict[str, tuple[Piece, Buffer]]]:
 
 
 def require_sound(loaded: Loaded, plan: Plan, rank: int) -> None:
-    """Raise Damaged if an uncommitted snapshot has NaN or infinity.
+    """Raise Damaged if the model of an uncommitted snapshot has NaN or infinity.
 
-    The agent has already scanned a committed one.
+    That saves a second restart. The agent scans all of the state before it commits it, and the run
+    goes back if the optimizer's part alone is not finite.
     """
     if plan.state_root:
         return
     # Each replica scans its own slot.
     of_others = {pointer for pointer, one in loaded.unverified.items() if one.rank != rank}
-    own = (stored for pointer, stored in loaded.pieces.items() if pointer not in of_others)
+    own = (
+        stored
+        for pointer, stored in loaded.pieces.items()
+        if pointer not in of_others and stored[0].kind != "optimizer_state"
+    )
     scans = on_own_cores(own, lambda stored: poison(*stored), lambda stored: len(stored[1]))
     if found := list(filter(None, scans)):
         raise Damaged(

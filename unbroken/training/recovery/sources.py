@@ -47,6 +47,7 @@ class Loaded:
             has read from storage.
         root: The state root, if the source vouches for it. It does not for pieces that were
             assembled or mixed.
+        is_as_captured: Each piece is one that a rank has put into a memory snapshot.
     """
 
     pieces: dict[str, tuple[Piece, Buffer]]
@@ -57,6 +58,7 @@ class Loaded:
     loaders: list[dict[str, tuple[Piece, Buffer]]] = field(default_factory=list)
     bytes_from: Counter[str] = field(default_factory=Counter)
     root: str = ""
+    is_as_captured: bool = False
 
     def close(self) -> None:
         """Unmap the slots. The pieces' buffers become invalid."""
@@ -167,6 +169,7 @@ def read_state(
     shared = reader.read(logical) if read_shared is None else ()
     for piece, data in itertools.chain(shared, own):
         take(piece, data)
+    loaded.is_as_captured = not reader.has_assembled
     if not boxes and len(wanted) == len(reader.pieces):
         loaded.root = reader.verified_root
     return loaded

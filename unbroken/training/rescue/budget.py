@@ -65,10 +65,10 @@ class Budget:
         self._num_records = 0
         self._is_on_trial = True
 
-    def stepped(self) -> None:
-        """Call once at each boundary, whether it gets a record or not."""
+    def stepped(self, num_steps: int = 1) -> None:
+        """Call once at each boundary, with or without a record. Short steps leave some out."""
         now_s = self._clock.monotonic()
-        self._steps_s.append(now_s - self._boundary_s)
+        self._steps_s.append((now_s - self._boundary_s) / num_steps)
         self._boundary_s = now_s
         if not self._is_on_trial:
             step_s = statistics.median_high(self._steps_s)

@@ -78,6 +78,7 @@ class Rescuer:
         self._connections = connections
         self._live = live
         self._budget = Budget(clock)
+        self._last_step = 0
         self._gate = threading.Condition()
         self._client: _RescueClient | None = None
 
@@ -87,6 +88,7 @@ class Rescuer:
         connections = self._connections
         if settings.policy.continues:  # the survivors of a failure keep their state anyway
             return
+        self._last_step = plan.step
         address = None
         if config.rescue and config.replay is None and config.trial is None:
             recorder = Recorder(self._live, settings.clock, self._budget)
@@ -120,7 +122,8 @@ class Rescuer:
             record = NO_RECORD
             if self._client is not None and protected.counters.step:
                 if not early:
-                    budget.stepped()
+                    budget.stepped(max(1, protected.counters.step - self._last_step))
+                    self._last_step = protected.counters.step
                 is_short = is_short or budget.are_steps_short
                 refusal = TOO_SHORT if is_short else ""
                 record = self._client.record(

@@ -112,6 +112,7 @@ class Checkpointer:
             connections,
             self.snapshots,
             counters.step,
+            context.meter,
             is_sharded=context.live.state.is_sharded,
         )
         self._replay: ReplayChecker | None = None
@@ -204,6 +205,7 @@ class Checkpointer:
         self._memory.schedule.add_hidden(hidden.delay_s + terms_s, hidden.cpu_s)
 
         steering = self.tuner.steering
+        may_idle = self._is_first_rank and not outlook.is_checkpoint_due
         return Flags(
             stop=stop,
             snapshot_next=self._is_first_rank and outlook.is_checkpoint_due,
@@ -218,6 +220,9 @@ class Checkpointer:
             early_deferred=saving.is_off or not self._memory.is_ready_early(),
             storage_slow=self._is_first_rank and outlook.is_storage_slow,
             steps_short=self._memory.are_steps_short,
+            idle_boundaries=self.tuner.idle_boundaries()
+            if may_idle and self._memory.is_short
+            else 0,
         )
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:

@@ -46,6 +46,10 @@ Without `lose_at_most`, the script never waits longer for one.
 INTERVAL_STEP_S = 10
 """The default interval is rounded up to a multiple of this, so that noise does not change it."""
 
+MAX_IDLE_S = 1.0
+MAX_IDLE_BOUNDARIES = 16
+"""How far the journal, the checks and a stop request may lag behind short steps."""
+
 
 class Outlook(NamedTuple):
     """What rank 0 tells the others with each step."""
@@ -95,6 +99,7 @@ class IntervalTuner:
         self._paced: Committed | None = None
         self._growth = 1.0
         self._first_step = plan.step
+        self._lost_step = plan.last_step + 1
 
     @property
     def typical_commit(self) -> Committed | None:
@@ -137,6 +142,24 @@ class IntervalTuner:
         if schedule.is_behind:
             is_due = schedule.catch_up(is_due, slots.has_room())
         return Outlook(is_checkpoint_due=is_due, is_storage_slow=is_slow)
+
+    def idle_boundaries(self) -> int:
+        """Return `Flags.idle_boundaries`, if the coming one plans no checkpoint."""
+        config = self._settings.config
+        ends_s = self.timings.ends_s
+        coming = self._counters.step + 1
+        needs_each_step = self.steering is not None or config.snapshot_every not in (None, "off")
+        # If a failure recurs, the launcher must learn its exact step from the journal.
+        may_fail_again = coming <= self._lost_step + MAX_IDLE_BOUNDARIES
+        if needs_each_step or may_fail_again or self.schedule.due or len(ends_s) < 2:
+            return 0
+        step_s = (ends_s[-1] - ends_s[0]) / (len(ends_s) - 1)
+        for count in range(MAX_IDLE_BOUNDARIES):
+            step = coming + count + 1
+            has_work = config.is_milestone(step) or self.schedule.due_after(step + 1)
+            if has_work or (count + 1) * step_s > MAX_IDLE_S:
+                return count
+        return MAX_IDLE_BOUNDARIES
 
     def stepped(self, now_s: float) -> None:
         """Record an applied step."""

@@ -4,7 +4,8 @@ Every rank reads the planned step, and a damaged source leads to a new plan. Aft
 state is hashed and compared with what was saved (I3, I5).
 
 Hashing the live state instead of the slot finds both corrupt memory and load code that changes a
-tensor.
+tensor. Those checksums prove that the live state is the snapshot. The state root only names it, so
+the agent computes that later, from the slots that it holds until then.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
 from unbroken.state.tree import Item, rebuild
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
-from unbroken.training.collectives.global_digests import global_root
+from unbroken.training.collectives.global_digests import global_root, require_one_state
 from unbroken.training.collectives.together import together
 from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
@@ -56,11 +57,12 @@ _STAGES = (
 
 
 class _Found(Struct, frozen=True):
-    """The result of one rank's read: `root` and `bytes_from` as in `Loaded`, or the damaged object
+    """The result of one rank's read: the fields of `Loaded`, or the damaged object
     (`path`), why, and on which ranks.
     """
 
     root: str = ""
+    is_as_captured: bool = False
     bytes_from: dict[str, int] = {}
     path: str = ""
     reason: str = ""
@@ -145,7 +147,7 @@ class Restorer:
         return plan
 
     def verify(self, plan: Plan, items: list[Item]) -> str:
-        """Check that all ranks hold what was read, and return the state root."""
+        """Check that all ranks hold what was read, and return the state root if it is known."""
         items = [item for item in items if _is_checked(item.piece)]
         if plan.source == "fresh":
             self.root = self._initial_root(items)
@@ -201,7 +203,7 @@ class Restorer:
         return loaded, []
 
     def _establish_root(self, plan: Plan, loaded: Loaded, found: list[_Found]) -> str:
-        """Compute the root together unless every rank's source vouches for it.
+        """Compute the root together unless every rank's source vouches for it, or the agent will.
 
         Returns why it is not the planned one, or "".
         """
@@ -211,12 +213,23 @@ class Restorer:
                 for pointer, hashes in loaded.hashes.items()
             )
             try:
-                loaded.root = global_root(self.exchange, held)
+                if not self._leaves_root_to_agent(plan, found):
+                    loaded.root = global_root(self.exchange, held)
+                else:
+                    loaded.root = plan.state_root
+                    if len(self.nodes.groups) > 1:  # one node's replicas were compared in the read
+                        require_one_state(self.exchange, held)
             except CheckFailed as error:
                 return str(error)
         if _contradicts(plan, loaded.root):
             return _other_root(plan, loaded.root)
         return ""
+
+    def _leaves_root_to_agent(self, plan: Plan, found: list[_Found]) -> bool:
+        # A step and a generation must name the snapshot. A milestone may be its step's second one.
+        is_named = plan.source == "memory" and plan.step > 0 and not plan.milestone
+        has_same_ranks = plan.stored_world_size == self.exchange.world_size
+        return is_named and has_same_ranks and all(one.is_as_captured for one in found)
 
     def _read_with_replicas(
         self, link: AgentClient, plan: Plan, memory: InMemory
@@ -299,7 +312,9 @@ class Restorer:
             return None, _Found(path=error.path, reason=error.reason, is_unreadable=is_unreadable)
 
         self.source = RestoreSource(loaded.hashes, partial(reader.read_again, plan, memory))
-        return loaded, _Found(root=loaded.root, bytes_from=loaded.bytes_from)
+        return loaded, _Found(
+            root=loaded.root, is_as_captured=loaded.is_as_captured, bytes_from=loaded.bytes_from
+        )
 
     # Loading into the live objects
 

@@ -1,18 +1,22 @@
-"""What a hot standby does in `Run(...)` until it is promoted: it follows the run's checkpoints.
+"""What a hot standby does in `Run(...)` until it is promoted.
 
-It does not follow the memory slots, because a spare's agent has not joined the job, and the
-training nodes should do no extra work.
+One that holds a copy of the state follows the run's checkpoints. Any other takes the page faults of
+its restore beforehand: it maps its rank's slots, and touches the host memory that it will fill.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 
 import torch
 
+from unbroken.agent.client import AGENT_ERRORS, STATUS_TIMEOUT_S, AgentClient
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.ports import Clock, Tier
+from unbroken.core.messages import Hello, OldSlots, Slots
+from unbroken.core.ports import Clock, Tier, environment
 from unbroken.core.records import CommitEntry
+from unbroken.snapshot.slots import Slot
 from unbroken.state.training_state import TrainingState
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
@@ -23,6 +27,7 @@ from unbroken.worker.standby.allocations import describe_memory
 from unbroken.worker.standby.parking import Parking
 
 POLL_S = 0.5
+SLOTS_POLL_S = 2.0
 PAUSE_FACTOR = 3
 """After each look, pause for this many times its duration, so that following takes at most a
 quarter of a core and of the storage.
@@ -46,7 +51,7 @@ def follow_until_promoted(
         parking.report(
             "with its model built, and loads the state only as a worker", describe_memory(device)
         )
-        parking.is_promoted.wait()
+        _prepare_restore(parking, directory, lineage, device=device, clock=clock)
         return None
     resident = Resident.of(state)
     done = None
@@ -78,6 +83,45 @@ def follow_until_promoted(
             if newest is not None and newest != resident.commit:
                 resident.keep_unchanged(StoredState(tier, newest), newest)
     return resident
+
+
+def _prepare_restore(
+    parking: Parking, directory: str, lineage: str, *, device: torch.device, clock: Clock
+) -> None:
+    """Look at the slots again and again, because a mapping keeps those that the agent gives up."""
+    if not parking.rules.is_in_group:  # it has no rank yet
+        parking.is_promoted.wait()
+    needs_heap = device.type == "cpu"
+    while not parking.is_promoted.is_set():
+        slots = _own_slots(directory, lineage, clock)
+        Slot.map_ahead(slots)
+        for slot in slots:
+            slot.close()
+        # The optimizer's state and the gradients take about as much as a snapshot.
+        if slots and needs_heap:
+            needs_heap = False
+            size_bytes = slots[-1].size_bytes
+            prefault_heap(2 * size_bytes, size_bytes, parking.is_promoted.is_set)
+        parking.is_promoted.wait(SLOTS_POLL_S)
+
+
+def _own_slots(directory: str, lineage: str, clock: Clock) -> list[Slot]:
+    """A spare has none."""
+    rank = int(environment("RANK", "0"))
+    with contextlib.suppress(*AGENT_ERRORS):
+        link = AgentClient.open(
+            directory,
+            Hello(role="observer", pid=os.getpid()),
+            clock,
+            start=False,
+            lineage=lineage,
+            first_rank=rank - int(environment("LOCAL_RANK", "0")),
+            timeout_s=STATUS_TIMEOUT_S,
+        )
+        with contextlib.closing(link):
+            answer, fds = link.ask(OldSlots(slots=(), of_rank=rank), Slots, STATUS_TIMEOUT_S)
+        return [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
+    return []
 
 
 def _newest(tier: Tier, lineage: str) -> CommitEntry | None:

@@ -13,6 +13,7 @@ from unbroken.core.events import (
     CLOSED,
     DIVERGED,
     EVALUATION,
+    OVERHEAD,
     ROUNDED,
     STARTED_FROM,
     Closed,
@@ -34,6 +35,10 @@ from unbroken.training.session.reporter import Reporter
 from unbroken.training.snapshots.snapshotter import Taken
 from unbroken.training.timing import EvaluationTimer, latest_moments, start_facts
 from unbroken.worker.attach.trainings import nearest_training
+
+OVERHEAD_INTERVAL_S = 60.0
+MIN_OVERHEAD_S = 10.0
+"""A shorter time says little about our share of it."""
 
 NOT_CHECKED = (
     "No step is computed again, so state outside the script's Python objects is not checked. "
@@ -67,6 +72,8 @@ class StepJournal:
         self._timer = EvaluationTimer(
             context.connections.watchdog.heartbeat, context.settings.clock.monotonic()
         )
+        self._metered_from: tuple[float, float] | None = None
+        self._overhead_due_s = MIN_OVERHEAD_S
         self._digest_parts = _digest_parts(context, generation)
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
@@ -106,6 +113,8 @@ class StepJournal:
         context.recording.call(lambda: self._time_step(now_s))
         context.saving.call(lambda: self._client.step(step, attempt, applied, now_s))
         context.recording.call(lambda: self._compare_recomputed(applied))
+        if context.settings.is_followed:
+            context.recording.call(lambda: self._note_overhead(now_s))
 
     def end(self) -> None:
         """Record an orderly end, so that readers can tell it from a crash."""
@@ -178,6 +187,16 @@ class StepJournal:
         seconds = self._timer.lap(now_s)
         if seconds:
             self.write(EVALUATION.record(self._counters.step, {"seconds": seconds}))
+
+    def _note_overhead(self, now_s: float) -> None:
+        meter = self._context.meter
+        spent_s = meter.steps_s + meter.snapshots_s
+        began_s, before_s = self._metered_from = self._metered_from or (now_s, spent_s)
+        of_s = now_s - began_s
+        if of_s >= self._overhead_due_s:
+            self._overhead_due_s = of_s + min(of_s, OVERHEAD_INTERVAL_S)
+            step = self._counters.step
+            self.write(OVERHEAD.record(step, {"seconds": spent_s - before_s, "of_s": of_s}))
 
     def _compare_recomputed(self, applied: Applied) -> None:
         if self._recomputed is None:

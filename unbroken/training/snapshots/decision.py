@@ -130,3 +130,22 @@ def _scheduled(state: BoundaryState, flags: Flags) -> Snapshot:
 def takes_early_snapshot(flags: Flags) -> bool:
     """Return True to take a memory snapshot before the step's evaluation or save."""
     return not (flags.early_deferred or flags.agent_lost)
+
+
+def unread_steps(flags: Flags) -> int:
+    """Return how many of the next steps an external loop sends its report for without reading it.
+
+    The step after a snapshot is always read, because its flags compare the replicas.
+    """
+    return flags.idle_boundaries if flags.steps_short and flags.memory_deferred else 0
+
+
+def idle_flags(last: Flags) -> Flags:
+    """Return the flags of such a step, with which a boundary serves only the script's request."""
+    return Flags(
+        memory_deferred=True,
+        early_deferred=True,
+        steps_short=True,
+        storage_slow=last.storage_slow,
+        agent_lost=last.agent_lost,
+    )

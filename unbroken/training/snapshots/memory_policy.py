@@ -9,6 +9,7 @@ from unbroken.core.lag import LagCause
 from unbroken.core.log import logger
 from unbroken.core.step_point import StepPoint
 from unbroken.training.connections import Connections
+from unbroken.training.cost_meter import CostMeter
 from unbroken.training.settings import RunSettings
 from unbroken.training.snapshots.free_cores import FreeCores
 from unbroken.training.snapshots.lag_reporter import LagReporter
@@ -48,6 +49,7 @@ class MemoryPolicy:
         is_missing: This rank has no part of the newest memory snapshot.
         point: That snapshot's step, and whether it is early.
         are_steps_short: This rank's vote for `Flags.steps_short`.
+        is_short: The result of the last vote.
     """
 
     def __init__(
@@ -56,6 +58,7 @@ class MemoryPolicy:
         connections: Connections,
         snapshots: Snapshotter,
         step: int,
+        meter: CostMeter,
         *,
         is_sharded: bool,
     ) -> None:
@@ -75,6 +78,8 @@ class MemoryPolicy:
         self.is_missing = False
         self.point = StepPoint(-1)
         self.are_steps_short = False
+        self.is_short = False
+        self._meter = meter
         self._snapshots = snapshots
         self._clock = settings.clock
         self._is_automatic = every is None
@@ -113,6 +118,8 @@ class MemoryPolicy:
     def reached_boundary(self, step: int, record: BoundaryRecord, *, is_short: bool) -> None:
         """Call at each boundary, before its snapshot. `is_short` is `Flags.steps_short`."""
         self.are_steps_short = record.is_short
+        self.is_short = is_short
+        self.schedule.note_short_steps(self._meter.steps_s if is_short else None)
         if step > self._first_step:
             self._was_recorded = record.recorded is not None
         self._refusal = record.refusal
@@ -161,6 +168,7 @@ class MemoryPolicy:
     def trailed(self, trailing: TrailingSnapshot) -> Taken | None:
         """Account for a trailing snapshot that has ended. Returns None if it was discarded."""
         stall_s = self._start_s + trailing.work.delay_s
+        self._meter.add(GIL_SHARE * trailing.python_s)
         if not trailing.early:
             self.schedule.add_hidden(trailing.work.delay_s + GIL_SHARE * trailing.python_s, 0.0)
         error = trailing.work.result.exception()

@@ -25,6 +25,12 @@ RESERVED = 0.005
 rank.
 """
 
+SHORT_STEPS_BUDGET = 0.02
+SHORT_STEPS_GAP_S = 3.0
+"""With short steps, snapshots get what the measured work at every step leaves of this share, and at
+least `RESERVED`. They are no more frequent than a restart is long.
+"""
+
 EARLY_BUDGET = 0.0025
 """The further share for the snapshots before evaluations and saves."""
 
@@ -49,7 +55,11 @@ _NUM_COSTS = 5
 
 
 def is_affordable(
-    costs_s: Sequence[float], trained_s: float, num_nodes: int = 1, spent_s: float = 0.0
+    costs_s: Sequence[float],
+    trained_s: float,
+    num_nodes: int = 1,
+    spent_s: float = 0.0,
+    share: float = BUDGET,
 ) -> bool:
     """Return True if the training time since the last snapshot pays for another.
 
@@ -59,8 +69,9 @@ def is_affordable(
         trained_s: The time since the last snapshot ended.
         num_nodes: The size of the job.
         spent_s: What other protection has taken from the budget in that time.
+        share: The budget.
     """
-    needed_s = (statistics.median_low(costs_s) + spent_s) / BUDGET if costs_s else FIRST_AFTER_S
+    needed_s = (statistics.median_low(costs_s) + spent_s) / share if costs_s else FIRST_AFTER_S
     return trained_s >= max(needed_s, GAP_PER_NODE_S * (num_nodes - 1))
 
 
@@ -103,6 +114,26 @@ class MemorySchedule:
         self._step_kind: Literal["plain", "trailed", "other"] = "other"
         self._spent_s = 0.0
         self._max_spent_share = BUDGET if has_replicas else BUDGET - RESERVED
+        self._short_since: tuple[float, float] | None = None
+        self._steps_share = 0.0
+
+    def note_short_steps(self, steps_s: float | None) -> None:
+        """Call at each boundary with `CostMeter.steps_s`, or with None if the steps are long."""
+        now_s = self._clock.monotonic()
+        if steps_s is None:
+            self._short_since = None
+        elif self._short_since is None:
+            self._short_since = now_s, steps_s
+        elif now_s - self._short_since[0] >= SHORT_STEPS_GAP_S:
+            began_s, before_s = self._short_since
+            self._steps_share = (steps_s - before_s) / (now_s - began_s)
+            self._short_since = now_s, steps_s
+
+    @property
+    def _share(self) -> float:
+        if self._short_since is None:
+            return BUDGET
+        return max(RESERVED, SHORT_STEPS_BUDGET - self._steps_share)
 
     def charge(self, seconds: float) -> None:
         """Take other protection's time out of the budget.
@@ -133,19 +164,21 @@ class MemorySchedule:
         # be measured again.
         if trails and now_s - self._trailed_s >= COST_LIFETIME_S:
             trained_s = now_s - self._trailed_s
-        return is_affordable(costs_s, trained_s, self._num_nodes, self._spent_s)
+        if self._short_since is not None and trained_s < SHORT_STEPS_GAP_S:
+            return False
+        return is_affordable(costs_s, trained_s, self._num_nodes, self._spent_s, self._share)
 
     def describe_cost(self, *, trails: bool) -> str:
         """Say why `can_afford` is False."""
         cost_s = statistics.median_low(self._expected_costs_s(trails) or [0.0])
-        if GAP_PER_NODE_S * (self._num_nodes - 1) > cost_s / BUDGET:
+        if GAP_PER_NODE_S * (self._num_nodes - 1) > cost_s / self._share:
             return (
                 f"{self._num_nodes} nodes take at most one every "
                 f"{GAP_PER_NODE_S * (self._num_nodes - 1):.2g} s"
             )
         return (
-            f"one costs {cost_s:.2f} s, and they may take {BUDGET:.0%} of the training time "
-            "unless snapshot_every is set"
+            f"one costs {cost_s:.2f} s, and they may take {100 * self._share:.2g}% of the training "
+            "time unless snapshot_every is set"
         )
 
     def _expected_costs_s(self, trails: bool) -> Sequence[float]:

@@ -82,6 +82,7 @@ class SlotPool:
         """Get the planned slots. Their pages are allocated in the background."""
         self.memory = memory
         self.reserve(size_bytes, wait=False)
+        Slot.map_ahead([])  # those of a standby that are still needed are ours now
 
     def pin_for(self, items: Sequence[Item]) -> None:
         """Pin the slots, now and when they are replaced, if any of these items is on an

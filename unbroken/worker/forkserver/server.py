@@ -34,6 +34,7 @@ import msgspec
 from msgspec import Struct
 from setproctitle import setproctitle
 
+from unbroken.core.attachment import ATTACHMENT
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.garbage import without_collections
 from unbroken.core.os import die_with_parent
@@ -44,6 +45,7 @@ from unbroken.worker.forkserver import early_environment, imports, preloading
 from unbroken.worker.forkserver.preloading import unsafe
 from unbroken.worker.forkserver.standby import hold, place_of, say
 from unbroken.worker.last_words import keep_stacks
+from unbroken.worker.link import ATTEMPT_VARIABLE
 from unbroken.worker.standby.parking import Parking, Rules
 
 ADOPTION_TIMEOUT_S = 5.0
@@ -467,6 +469,8 @@ def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | N
     if "UNBROKEN_LAUNCHER_PID" in order.env:
         stages.require_mounts()
         early_environment.watch(order.argv)
+    if park is None:
+        _start_agent_early(order.env)
     # Before the import log, which must take the seeded generators for unseeded ones. `script.main`
     # tries again, and reports an error.
     with contextlib.suppress(UnbrokenError):
@@ -478,6 +482,17 @@ def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | N
     if park is not None:
         park()
     script.main(list(order.argv))
+
+
+def _start_agent_early(env: dict[str, str]) -> None:
+    """On a free core, an attached job's agent does its imports during the script's set-up."""
+    is_first = env.get(ATTEMPT_VARIABLE) == "0" and env.get("LOCAL_RANK", "0") == "0"
+    has_free_core = len(os.sched_getaffinity(0)) > int(env.get("LOCAL_WORLD_SIZE", 1))
+    if ATTACHMENT in env and is_first and has_free_core:
+        from unbroken.agent.channel import AGENT_MODULE, agent_environment
+        from unbroken.agent.warm import start_warm
+
+        start_warm(AGENT_MODULE, agent_environment())
 
 
 def _adopted_by(launcher: int) -> None:

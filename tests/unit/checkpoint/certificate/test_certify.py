@@ -15,6 +15,7 @@ from tests.rigs.store_run import as_of_an_older_writer
 from tests.rigs.synthetic_run import WRITER, SyntheticRun, interrupted, uninterrupted
 from unbroken.checkpoint.certificate.certify import Certificate, certify
 from unbroken.core.errors import ForeignFolder, NoCheckpoint
+from unbroken.core.events import LOADED
 from unbroken.core.ports import Tier
 from unbroken.core.records import EventRecord
 from unbroken.data.split import SplitChange
@@ -117,6 +118,16 @@ def test_I3_a_state_loaded_that_was_not_saved_is_named() -> None:
         certify(run.repository.tier),
         "generation 1, continued at step 3 from disk: the root loaded is not the root saved",
     )
+
+
+@pytest.mark.parametrize(("generation", "is_sound"), [(0, True), (1, False), ([], False)])
+def test_I3_a_root_that_was_left_to_the_agent_is_that_of_the_named_snapshot(generation, is_sound):
+    run = begun()
+    run.begin(3, source="memory", loaded_root="")
+    run.journal.add(LOADED.record(3, {"generation": generation}))
+    run.train(3)
+    run.save()
+    assert certify(run.repository.tier).certified is is_sound
 
 
 def test_a_base_whose_root_nobody_stored_is_named() -> None:

@@ -9,6 +9,7 @@ import torch
 
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.codec.losses import bits
+from unbroken.core.order.ledger import units_differ
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.own_loops.step_report import ReportGatherer, StepReport, add_reports
@@ -34,7 +35,7 @@ def combined(reports, combine, losses=None):
             add_up=add_up,
             require_connected=bool,
         )
-        return combine(exchange, reports[rank], losses and torch.tensor(losses[rank]))
+        return combine(exchange, reports[rank], losses and torch.tensor(losses[rank]))()
 
     for rank in range(len(reports)):
         with pytest.raises(ExchangeFailed):
@@ -58,7 +59,7 @@ def test_one_collective_of_constant_size_gives_what_a_gather_gives(world_size):
     reports = [report(rank, (rank - 600) / 8 if rank else None) for rank in range(world_size)]
     total, sizes = added(reports)
     assert total[1:] == combined(reports, ReportGatherer())[0][1:]
-    assert (sizes, len(total.units)) == ([856], 1)
+    assert (sizes, len(total.units)) == ([864], 1)
     assert added(reports[::-1])[0].units != total.units, (
         "the digest covers which rank had which batch"
     )
@@ -97,7 +98,7 @@ def test_rows_grow_when_one_rank_has_many_micro_batches():
         own = StepReport(("f" * 32,) * num, num, "", False, Flags(), False)
         return [
             (len(total.units), total.loss_sum)
-            for total in (gatherer(exchange, own, torch.ones(num)) for _ in range(2))
+            for total in (gatherer(exchange, own, torch.ones(num))() for _ in range(2))
         ]
 
     assert all_ranks(3, gather) == [[(103, 103.0)] * 2] * 3
@@ -112,7 +113,7 @@ def test_the_garbage_of_an_aborted_collective_is_not_used(combine):
         rank=0, world_size=2, device="cpu", gather=garbage, add_up=garbage, require_connected=bool
     )
     with pytest.raises(ExchangeFailed, match="corrupt"):
-        combine(exchange, report(0, 1.0))
+        combine(exchange, report(0, 1.0))()
 
 
 @pytest.mark.parametrize("make", [lambda: add_reports, ReportGatherer])
@@ -133,7 +134,7 @@ def test_the_gradient_norm_and_the_requests_of_steering_reach_all_ranks(make, no
         flags = Flags(verify_ppm=500, distrusted=7) if exchange.rank == 0 else Flags()
         return make()(
             exchange, StepReport((), 0, "", False, flags, False), None, own and torch.tensor(own)
-        )
+        )()
 
     expected = math.hypot(*filter(None, norms)) / math.sqrt(3) or None
     for total in all_ranks(3, act):
@@ -142,3 +143,14 @@ def test_the_gradient_norm_and_the_requests_of_steering_reach_all_ranks(make, no
             500,
             7,
         )
+
+
+def test_one_rank_alone_can_read_a_deferred_report_that_did_not_fit():
+    def gather(exchange):
+        num = 1 + 100 * (exchange.rank == 1)
+        own = StepReport(("f" * 32,) * num, num, "", False, Flags(), False)
+        return ReportGatherer()(exchange, own, torch.ones(num), is_read_later=True)
+
+    total = all_ranks(3, gather)[0]()
+    assert (total.samples, total.loss_sum) == (103, 103.0)
+    assert not units_differ(total.units, ("f" * 32,) * 103)
