@@ -112,7 +112,7 @@ class Patience:
         end_s = self._clock.monotonic() + min(self._timeout_s, REPLY_TIMEOUT_S)
         try:
             if self._link.lost is None:
-                self._link.send(Status())
+                self._link.send(Status(awaits=True))
             while self._link.lost is None:
                 left_s = end_s - self._clock.monotonic()
                 try:

@@ -387,7 +387,7 @@ class Coordinator(NodeAgent):
         self._server.tell(note, rank=0)  # it may ask for a snapshot
 
     def _status(self, client: Client, message: m.Status) -> None:
-        if client.rank >= 0:  # a worker asks when it waits for a checkpoint
+        if message.awaits:
             self._registry.end_restart()
         if message.ends and client.rank >= 0 and self._registry.phase == "idle":
             self._copier.finish()

@@ -365,6 +365,8 @@ class Status(Struct, frozen=True, kw_only=True, tag="status"):
     """
 
     ends: bool = False
+    awaits: bool = False
+    """The sender waits for a checkpoint, which must then not yield to a restart."""
 
 
 class StatusReply(Struct, frozen=True, kw_only=True, tag="status_reply"):

@@ -50,7 +50,7 @@ class Connections:
 
     def agent_phase(self) -> str:
         """Return "draining" while the agent persists a snapshot, and otherwise "idle"."""
-        return self.link.ask(Status(), StatusReply)[0].phase
+        return self.link.ask(Status(awaits=True), StatusReply)[0].phase
 
     def close_link(self) -> AgentClient | None:
         """Disconnect from the agent. Returns the closed link, or None if there has been none."""

@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(900)]
 ENV = {
     "CUDA_VISIBLE_DEVICES": "0,1,2,3",
     "GLOO_SOCKET_IFNAME": "lo",
+    "UNBROKEN_ANOMALIES": "watch=repeat",
     "UNBROKEN_VERIFY": "10%",
     "UNBROKEN_LOSE_AT_MOST": None,
 }
@@ -56,3 +57,10 @@ def test_the_data_is_kept_and_the_work_of_the_device_is_not(tmp_path, stack, fla
     assert (flip.step, flip.outcome) == (32, "hardware")
     assert [(one.step, one.ranks) for one in ledger.corruptions] == [(32, ()), (50, (1,))]
     assert unbroken.open(folder / "run").certify().certified
+
+
+def test_a_device_that_keeps_causing_spikes_gives_way_to_the_spare(tmp_path):
+    folder = tmp_path / "job"
+    assert train(folder, "fsdp2", "often", attach=["--loops"]) == train(tmp_path / "plain", "fsdp2")
+    steps = [Step(*json.loads(line)) for line in (folder / "steps").read_text().splitlines()]
+    assert {step.rank: step.device for step in steps} == {0: "0", 1: "3", 2: "2"}

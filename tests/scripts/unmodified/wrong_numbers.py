@@ -3,6 +3,7 @@ unbroken.
 
 hard    The data of step 20 causes a spike on rank 2.
 flip    In step 32, one product of the backward pass on device 1 has a huge element, once.
+often   In steps 20, 35 and 50, the loss on device 1 is 50 times too high, once each.
 lasting From step 43 on, device 1 changes an element in a fifth of its products.
 """
 
@@ -45,7 +46,12 @@ class Net(torch.nn.Sequential):
         os.environ["STEP"] = str(step)
         log_step(folder, step)
         is_hard = "hard" in faults and step == 20 and dist.get_rank() == 2
-        return (super().forward(rows[:, :8]) - rows[:, 8:] * (30 if is_hard else 1)).square().mean()
+        loss = (super().forward(rows[:, :8]) - rows[:, 8:] * (30 if is_hard else 1)).square().mean()
+        is_due = "often" in faults and step in (20, 35, 50) and dist.get_rank() == 1
+        if is_due and not (folder / f"struck-{step}").exists():
+            (folder / f"struck-{step}").touch()
+            return 50 * loss
+        return loss
 
 
 def with_lightning(rows):

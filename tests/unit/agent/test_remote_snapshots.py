@@ -18,7 +18,7 @@ from unbroken.agent.persist import Outcome
 from unbroken.agent.registry import RESTART_S, SnapshotRegistry
 from unbroken.core import messages as m
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import EventRecord
+from unbroken.core.records import EventRecord, StepRecord
 from unbroken.snapshot.slot_table import SnapshotId
 
 JUDGE = SimpleNamespace(alarm=None, facts=dict)
@@ -86,6 +86,11 @@ def test_a_memory_snapshot_is_not_written_beside_the_restart(registry, folder, m
             m.Begin(world_size=2, resume="auto"), registry.cuts(), witnessed=True, last_applied=2
         )
         registry.open(folder.opened(m.Opened(generation=1, step=2, loaded_root="0" * 64)))
+        assert registry.persisting is None
+        registry.journal(
+            [StepRecord(step=3, units=(), num_samples=1, loss="0", clock=(), time_s=0)]
+        )
+        registry.settle()
     elif until == "late":
         monkeypatch.setattr(
             folder, "clock", SimpleNamespace(monotonic=lambda: time.monotonic() + RESTART_S)

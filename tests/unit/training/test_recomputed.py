@@ -11,7 +11,7 @@ from unbroken.core.records import StepRecord
 from unbroken.training import recomputed
 from unbroken.training.progress import Applied
 
-UNITS = ("0" * 32,)
+UNITS = ("a" * 32,)
 
 
 class Storage:
@@ -50,15 +50,16 @@ def test_a_late_journal_is_awaited_for_a_limited_time(monkeypatch, arrives_s, is
 @pytest.mark.parametrize(
     ("may_round", "step", "digits", "loss", "difference"),
     [
-        (True, 1, "0011", 2.0, ""),
-        (False, 1, "0011", 2.0, "weights"),
-        (True, 2, "0011", 2.01, ""),
-        (True, 1, "0011", 2.01, "loss"),
-        (True, 2, "0011", 2.1, "loss"),
-        (True, 2, "0011", float("nan"), "loss"),
-        (True, 1, "0111", 2.0, "generators"),
-        (True, 50, "0111", 2.5, ""),
-        (True, 50, "1011", 2.0, "batch"),
+        (True, 1, "aa11", 2.0, ""),
+        (False, 1, "aa11", 2.0, "weights"),
+        (True, 2, "a000", 2.01, ""),
+        (True, 2, "aa11", 2.01, ""),
+        (True, 1, "aa11", 2.01, "loss"),
+        (True, 2, "aa11", 2.1, "loss"),
+        (True, 2, "aa11", float("nan"), "loss"),
+        (True, 1, "a111", 2.0, "generators"),
+        (True, 50, "a111", 2.5, ""),
+        (True, 50, "1a11", 2.0, "batch"),
     ],
 )
 def test_rounding_is_told_from_lost_state(monkeypatch, may_round, step, digits, loss, difference):

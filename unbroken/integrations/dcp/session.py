@@ -385,7 +385,7 @@ class DcpSession:
             while (
                 self._exchange.rank == 0
                 and self._link.lost is None
-                and self._link.ask(Status(), StatusReply)[0].phase != "idle"
+                and self._link.ask(Status(awaits=True), StatusReply)[0].phase != "idle"
             ):
                 if self._clock.monotonic() > deadline_s:
                     raise SaveFailed(

@@ -37,7 +37,7 @@ from unbroken.training.integrity.suspicion import Suspicion
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.settings import RunSettings
-from unbroken.worker.link import Fault, tell
+from unbroken.worker.link import Ask, Fault, tell
 
 MAX_STRIKES = 3
 """A fault is persistent after this many detections on one device without getting past the step of
@@ -45,6 +45,9 @@ the previous one.
 """
 
 RECORD_FILE = "corruption.json"
+
+MAX_REPAIRS = 3
+_REPAIRS_KEPT = 64
 
 
 class FaultRecord(Struct, frozen=True, kw_only=True):
@@ -54,6 +57,7 @@ class FaultRecord(Struct, frozen=True, kw_only=True):
         last: The latest corruption.
         strikes: The devices of the corruptions since training last got past one. "" stands for an
             unidentified device.
+        repairs: The devices of the latest corruptions that a repeat has undone.
         dispute: The evidence for `last`, while a replay has yet to name the rank.
         evicted: The devices that were found persistently faulty.
         suspicion: What `OperatorCheck` has found so far. It changes this in place.
@@ -62,6 +66,7 @@ class FaultRecord(Struct, frozen=True, kw_only=True):
     run_id: str = ""
     last: Corruption | None = None
     strikes: tuple[str, ...] = ()
+    repairs: tuple[str, ...] = ()
     dispute: Dispute | None = None
     evicted: tuple[str, ...] = ()
     suspicion: Suspicion = field(default_factory=Suspicion)
@@ -228,9 +233,23 @@ class IntegrityMonitor:
     def repaired(self, corruption: Corruption) -> None:
         """Record a corruption that a repeat has already undone, and report its devices
         as suspect.
+
+        One that keeps needing repeats is replaced if there is a spare. Otherwise they cost less
+        than the end of the job.
         """
-        self._journal(self._attribute(corruption, is_new=False).event())
+        corruption = self._attribute(corruption, is_new=False)
+        repairs = (*self.record.repairs, *corruption.devices)[-_REPAIRS_KEPT:]
+        self.record = replace(self.record, repairs=repairs)
+        recurs = any(repairs.count(device) == MAX_REPAIRS for device in corruption.devices)
+        if recurs and self._has_spare(corruption.ranks):
+            self.found(replace(corruption, persistent=True))
+        else:
+            self._journal(corruption.event())
         self.store()
+
+    def _has_spare(self, ranks: tuple[int, ...]) -> bool:
+        launch = tell(Ask()) if self._exchange.rank in ranks else None
+        return any(self._exchange.share(launch is not None and launch.has_spares, bool))
 
     def irreproducible(self, step: int, text: str) -> None:
         """Journal and log a mismatch for which no device is to blame."""

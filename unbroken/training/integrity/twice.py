@@ -6,7 +6,7 @@ compiled code. A `TorchDispatchMode` would not do: under one, autograd picks oth
 changes bits, and `torch.compile` recompiles or falls back.
 
 Only a checksum of the first result is kept, so no result is in memory twice. Nothing here waits for
-the device.
+the device. The results of kernels that use atomics are compared up to rounding.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from unbroken.compat.kernels import Interception
+from unbroken.core.rounding import TOLERANCE
 from unbroken.training.stream_probe import is_tracing
 
 PRODUCTS = tuple(
@@ -35,7 +36,10 @@ _ATTENTION = tuple(
     )
 )
 _USE_ATOMICS = ("convolution_backward", *(f"{name}_backward" for name in _ATTENTION))
-"""On an accelerator, these are reproducible only under `torch.use_deterministic_algorithms`."""
+"""On an accelerator, these are reproducible only under `torch.use_deterministic_algorithms`.
+
+On ROCm, so are the products of some shapes.
+"""
 
 OPERATORS = (
     *PRODUCTS,
@@ -73,12 +77,7 @@ class Recomputation:
         self.seen: dict[str, torch.dtype] = {}
         self.mismatches = torch.zeros(len(OPERATORS), dtype=torch.int32, device=device)
         self._ignored = set(ignored)
-        is_deterministic = (
-            torch.are_deterministic_algorithms_enabled()
-            and not torch.is_deterministic_algorithms_warn_only_enabled()
-        )
-        if device.type != "cpu" and not is_deterministic:
-            self._ignored.update(_USE_ATOMICS)
+        self._rounded = rounded_operators(device)
         self._pid = os.getpid()
         self._busy_threads: set[int] = set()
         _kernels().switch(self._run)
@@ -103,14 +102,29 @@ class Recomputation:
             return compute()
         self._busy_threads.add(thread)
         try:
-            checksums = list(map(_checksum, _outputs(name, compute())))
+            may_round = name in self._rounded
+            summaries = list(map(_norms if may_round else _checksum, _outputs(name, compute())))
             result = compute()
-            for checksum, output in zip(checksums, _outputs(name, result), strict=True):
-                self.mismatches[OPERATORS.index(name)].add_((checksum != _checksum(output)).any())
+            for first, output in zip(summaries, _outputs(name, result), strict=True):
+                wrong = (
+                    _are_apart(first, _norms(output)) if may_round else first != _checksum(output)
+                )
+                self.mismatches[OPERATORS.index(name)].add_(wrong.any())
                 self.seen[name] = output.dtype
             return result
         finally:
             self._busy_threads.discard(thread)
+
+
+def rounded_operators(device: torch.device) -> tuple[str, ...]:
+    """Return the operators that may give two results on a healthy device."""
+    is_deterministic = (
+        torch.are_deterministic_algorithms_enabled()
+        and not torch.is_deterministic_algorithms_warn_only_enabled()
+    )
+    if device.type == "cpu" or is_deterministic:
+        return ()
+    return (*_USE_ATOMICS, *PRODUCTS) if torch.version.hip else _USE_ATOMICS
 
 
 @functools.cache
@@ -145,3 +159,20 @@ def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     longest = max(range(tensor.ndim), key=tensor.size, default=0)
     integers = _INTEGERS[tensor.element_size()]
     return tensor.view(integers).sum(longest, dtype=integers)
+
+
+def _norms(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the norms along the longest dimension."""
+    longest = max(range(tensor.ndim), key=tensor.size, default=0)
+    dtype = torch.promote_types(tensor.dtype, torch.float32)
+    norms: torch.Tensor = torch.linalg.vector_norm(tensor, dim=longest, dtype=dtype)
+    return norms
+
+
+def _are_apart(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
+    """A row whose terms cancel is all rounding, so the other rows give the scale too.
+
+    An overflow in float16 may depend on the rounding, and is left to the rules for NaN.
+    """
+    distance = (first - second).abs().nan_to_num(posinf=0.0)
+    return distance > TOLERANCE * (first + first.mean())

@@ -393,7 +393,7 @@ def test_I3_a_piece_that_is_found_corrupt_after_its_copy_comes_from_a_peer(
         start.nodes.locate = lambda *_: InMemory(plan.slots, [part], b"key")
         start.nodes.request_plan = lambda *_: pytest.fail("the step was given up")
         assert start.load(agent.link, plan, accept) == plan
-    assert start.root == commit.state_root and same_bits(tensors_of(model), tensors_of(Job(3.0)))
+    assert start.root == plan.state_root and same_bits(tensors_of(model), tensors_of(Job(3.0)))
 
 
 @pytest.mark.parametrize("is_committed", [False, True])

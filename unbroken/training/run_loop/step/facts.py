@@ -160,10 +160,10 @@ def share_facts(exchange: Exchange, mine: RankFacts, most_units: int) -> StepFac
 
 @cache
 def _row_type(num_units: int) -> np.dtype[Any]:
-    flags = [(field.name, field.type) for field in structs.fields(Flags)]
+    flags = {field.name: field.type for field in structs.fields(Flags)} | {"idle_boundaries": "u1"}
     return np.dtype(
         [
-            ("flags", flags),
+            ("flags", list(flags.items())),
             ("late", "?"),
             ("size", "i8"),
             ("digest", "S16"),
