@@ -114,13 +114,13 @@ test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $
 	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }
 	$(REPORT)
 
-STACKS ?= trl llamafactory swift axolotl torchtitan megatron sentence-transformers open_clip litgpt torchtune
+STACKS ?= trl llamafactory swift axolotl torchtitan megatron sentence-transformers open_clip litgpt torchtune verl
 stacks: $(STAMP)
 	$(INSTALL) -c constraints.txt uv
 	PATH="$(abspath $(BIN)):$$PATH" sh tests/stacks/install.sh $(STACKS)
 
-test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift, Axolotl, torchtitan, Megatron-LM, open_clip, litgpt and torchtune, installed from PyPI. Downloads a 270 MB model.
-	$(BIN)/python -m pytest tests/stacks/kills.py tests/stacks/megatron_kills.py tests/stacks/program_kills.py $(STACKS_ARGS)
+test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift, Axolotl, torchtitan, Megatron-LM, open_clip, litgpt, torchtune and verl, installed from PyPI. Downloads a 270 MB model.
+	$(BIN)/python -m pytest tests/stacks/kills.py tests/stacks/megatron_kills.py tests/stacks/program_kills.py tests/stacks/verl_kills.py $(STACKS_ARGS)
 	$(if $(STACKS_ARGS),,$(BIN)/python -m pytest tests/e2e/trainers/test_adapter_contract.py -k megatron)
 
 test-versions: $(BASE) ## Test on old and new versions of Python, torch and transformers. LEGS selects. Needs micromamba and 15 GB.

@@ -118,9 +118,9 @@ class Job:
                     found.add(child.pid)
         return found
 
-    def wait_for(self, condition, what):
+    def wait_for(self, condition, what, timeout_s=600):
         """Wait for a condition that needs the job to be running."""
-        wait_until(lambda: condition() or self.process.poll() is not None, what, 600)
+        wait_until(lambda: condition() or self.process.poll() is not None, what, timeout_s)
         assert condition(), f"the job has ended before {what}:\n{self.errors[-6000:]}"
 
     def wait_until_held(self):

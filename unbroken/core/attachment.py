@@ -33,6 +33,8 @@ class Attachment(Struct, frozen=True, kw_only=True):
         arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
         is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part
             of the command.
+        is_managed: A framework starts this process for its driver, and ends it. It is no program
+            of its own, so it is not restarted alone, and its set-up is not recorded.
         trainings_before: How many trainings that launcher's process had run before it.
         slurm_nodes: The number of Slurm tasks that attach this folder, one on each node, or 0. A
             launcher for one node joins them.
@@ -46,6 +48,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
     loops_in: tuple[str, ...] = ()
     arguments: str = ""
     is_rank: bool = False
+    is_managed: bool = False
     trainings_before: int = 0
     slurm_nodes: int = 0
     link: str = ""

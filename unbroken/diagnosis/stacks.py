@@ -133,13 +133,19 @@ def parse_dump(text: str) -> Stack:
     """Return the `training_stack` from the output of `faulthandler`, which writes the main thread
     last.
     """
+    *others, main = dumped_threads(text)
+    return training_stack(main, others)
+
+
+def dumped_threads(text: str) -> list[Stack]:
+    """Return all stacks in the output of `faulthandler`."""
     threads: list[list[Frame]] = [[]]
     for line in text.splitlines():
         if "most recent call first" in line:
             threads.append([])
         elif found := _DUMPED_FRAME.fullmatch(line):
             threads[-1].append(Frame(found[1], int(found[2]), found[3]))
-    return training_stack(tuple(threads[-1]), map(tuple, threads[:-1]))
+    return list(map(tuple, threads))
 
 
 def loader_work(stack: Stack) -> Stack:

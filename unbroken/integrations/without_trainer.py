@@ -37,6 +37,10 @@ NO_OPTIMIZER = """\
 begins before its torch optimizer exists. Make the script resume from its own checkpoints, or use \
 unbroken.follow. See docs/attach.md"""
 
+MANAGED = """\
+--loops cannot protect a loop that Ray drives. Make the job save often and resume from its own \
+checkpoints, or use unbroken.follow. See docs/frameworks.md"""
+
 KERAS = """\
 WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure \
 reports, but no snapshots: a restart begins at the script's first line. Add \
@@ -153,6 +157,8 @@ def _remedy(attachment: Attachment) -> str:
     # This module is loaded in the middle of torch's import.
     from unbroken.integrations.loops.advice import packages_to_name
 
+    if attachment.is_managed:
+        return MANAGED
     packages = packages_to_name(sys._getframe())
     if packages is None:
         return NO_COMMAND

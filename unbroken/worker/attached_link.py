@@ -53,6 +53,8 @@ class Training(_Request, frozen=True):
     index: int | None
     has_one_node: bool
     begins: bool = False
+    is_managed: bool = False
+    """If the caller dies, its framework may continue the training in another process."""
 
 
 class TrainingEnded(_Request, frozen=True):

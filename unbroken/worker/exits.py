@@ -31,6 +31,9 @@ _STARTERS = (
     *(f"{PACKAGE}worker/{name}.py" for name in ("__main__", "script", "forkserver/server")),
 )
 
+unwrappers: list[Callable[[BaseException], BaseException]] = []
+"""Each returns the error that a framework has brought from another process, or its argument."""
+
 
 @contextlib.contextmanager
 def uncatchable(
@@ -143,6 +146,8 @@ def _in_words(error: BaseException) -> str:
     """Return an exception's message and notes, without the source location that a SyntaxError
     prints first.
     """
+    for unwrap in unwrappers:
+        error = unwrap(error)
     lines = traceback.format_exception_only(error)
     return "".join(lines[-1:] if isinstance(error, SyntaxError) else lines).strip()
 

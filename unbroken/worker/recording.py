@@ -47,6 +47,7 @@ def begin(
     spawned_rank: int | None = None,
     num_spawns: int = 0,
     is_helper: bool = False,
+    is_late: bool = False,
 ) -> None:
     """Begin the record, unless it is turned off or there is no launcher.
 
@@ -56,6 +57,7 @@ def begin(
         num_spawns: How often its parent had called that function before.
         is_helper: `multiprocessing` has started this interpreter. It gets the recorded code, and
             adds nothing.
+        is_late: The set-up has run already, and has seeded the generators.
 
     Raises:
         UnbrokenError: The run's storage fails, and this node has no copy of the record.
@@ -83,7 +85,7 @@ def begin(
             process.seed += f"-{num_spawns}"
             process.private = process.private.with_name(f"{process.private.name}-{num_spawns}")
         # A fork continues its parent's generators.
-        _before_set_up(install(process, seeds=not is_helper and not is_forked))
+        _before_set_up(install(process, seeds=not (is_helper or is_forked or is_late)))
 
 
 def _before_set_up(record: LaunchRecord) -> None:

@@ -89,6 +89,8 @@ def begin_in_interpreter(module: ModuleType) -> None:
     if argv[0] == "-m":
         argv[0] = module.orig_argv[-len(argv)]
     attachment = attachment_in_force()
+    if attachment is not None and attachment.is_managed:
+        return
     if argv[0] != "-c":  # as for a child of `multiprocessing`
         if attachment is not None and not attachment.is_rank:
             fork_program(attachment, argv)

@@ -4,6 +4,7 @@ in the bits of the plain script.
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -12,7 +13,10 @@ from pathlib import Path
 import pytest
 
 import unbroken
+from tests.rigs.attached import UNMODIFIED
+from tests.rigs.forked_ranks import starts
 from tests.rigs.hosts import UNSHARE, require
+from tests.rigs.private_ray import ray_job
 from tests.rigs.warm import CHECKOUT
 
 pytestmark = pytest.mark.long
@@ -21,14 +25,18 @@ pytestmark = pytest.mark.long
 RAY = Path(sys.prefix) / "ray"
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", ["follow", "huggingface", "lightning"])
-def test_ray_restarts_a_killed_worker_and_the_job_keeps_its_bits(name, tmp_path):
+@pytest.fixture(autouse=True)
+def installed():
     if not RAY.exists():
         (pytest.fail if os.environ.get("CI") else pytest.skip)(
             "Ray is not installed: `make test-all` does it"
         )
     require()
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", ["follow", "huggingface", "lightning"])
+def test_ray_restarts_a_killed_worker_and_the_job_keeps_its_bits(name, tmp_path):
     # Without this file Ray asks the metadata servers of three clouds where it runs, even with usage
     # statistics off.
     (tmp_path / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
@@ -70,3 +78,25 @@ def test_ray_restarts_a_killed_worker_and_the_job_keeps_its_bits(name, tmp_path)
     certificate = unbroken.open(tmp_path / name).certify()
     assert (kept, certificate.grade, certificate.generations) == (plain, "sequence", 2), certificate
     assert certificate.steps_lost_total <= 3
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.defaults
+def test_an_attached_script_outlives_rays_own_restart_and_ours(tmp_path):
+    command = ["python", UNMODIFIED / "ray_train_script.py"]
+    folder, steps = tmp_path / "hit", ("4", "11")
+    (folder / "hold").mkdir(parents=True)
+    for step in steps:
+        (folder / "hold" / step).touch()
+    with ray_job(folder, command, is_attached=True, env={}, path=[RAY]) as job:
+        for step in steps:
+            pid = folder / "output" / step
+            job.wait_for(lambda pid=pid: pid.exists() and pid.read_text(), f"step {step}")
+            os.kill(int(pid.read_text()), signal.SIGKILL)
+            (folder / "hold" / step).unlink()
+        job.finish()
+    assert starts(job.run) == [(0, "fresh"), (4, "memory"), (11, "memory")]
+    assert job.outcome["restarts"] == 1 and unbroken.open(job.run).certify().grade == "sequence"
+    with ray_job(tmp_path / "plain", command, is_attached=False, env={}, path=[RAY]) as plain:
+        plain.finish()
+    assert sorted(os.listdir(folder / "output")) == sorted(os.listdir(plain.folder / "output"))

@@ -128,7 +128,7 @@ class AttachedCommand:
                 index = request.index
                 if index is None:
                     index = numbering.next_index(placeholder)
-                    if request.begins:
+                    if request.begins and not request.is_managed:
                         numbering.program(placeholder).trainer = pid
                 number = numbering.number(
                     placeholder, index, takes=request.begins, by_order=not request.has_one_node

@@ -22,6 +22,8 @@ PATCHES = {
     "pytorch_lightning.trainer.trainer": "unbroken.integrations.attaching:patch_lightning",
     "torchtitan.trainer": "unbroken.integrations.attaching:patch_torchtitan",
     "megatron.training.training": "unbroken.integrations.attaching:patch_megatron",
+    "verl.trainer.ppo.v1.trainer_base": "unbroken.integrations.verl:patch_trainer",
+    "ray._private.services": "unbroken.integrations.ray.processes:patch_services",
     "torch.optim.optimizer": "unbroken.integrations.without_trainer:patch_optimizer",
     "torch.utils.data.dataloader": "unbroken.integrations.loops.hooks:patch_data_loader",
     "torch.autograd": "unbroken.integrations.without_trainer:patch_autograd",

@@ -110,7 +110,8 @@ def _next_place(attachment: Attachment, *, begins: bool = False) -> tuple[int, i
         launch = None if is_worker else tell(Ask())
         index = max(attachment.trainings_before, 0 if launch is None else launch.num_trained)
     answer = attached_link.ask(
-        attachment.link, attached_link.Training(index, has_one_node(), begins)
+        attachment.link,
+        attached_link.Training(index, has_one_node(), begins, attachment.is_managed),
     )
     if answer.refusal:
         raise Refused(answer.refusal)
@@ -140,6 +141,10 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
         with uncatchable():
             _require_one_process(attachment)
         join(attachment, Joined("trainer"))
+    if attachment.is_managed:  # the record also keeps the job's files
+        from unbroken.worker import recording
+
+        recording.begin([trainer], is_late=True)
     with uncatchable():
         index, number = _next_place(attachment, begins=True)
     _last_number = index + 1

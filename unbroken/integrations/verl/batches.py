@@ -1,0 +1,72 @@
+"""Keep the batch of the step in progress in the run folder, because verl's queue dies with Ray.
+
+A batch is kept twice: as its rollout has left it, and after the update, when it also has the
+advantages that the step's metrics need. Neither is part of a checkpoint.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Literal
+
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.log import logger
+from unbroken.core.ports import Tier
+from unbroken.state import packing
+
+FOLDER = ".batches"
+
+Stage = Literal["generated", "trained"]
+
+
+class KeptBatches:
+    """Stores plain data. No error of the storage reaches the training."""
+
+    def __init__(self, tier: Tier) -> None:
+        self._tier = tier
+        self._has_warned = False
+
+    def keep(self, step: int, stage: Stage, contents: dict[str, Any]) -> bool:
+        """Returns False if the batch cannot be stored."""
+        data = packing.encode(contents)
+        reason = "they hold other objects than tensors, numbers and text"
+        if data is not None:
+            try:
+                self.discard(_name(step, stage))
+                self._tier.create(_name(step, stage) + _checksum(data), [data])
+                return True
+            except (OSError, UnbrokenError) as error:
+                reason = describe(error)
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                f"WARNING: rollouts are not kept, so a failure repeats its step: {reason}"
+            )
+        return False
+
+    def read(self, step: int, stage: Stage) -> dict[str, Any] | None:
+        """Returns None if the batch is missing or damaged."""
+        with contextlib.suppress(OSError, UnbrokenError):
+            for path in self._paths(_name(step, stage)):
+                data = self._tier.read(path)
+                if path.endswith(_checksum(data)):
+                    return dict(packing.decode(data))
+        return None
+
+    def discard(self, prefix: str = FOLDER) -> None:
+        """Remove all batches, or those whose path begins with `prefix`."""
+        with contextlib.suppress(OSError, UnbrokenError):
+            for path in self._paths(prefix):
+                self._tier.delete(path)
+
+    def _paths(self, prefix: str) -> list[str]:
+        return [path for path in self._tier.list(FOLDER) if path.startswith(prefix)]
+
+
+def _name(step: int, stage: Stage) -> str:
+    return f"{FOLDER}/{step}-{stage}-"
+
+
+def _checksum(data: bytes) -> str:
+    return text_digest(data)[:32]

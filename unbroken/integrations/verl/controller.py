@@ -1,0 +1,234 @@
+"""Drive the workers' adapters from verl's loop.
+
+    step begins    snapshot of the last step, with its save, validation and log done
+    rollout        the batch is kept
+    updates        the batch is kept again, and an early snapshot is taken
+    save, transfer of the weights, validation, log
+
+After a restore of an early snapshot, verl's loop runs that step's iteration again, and `step` only
+returns the kept batch. So the rest of the iteration is always verl's own code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from unbroken.core.attachment import Attachment
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.log import logger
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.patches import Patch
+from unbroken.integrations.existing_run import ExistingRun
+from unbroken.integrations.verl import own_files, queue, worker
+from unbroken.integrations.verl.batches import KeptBatches, Stage
+from unbroken.integrations.verl.watch import PHASES, Watch
+from unbroken.integrations.verl.worker import WorkerAdapter
+from unbroken.integrations.versions import check_version
+from unbroken.state import packing
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.config import Options, configure
+from unbroken.training.recovery.attempts import launch_id
+from unbroken.worker.attach.trainings import next_directory
+
+LOWEST, UNTESTED = (0, 9), (0, 10)
+
+ONLY_RESTARTS = (
+    "WARNING: verl gets no snapshots and no hang detection with {reason}. A failure restarts the "
+    "command, and verl resumes from its own last save, so set trainer.save_freq=1."
+)
+
+_SEAMS = ("step", "prepare_step", "_next_train_batch", "train_dataloader_it", *PHASES)
+
+
+class Controller:
+    """One training."""
+
+    def __init__(self, trainer: Any, attachment: Attachment) -> None:
+        self._trainer = trainer
+        self._directory = next_directory(attachment)
+        self._scratch = Path(attachment.link).parent
+        self._batches = KeptBatches(tier_at(self._directory))
+        self._keeping = OptionalPart("the keeping of rollouts")
+        self._is_resumed = False
+        self._repeats_end = False
+
+        # The step in progress.
+        self._rollout: dict[str, Any] | None = None
+        self._first_prompts = ""
+
+    def open(self, load_own: Callable[[], None]) -> None:
+        """Restore the run. Only a new one starts from what verl would load."""
+        trainer = self._trainer
+        if reason := _unsupported(trainer):
+            logger.warning(ONLY_RESTARTS.format(reason=reason))
+            load_own()
+            return
+        check_version("verl", LOWEST, UNTESTED)
+        ExistingRun(self._directory, {}).go_back_to(lambda: own_files.named(trainer.config.trainer))
+        start: worker.Start | None = self._on_workers(worker.open_run, _job(trainer))
+        if start is None or start.controller is None:
+            load_own()
+            self._batches.discard()
+        else:
+            self._resume(start.controller, is_early=start.is_early)
+        if start is not None:
+            Patch(trainer, fit=partial(self._fit, trainer.fit))
+
+    def _resume(self, saved: dict[str, Any], *, is_early: bool) -> None:
+        trainer = self._trainer
+        self._is_resumed = True
+        self._repeats_end = is_early
+        trainer.global_steps = saved["step"] - 1 if is_early else saved["step"]
+        self._position_loader(saved["loader"])
+        if saved["kl"] is not None:
+            trainer.kl_ctrl_in_reward.value = saved["kl"]
+        rollout = None if is_early else self._batches.read(saved["step"] + 1, "generated")
+        # The user may have changed the reward for a new launch.
+        if rollout is not None and rollout["launch"] == launch_id():
+            self._rollout = rollout
+
+    def _state(self, step: int) -> dict[str, Any]:
+        kl = getattr(self._trainer, "kl_ctrl_in_reward", None)
+        loader = self._trainer.train_dataloader.state_dict() if step else None
+        return {"step": step, "loader": loader, "kl": None if kl is None else kl.value}
+
+    def _position_loader(self, saved: Any) -> None:
+        if saved is not None:
+            self._trainer.train_dataloader.load_state_dict(saved)
+            self._trainer.train_dataloader_it = None
+
+    # In place of verl's own
+
+    def _fit(self, fit: Callable[[Any], None], manager: Any) -> None:
+        trainer = self._trainer
+        buffer = trainer.replay_buffer
+        timeout = configure(None, None, Options()).hang_timeout
+        with ExitStack() as stack:
+            stack.enter_context(Watch(trainer, manager, timeout, self._scratch).watching())
+            stack.enter_context(Patch(buffer, sample=partial(self._sample, buffer.sample)))
+            stack.enter_context(
+                Patch(
+                    trainer,
+                    step=partial(self._step, trainer.step),
+                    prepare_step=partial(self._prepare_step, trainer.prepare_step),
+                    _next_train_batch=partial(self._next_prompts, trainer._next_train_batch),
+                )
+            )
+            if self._is_resumed:  # the first snapshot follows that validation
+                trainer.config.trainer.val_before_train = False
+                stack.enter_context(own_files.continued_log(trainer.global_steps))
+            fit(manager)
+        self._on_workers(worker.call, WorkerAdapter.training_ended)
+        self._batches.discard()
+
+    def _step(self, step: Callable[..., Any], metrics: dict[str, Any], times: Any) -> Any:
+        trainer = self._trainer
+        number = trainer.global_steps
+        if self._repeats_end:
+            return self._trained_batch(metrics, times)
+        self._on_workers(worker.call, WorkerAdapter.step_begins, self._state(number - 1))
+        # A kept rollout is used only once, because it may be what makes the update fail.
+        self._batches.discard()
+        self._first_prompts = ""
+
+        batch = step(metrics, times)
+
+        is_kept = self._keep("trained", batch, metrics=_plain(metrics), times=dict(times))
+        size = trainer.config.data.train_batch_size
+        ended = self._state(number), self._first_prompts, size, is_kept
+        self._on_workers(worker.call, WorkerAdapter.step_ended, *ended)
+        return batch
+
+    def _trained_batch(self, metrics: dict[str, Any], times: dict[str, float]) -> Any:
+        trainer = self._trainer
+        self._repeats_end = False
+        kept = self._batches.read(trainer.global_steps, "trained")
+        if kept is None:
+            raise RuntimeError(
+                f"the batch of step {trainer.global_steps} is gone, so a restart repeats that step"
+            )
+        self._on_workers(worker.call, WorkerAdapter.resume_step)
+        metrics.update(kept["metrics"])
+        times.update(kept["times"])
+        trainer.on_sample_end()  # the rollout engine sleeps at the end of a step
+        return queue.put_back(kept)
+
+    def _prepare_step(self, prepare: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        return prepare() if self._rollout is None else {}
+
+    def _next_prompts(self, fetch: Callable[..., Any], *args: Any) -> Any:
+        """Only a step's first prompts name it. Those that refill it depend on the responses."""
+        prompts = fetch(*args)
+        if not self._first_prompts:
+            self._first_prompts = text_digest(packing.encode(list(prompts["raw_prompt"])) or b"")
+        return prompts
+
+    def _sample(self, sample: Callable[..., Any], *, partition_id: str, **kwargs: Any) -> Any:
+        if partition_id != "train":
+            return sample(partition_id=partition_id, **kwargs)
+        if (kept := self._rollout) is not None:
+            logger.info(f"Using the kept rollout of step {self._trainer.global_steps}.")
+            self._rollout = None
+            self._first_prompts = kept["prompts"]
+            self._position_loader(kept["loader"])
+            return queue.put_back(kept), kept["metrics"]
+        batch, metrics = sample(partition_id=partition_id, **kwargs)
+        self._keep(
+            "generated",
+            batch,
+            metrics=_plain(metrics),
+            prompts=self._first_prompts,
+            loader=self._trainer.train_dataloader.state_dict(),
+            launch=launch_id(),
+        )
+        return batch, metrics
+
+    def _keep(self, stage: Stage, batch: Any, **more: Any) -> bool:
+        def store() -> bool:
+            contents = queue.copy_out(batch) | more
+            return self._batches.keep(self._trainer.global_steps, stage, contents)
+
+        return bool(self._keeping.call(store))
+
+    def _on_workers(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Return the result of rank 0."""
+        workers = self._trainer.actor_rollout_wg.workers
+        return ray.get([one.__ray_call__.remote(function, *args) for one in workers])[0]
+
+
+def _unsupported(trainer: Any) -> str:
+    config = trainer.config
+    strategies = [config.actor_rollout_ref.actor.strategy]
+    if trainer.use_critic:
+        strategies.append(config.critic.strategy)
+    if trainer.trainer_mode != "sync" or trainer.parameter_sync_step != 1:
+        return "an asynchronous trainer"
+    if others := set(strategies) - {"fsdp", "fsdp2"}:
+        return f"the strategy {others.pop()}"
+    if len(ray.nodes()) > 1:
+        return "several nodes"
+    if not all(hasattr(trainer, name) for name in _SEAMS):
+        return "this version of its trainer"
+    return ""
+
+
+def _job(trainer: Any) -> worker.Job:
+    config = trainer.config
+    data = {name: config.data.get(name) for name in ("train_batch_size", "shuffle", "seed")}
+    return worker.Job(
+        settings={"loader": "verl", "prompts": len(trainer.train_dataset), **data},
+        data_name=str(config.data.train_files),
+        model_source=config.actor_rollout_ref.model.path,
+        max_steps=trainer.total_training_steps,
+        origin=own_files.origin(config.trainer),
+    )
+
+
+def _plain(metrics: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in metrics.items() if packing.encode(value) is not None}

@@ -1,0 +1,177 @@
+"""Watch the controller's phases, and end it when an actor has died or the step hangs.
+
+verl notices neither during a rollout. It polls for ever, or trains on the responses that it has.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+from unbroken.core.log import logger
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.patches import Patch
+from unbroken.core.ports import SystemClock
+from unbroken.integrations.ray.actors import Actors
+from unbroken.integrations.ray.standstill import Standstill
+from unbroken.worker.exits import write_error_file
+from unbroken.worker.restarting import exit_without_unwinding
+
+LOOK_S = 5.0
+BUSY_SHARE = 0.1
+"""An actor that uses this share of a core computes. An idle one's threads use less."""
+
+MAX_PROMPT_CHARS = 80
+
+PHASES = {
+    "_compute_reward_colocate": "the reward model's pass",
+    "_compute_old_log_prob": "the actor's log probabilities",
+    "_compute_ref_log_prob": "the reference's log probabilities",
+    "_compute_values": "the critic's values",
+    "_update_critic": "the critic's update",
+    "_update_actor": "the actor's update",
+    "_save_checkpoint": "verl's save",
+    "on_sample_end": "the rollout engine's sleep",
+    "on_step_end": "the transfer of the weights",
+}
+"""By the trainer's method. Between them the controller runs the user's code, which is not timed."""
+
+
+class Watch:
+    """One `fit`.
+
+    Args:
+        timeout: The option `hang_timeout`.
+        folder: For the actors' stacks.
+    """
+
+    def __init__(
+        self, trainer: Any, manager: Any, timeout: float | str | None, folder: Path
+    ) -> None:
+        self._trainer = trainer
+        self._manager = manager
+        self._actors = Actors(_handles(trainer, manager), folder, SystemClock())
+        self._detects_hangs = timeout is not None
+        self._standstill = Standstill(timeout if isinstance(timeout, float) else None)
+        self._phase = ""
+        self._prompts: dict[str, Any] = {}
+        self._unfinished: list[str] = []
+        self._has_ended = threading.Event()
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        trainer = self._trainer
+        buffer = trainer.replay_buffer
+        timed = {
+            name: partial(self._within, phase, getattr(trainer, name))
+            for name, phase in PHASES.items()
+        }
+        generate = partial(self._generate, self._manager.generate_sequences)
+        poll = partial(self._poll, buffer._wait_for_next_poll)
+        with (
+            Patch(trainer, **timed),
+            Patch(buffer, sample=partial(self._sample, buffer.sample), _wait_for_next_poll=poll),
+            Patch(self._manager, generate_sequences=generate),
+        ):
+            look = partial(OptionalPart("hang detection").call, self._keep_looking)
+            threading.Thread(target=look, name="unbroken-watch", daemon=True).start()
+            try:
+                yield
+            finally:
+                self._has_ended.set()
+
+    # The controller's thread
+
+    def _within(self, phase: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._standstill.mark(phase)
+        self._phase = phase
+        try:
+            return method(*args, **kwargs)
+        finally:
+            self._phase = ""
+            self._standstill.mark("")
+
+    def _generate(self, generate: Callable[[Any], None], prompts: Any) -> None:
+        self._prompts.update(zip(prompts["uid"], prompts["raw_prompt"], strict=True))
+        generate(prompts)
+
+    def _sample(self, sample: Callable[..., Any], *, partition_id: str, **kwargs: Any) -> Any:
+        phase = "the rollout" if partition_id == "train" else "the validation"
+        try:
+            batch, metrics = self._within(phase, sample, partition_id=partition_id, **kwargs)
+        finally:
+            self._require_actors()
+        if failed := sorted(self._trainer.replay_buffer.failure_keys[partition_id]):
+            logger.warning(
+                f"WARNING: in {phase} of step {self._trainer.global_steps}, responses to "
+                f"{len(failed)} of the prompts have failed, and verl goes on with the other "
+                f"{len(batch.keys)} responses. One such prompt is {self._quoted(failed[0])}"
+            )
+        self._prompts = {}
+        self._unfinished = []
+        return batch, metrics
+
+    def _poll(self, wait: Callable[..., float], partition_id: str, *args: Any) -> float:
+        buffer = self._trainer.replay_buffer
+        unfinished = buffer.pending_keys[partition_id] | buffer.running_keys[partition_id]
+        self._unfinished = list(unfinished)
+        counts = len(self._prompts), len(unfinished), len(buffer.partitions[partition_id])
+        self._standstill.mark(self._phase, counts)
+        return wait(partition_id, *args)
+
+    # The watching thread
+
+    def _keep_looking(self) -> None:
+        before_s = self._actors.cpu_seconds()
+        while not self._has_ended.wait(LOOK_S):
+            self._require_actors()
+            now_s = self._actors.cpu_seconds()
+            is_busy = any(abs(now_s[name] - before_s[name]) > BUSY_SHARE * LOOK_S for name in now_s)
+            before_s = now_s
+            # Looks are counted, and not the clock, so a suspended job does not hang.
+            is_overdue = self._standstill.is_overdue_after(LOOK_S, is_busy=is_busy)
+            if is_overdue and self._phase and self._detects_hangs:
+                _fail(self._diagnosis())
+
+    def _require_actors(self) -> None:
+        if dead := self._actors.dead():
+            _fail(f"{dead[0]} has died in step {self._trainer.global_steps}")
+
+    def _diagnosis(self) -> str:
+        sentences = [
+            f"hang in {self._phase} of step {self._trainer.global_steps}",
+            self._actors.places("verl/"),
+            *(f"the prompt {self._quoted(uid)} is unfinished" for uid in self._unfinished[:1]),
+            f"no progress for {self._standstill.lasted_s:.0f} s",
+        ]
+        return "; ".join(filter(None, sentences))
+
+    def _quoted(self, uid: str) -> str:
+        *_, message = self._prompts.get(uid) or [""]
+        text = message.get("content") if isinstance(message, dict) else message
+        return repr(str(text)[:MAX_PROMPT_CHARS])
+
+
+def _handles(trainer: Any, manager: Any) -> dict[str, Any]:
+    replicas = trainer.llm_server_manager.get_replicas()
+    groups = {
+        "training worker": trainer.actor_rollout_wg.workers,
+        "rollout server": [server for replica in replicas for server in replica.servers],
+        "agent loop worker": getattr(manager, "agent_loop_workers", []),
+        "reward worker": trainer.reward_loop_manager.reward_loop_workers,
+    }
+    return {
+        f"{kind} {number}": handle
+        for kind, handles in groups.items()
+        for number, handle in enumerate(handles)
+    }
+
+
+def _fail(reason: str) -> NoReturn:
+    """The controller's thread may be blocked. Its death ends the driver, with this reason."""
+    write_error_file(RuntimeError(reason), None)
+    exit_without_unwinding(1)
