@@ -67,6 +67,9 @@ class Saboteur:
             1 if run is None else run.completed + 1,
             [time.monotonic()] * 2,
         )
+        if self._failure.step < self._step:
+            # On a busy machine, the last failure's timer can end several steps late.
+            self._failure = self._failure._replace(step=self._step + 1)
         if self._failure.second and self._failure.second[0] == dist.get_rank():
             arm(self._failure.second[1], self._kill)
         if seconds := float(os.environ.get("RESCUED_SLOWLY_S", "0")):

@@ -81,6 +81,10 @@ class Watch:
             threading.Thread(target=look, name="unbroken-watch", daemon=True).start()
             try:
                 yield
+            except Exception:
+                # Ray's error gives an actor's id, and a peer's error only a broken connection.
+                self._require_actors()
+                raise
             finally:
                 self._has_ended.set()
 
