@@ -22,6 +22,7 @@ from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 from unbroken.worker import recording, stages
 from unbroken.worker.attach.placeholder import fork_program
+from unbroken.worker.attach.trainings import before_training
 from unbroken.worker.exits import (
     exit_code_of,
     programs_frames,
@@ -90,6 +91,8 @@ def begin_in_interpreter(module: ModuleType) -> None:
         argv[0] = module.orig_argv[-len(argv)]
     attachment = attachment_in_force()
     if attachment is not None and attachment.is_managed:
+        # Few of a framework's processes train. One that does needs the record for the job's files.
+        before_training.append(lambda trainer: recording.begin([trainer], is_late=True))
         return
     if argv[0] != "-c":  # as for a child of `multiprocessing`
         if attachment is not None and not attachment.is_rank:

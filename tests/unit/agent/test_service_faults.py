@@ -437,9 +437,9 @@ def test_notes_become_the_first_events_of_the_next_generation(directory: str) ->
     job.vanish()
     assert status(directory)
     shut(directory)
-    records = journal_of(directory, 1)
-    assert records[1].name == "loaded"
-    assert records[2] == EventRecord(
+    # There is no such event if the agent has committed the snapshot before the restart.
+    records = [one for one in journal_of(directory, 1) if getattr(one, "name", "") != "loaded"]
+    assert records[1] == EventRecord(
         name="worker_died", step=1, at={"detect": 1.5}, facts={"rank": 0}
     )
     assert events_of(directory, 1)["last"].at == {"end": 2.5}

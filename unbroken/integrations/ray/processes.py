@@ -40,10 +40,9 @@ def root_error(error: BaseException) -> BaseException:
         return root_error(cause)
     if isinstance(error, kinds.RayTaskError):
         return root_error(error.cause)
-    if not isinstance(error, kinds.RayActorError):
-        return error
     facts = dict(re.findall(r"^\t(\w+): (.*)", str(error), re.MULTILINE))
-    if "class_name" not in facts:
+    is_about_an_actor = isinstance(error, kinds.RayActorError) and "class_name" in facts
+    if not is_about_an_actor:
         return error
     name = facts.get("name", facts["class_name"].rpartition(".")[2])
     return RuntimeError(f"the Ray actor {name} on {facts.get('ip')} has died\n{error}")

@@ -65,9 +65,9 @@ def prefault_heap(
         stretch = empty_host((min(size_bytes, _MAX_INT - _MMAP_BYTES),), DTYPES["uint8"])
     finally:
         libc.mallopt(_M_MMAP_MAX, _DEFAULT_MMAP_MAX)
-    for block in stretch.split(_MMAP_BYTES):
+    for start in range(0, len(stretch), _MMAP_BYTES):
         if not is_cancelled():
-            block.zero_()
+            stretch[start : start + _MMAP_BYTES].zero_()
 
 
 def _keep(size_bytes: int) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
@@ -35,6 +35,9 @@ class Training(NamedTuple):
         """False if the script, or `unbroken check`, has a run folder of its own."""
         return self.directory == self.attachment.directory_of(self.number)
 
+
+before_training: list[Callable[[str], None]] = []
+"""Called with the trainer's name, once this process is a rank."""
 
 _last_number: int | None = None
 """The place of this process's last training in its program, counted from 1."""
@@ -141,10 +144,8 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
         with uncatchable():
             _require_one_process(attachment)
         join(attachment, Joined("trainer"))
-    if attachment.is_managed:  # the record also keeps the job's files
-        from unbroken.worker import recording
-
-        recording.begin([trainer], is_late=True)
+    for call in before_training:
+        call(trainer)
     with uncatchable():
         index, number = _next_place(attachment, begins=True)
     _last_number = index + 1
