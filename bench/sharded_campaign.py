@@ -143,12 +143,14 @@ def campaign(folder: Path, kills: int, seed: int) -> dict[str, Any]:
     repeated: dict[str, Counter[int]] = {"worker": Counter(), "node": Counter()}
     for (victim, _), restart in zip(hits, found, strict=True):
         repeated[victim][max(0, restart.finished - restart.resumed)] += 1
+    certificate = unbroken.open(killed / "run").certify()
     return {
         "kills": len(found),
         "seed": seed,
         "steps": last,
         "bits_equal": len(results(plain)) == RANKS and results(killed) == results(plain),
-        "grade": unbroken.open(killed / "run").certify().grade,
+        "grade": certificate.grade,
+        "problems": certificate.problems,
         "hits": dict(sorted(Counter(f"{victim}, {doing}" for victim, doing in hits).items())),
         "kills_by_steps_repeated": {
             victim: dict(sorted(counts.items())) for victim, counts in repeated.items()

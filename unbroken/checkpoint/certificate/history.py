@@ -471,9 +471,13 @@ def _check_bases(history: History) -> None:
         begin = attempt.begin
         if begin is None or attempt.generation.parent is None or begin.source == "fresh":
             continue
-        saved = _saved_root(attempt, by_number)
+        saver, saved = _saved(attempt, by_number)
         loaded: str | None = begin.loaded_root
         if isinstance(number := attempt.loaded_generation, int) and number in by_number:
+            # The ranks have compared the checksums. The snapshot may never get a root, because a
+            # node or the storage can fail while it is written.
+            if number == saver:
+                continue
             loaded = by_number[number].roots.get(attempt.base)
         if loaded in history.early_roots and any(
             other.roots.get(attempt.base) == loaded for other in history.own
@@ -507,18 +511,18 @@ def _is_given_up(attempt: Attempt, history: History) -> bool:
     )
 
 
-def _saved_root(attempt: Attempt, by_number: Mapping[int, Attempt]) -> str | None:
-    """Return the root of the attempt's base step, as an ancestor saved it or loaded it."""
+def _saved(attempt: Attempt, by_number: Mapping[int, Attempt]) -> tuple[int | None, str | None]:
+    """Return the ancestor that has saved or loaded the attempt's base step, and the root."""
     number = attempt.generation.parent
     while number is not None and number in by_number and number < attempt.generation.number:
         ancestor = by_number[number]
         if ancestor.base < attempt.base or attempt.base in ancestor.roots:
-            return ancestor.roots.get(attempt.base)
+            return number, ancestor.roots.get(attempt.base)
         if (
             ancestor.generation.parent is None
             and ancestor.begin is not None
             and ancestor.base == attempt.base
         ):
-            return ancestor.begin.loaded_root or None
+            return number, ancestor.begin.loaded_root or None
         number = ancestor.generation.parent
-    return None
+    return None, None

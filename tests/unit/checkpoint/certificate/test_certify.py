@@ -130,6 +130,22 @@ def test_I3_a_root_that_was_left_to_the_agent_is_that_of_the_named_snapshot(gene
     assert certify(run.repository.tier).certified is is_sound
 
 
+@pytest.mark.parametrize(("generation", "is_sound"), [(0, False), (1, True), (2, False)])
+def test_I3_a_loaded_snapshot_may_be_lost_before_it_is_written(generation, is_sound):
+    run = begun()
+    run.train(2)
+    run.journal.sync()
+    run.begin(3)
+    run.train(2)
+    for _ in range(2):
+        run.journal.sync()
+        run.begin(5, source="memory", loaded_root="")
+        run.journal.add(LOADED.record(5, {"generation": generation}))
+    run.train(1)
+    run.save()
+    assert certify(run.repository.tier).certified is is_sound
+
+
 def test_a_base_whose_root_nobody_stored_is_named() -> None:
     run = begun()
     run.train(2)
