@@ -190,7 +190,7 @@ def test_waiting_ends_with_the_news_of_this_step_or_a_later_one(step: int) -> No
     agent = AgentEnd(
         lambda m: (
             [StatusReply(phase="draining", facts={"last_committed": 5}), committed(7)]
-            if m == Status()
+            if m == AWAITING
             else ()
         )
     )
@@ -204,7 +204,7 @@ def test_waiting_ends_with_the_news_of_this_step_or_a_later_one(step: int) -> No
 def test_a_step_stored_before_we_came_needs_no_news(known: object, returns: bool) -> None:
     agent = AgentEnd(
         lambda m: (
-            [StatusReply(phase="idle", facts={"last_committed": known})] if m == Status() else ()
+            [StatusReply(phase="idle", facts={"last_committed": known})] if m == AWAITING else ()
         )
     )
     if returns:
@@ -215,6 +215,7 @@ def test_a_step_stored_before_we_came_needs_no_news(known: object, returns: bool
     agent.close()
 
 
+AWAITING = Status(awaits=True)
 IDLE = StatusReply(phase="idle", facts={})
 
 
@@ -236,7 +237,7 @@ def test_I9_a_step_that_will_not_be_durable_raises_the_cause(
     """Whether the news came before the question or behind it."""
     agent = AgentEnd(
         lambda m: (
-            [*(news if early else []), IDLE, *([] if early else news)] if m == Status() else ()
+            [*(news if early else []), IDLE, *([] if early else news)] if m == AWAITING else ()
         )
     )
     with pytest.raises(errors.SaveFailed, match=words):
@@ -274,7 +275,7 @@ def test_I11_an_agent_that_does_not_answer_is_told_of_and_given_up_in_time(
     monkeypatch.setattr(module, "REPLY_TIMEOUT_S", 1.5)
     said = iter([IDLE] * answers)
     agent = AgentEnd(
-        lambda m: [one for one in (next(said, None),) if one is not None] if m == Status() else ()
+        lambda m: [one for one in (next(said, None),) if one is not None] if m == AWAITING else ()
     )
     agent.link.is_aloud = True
     with pytest.raises(
@@ -294,7 +295,7 @@ def test_I11_an_agent_that_does_not_answer_is_told_of_and_given_up_in_time(
 
 def test_I9_a_refusal_of_something_else_is_the_cause_and_not_an_error_of_its_own() -> None:
     refusal = Error(kind="Fenced", text="generation 4 was opened meanwhile", code=4)
-    agent = AgentEnd(lambda m: [refusal, IDLE] if m == Status() else ())
+    agent = AgentEnd(lambda m: [refusal, IDLE] if m == AWAITING else ())
     with pytest.raises(errors.SaveFailed, match=r"step 7 was not saved: Fenced: generation 4"):
         agent.link.wait_for_step(7, 10.0)
     agent.close()

@@ -56,7 +56,7 @@ def test_the_first_step_of_each_kind_is_named() -> None:
     uninterrupted(one)
     loss = part_ways(opened(one), opened(parted(loss="0" * 16)), (12, 12))
     assert (loss.samples, loss.losses, loss.roots) == (None, 7, None)
-    samples = part_ways(opened(parted(units=("0" * 32,) * 4)), opened(one), (12, 12))
+    samples = part_ways(opened(parted(units=("1" * 32,) * 4)), opened(one), (12, 12))
     assert (samples.samples, samples.losses, samples.roots) == (7, None, None)
     assert not samples.is_equal
 
