@@ -3,22 +3,29 @@
 Each start of verl takes minutes of CPU time. The namespaces need root.
 """
 
+import contextlib
+import functools
 import json
 import os
+import random
+import re
 import signal
 import subprocess
+import time
 
 import pytest
 
 import unbroken
 from tests.rigs.attached import UNMODIFIED
-from tests.rigs.private_ray import processes_of, ray_job
+from tests.rigs.forked_ranks import starts
+from tests.rigs.private_ray import ATTACH, RAY_CLI, StandingCluster, processes_of, ray_job
+from tests.rigs.waiting import wait_until
 from tests.stacks.recipes import ENVIRONMENTS
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(3600)]
 
 PROGRAMS = ENVIRONMENTS / "verl/bin"
-STEPS = 7
+STEPS = 8
 
 VARIABLES = {
     "PYTHONPATH": str(UNMODIFIED),
@@ -28,6 +35,7 @@ VARIABLES = {
     "TQ_NUM_THREADS": "1",
     "TORCH_COMPILE_DISABLE": "1",
     "UNBROKEN_HANG_TIMEOUT": "20s",
+    "PARTIAL_STEP": "1",
 }
 
 COMMON = f"""
@@ -43,6 +51,9 @@ transfer_queue.backend.SimpleStorage.num_data_storage_units=1
 trainer.device=cpu trainer.n_gpus_per_node=2 trainer.logger=file
 trainer.total_training_steps={STEPS} trainer.default_local_dir=checkpoints
 trainer.save_freq=2 trainer.test_freq=4 trainer.max_actor_ckpt_to_keep=2
+"""
+
+OWN_RAY = """
 ray_kwargs.ray_init.num_cpus=12 +ray_kwargs.ray_init.num_gpus=2
 +ray_kwargs.ray_init.include_dashboard=False +ray_kwargs.ray_init._node_ip_address=127.0.0.1
 +ray_kwargs.ray_init.object_store_memory=200000000
@@ -65,18 +76,44 @@ ALGORITHMS = {
 }
 
 FAULTS = {
-    "grpo": {"rollout-3": "server", "save-6": "worker0"},
-    "ppo": {"update-2": "worker1", "validation-4": "controller", "rollout-6": "reward-hangs"},
+    "grpo": {
+        "probabilities-2": "controller",
+        "rollout-3": "server",
+        "save-6": "worker0",
+        "rollout-7": "worker1",
+    },
+    "ppo": {
+        "critic-2": "worker1",
+        "transfer-3": "server",
+        "validation-4": "controller",
+        "update-5": "worker0",
+        "rollout-6": "reward-hangs",
+        "rollout-7": "controller",
+    },
 }
 """By phase and step. An epoch has two steps."""
 
+AT_RANDOM = "rollout-7"
+"""This kill comes at a random moment after that event."""
 
-def verl(folder, algorithm, *, is_attached):
-    overrides = (COMMON + ALGORITHMS[algorithm]).replace("@", "actor_rollout_ref").split()
+LONG_ROLLOUT = {"SLOW_STEPS": "5", "RESPONSE_S": "3"}
+"""48 s, where the others take about 2 s."""
+
+
+def command_of(algorithm, more=OWN_RAY):
+    overrides = (COMMON + ALGORITHMS[algorithm] + more).replace("@", "actor_rollout_ref").split()
     command = ["python", "-m", "verl.trainer.main_ppo", *overrides]
     if algorithm == "grpo":  # as verl's examples are started
-        command = ["sh", "-ec", '"$@"; echo done', "sh", *command]
-    return ray_job(folder, command, is_attached=is_attached, env=VARIABLES, programs=PROGRAMS)
+        return ["sh", "-ec", '"$@"; echo done', "sh", *command]
+    return command
+
+
+def verl(folder, command, *, is_attached, **env):
+    return ray_job(folder, command, is_attached=is_attached, env=VARIABLES | env, programs=PROGRAMS)
+
+
+def write_inputs(folder):
+    subprocess.run([PROGRAMS / "python", UNMODIFIED / "verl_on_cpu.py", folder], check=True)
 
 
 def events(folder):
@@ -102,48 +139,85 @@ def results(folder):
     }
 
 
-def train_with_faults(folder, algorithm):
-    faults = FAULTS[algorithm]
+def hold(folder, *names):
     folder.mkdir()
-    for event in faults:
-        (folder / f"hold-{event}").touch()
-    with verl(folder, algorithm, is_attached=True) as job:
+    for name in names:
+        (folder / f"hold-{name}").touch()
+
+
+@contextlib.contextmanager
+def at_event(job, name):
+    """Yield the pids by role, and let the job go on afterwards."""
+    job.wait_for(lambda: name in dict(events(job.folder)), name, 1500)
+    yield {role: int(pid) for role, pid in events(job.folder)}
+    (job.folder / f"hold-{name}").unlink(missing_ok=True)
+
+
+def work(folder):
+    return [name for name, _ in events(folder) if name.startswith(("rollout", "update"))]
+
+
+def check(folder, plain, interrupted):
+    assert results(folder) == plain
+    assert {name for name in work(folder) if work(folder).count(name) > 1} <= set(interrupted)
+    certificate = unbroken.open(folder / "run").certify()
+    assert (certificate.grade, certificate.steps, certificate.finished) == ("sequence", STEPS, True)
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    write_inputs(folder := tmp_path_factory.mktemp("verl"))
+    return folder
+
+
+@functools.cache
+def plain_results(inputs, algorithm):
+    with verl(inputs / f"plain-{algorithm}", command_of(algorithm), is_attached=False) as plain:
+        return results(plain.finish().folder)
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_faults_cost_no_finished_step_or_rollout(inputs, algorithm):
+    folder, faults = inputs / algorithm, FAULTS[algorithm]
+    hold(folder, *faults.keys() - {AT_RANDOM})
+    with verl(folder, command_of(algorithm), is_attached=True, **LONG_ROLLOUT) as job:
         for event, fault in faults.items():
-            job.wait_for(lambda event=event: event in dict(events(folder)), event, 1500)
-            pids = dict(events(folder))
-            if fault == "reward-hangs":
-                (folder / fault).touch()
-            else:
-                os.kill(int(pids.get(fault, pids[event])), signal.SIGKILL)
-            (folder / f"hold-{event}").unlink()
+            with at_event(job, event) as pids:
+                if event == AT_RANDOM:
+                    time.sleep(random.Random(algorithm).uniform(0, 3))
+                if fault == "reward-hangs":
+                    (folder / fault).touch()
+                else:
+                    os.kill(pids[fault], signal.SIGKILL)
+        interrupted = [*faults, work(folder)[-1]]
         job.finish()
         assert not [one for one in processes_of(folder) if "unbroken" in " ".join(one.cmdline())]
-    return job
-
-
-def check(job, plain, algorithm):
-    faults = FAULTS[algorithm]
-    assert results(job.folder) == results(plain)
-    assert job.outcome["restarts"] == len(faults)
-    names = [name for name, _ in events(job.folder)]
-    repeated = {
-        name for name in names if name.startswith(("rollout", "update")) and names.count(name) > 1
-    }
-    assert repeated <= faults.keys()
+    check(folder, plain_results(inputs, algorithm), interrupted)
     for fault, failure in zip(faults.values(), job.outcome["failures"], strict=True):
         if fault == "reward-hangs":
             assert "reward worker 0 is at verl_on_cpu.py" in failure["error"]
             assert "the prompt '" in failure["error"]
         else:
             assert "has died" in failure["error"]
-    assert "unbroken: WARNING" not in job.errors
-    certificate = unbroken.open(job.run).certify()
-    assert (certificate.grade, certificate.steps, certificate.finished) == ("sequence", STEPS, True)
+    (warning,) = re.findall("unbroken: WARNING: (.*)", job.errors)
+    assert "rollout of step 1" in warning and "the other 12 responses" in warning
 
 
-@pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_faults_cost_no_finished_step_or_rollout(tmp_path, algorithm):
-    subprocess.run([PROGRAMS / "python", UNMODIFIED / "verl_on_cpu.py", tmp_path], check=True)
-    with verl(tmp_path / "plain", algorithm, is_attached=False) as plain:
-        plain.finish()
-    check(train_with_faults(tmp_path / "hit", algorithm), plain.folder, algorithm)
+def test_a_submitted_job_outlives_a_lost_node_and_a_stop(inputs):
+    folder = inputs / "cluster"
+    hold(folder, "update-3", "rollout-6")
+    command = [*ATTACH, *command_of("grpo", "trainer.nnodes=2 trainer.n_gpus_per_node=1")]
+    # Ray takes longer than our short limit to notice a node without power.
+    with StandingCluster(folder, VARIABLES | {"UNBROKEN_HANG_TIMEOUT": None}, PROGRAMS) as cluster:
+        cluster.start(["--num-cpus=8"], ["--num-cpus=8", "--num-gpus=1"])
+        job = cluster.job([*RAY_CLI, "job", "submit", "--submission-id=first", "--", *command])
+        with at_event(job, "update-3"):
+            cluster.lose(cluster.node_of(1))
+        with at_event(job, "rollout-6"):
+            cluster.job([*RAY_CLI, "job", "stop", "first"], "stop").finish()
+            job.finish()
+            wait_until(lambda: not cluster.leftovers(), "nothing of ours remains")
+        cluster.job([*RAY_CLI, "job", "submit", "--", *command], "again").finish()
+        wait_until(lambda: not cluster.leftovers(), "nothing of ours remains")
+    assert [step for step, _ in starts(job.run)] == [0, 2, 5]
+    check(folder, plain_results(inputs, "grpo"), ["update-3", "rollout-6"])

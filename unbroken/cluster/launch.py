@@ -341,6 +341,9 @@ def _run(
     if command.requeues and end_signal and environment("SLURM_JOB_ID") and not _is_spare(launcher):
         say(requeue())
     around.monitor.await_agents(around.inbox, command.grace_s if end_signal else None, say)
+    # A driver takes its workers along, and the agents commit their snapshot only now.
+    if end_signal and links.attempt.has_driver:
+        committed = around.monitor.committed()
     return Outcome(
         exit_code=code,
         reason=reason if committed is None else f"{reason}; committed step {committed}",

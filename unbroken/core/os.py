@@ -77,6 +77,9 @@ DUMP_SIGNAL = 42
 It is a real-time signal, which schedulers and libraries do not send.
 """
 
+USABLE_MEMORY = "UNBROKEN_USABLE_MEMORY"
+"""The share of a node's memory above which a framework kills its workers."""
+
 HANG_EXIT_CODE = 43
 """Both the signal that terminates a hung rank and that rank's exit code.
 
@@ -383,9 +386,12 @@ def available_memory_bytes() -> int:
     """Return the memory available without swapping, within the container's limit if there
     is one.
     """
-    _, available = host_memory_bytes()
-    free = limits().memory_free_bytes
-    return available if free is None else min(available, free)
+    total, available = host_memory_bytes()
+    container = limits()
+    if container.memory_free_bytes is not None:
+        available = min(available, container.memory_free_bytes)
+    reserved_share = 1 - float(environment(USABLE_MEMORY) or 1)
+    return max(0, available - int(reserved_share * min(total, container.memory_bytes or total)))
 
 
 def host_memory_bytes() -> tuple[int, int]:

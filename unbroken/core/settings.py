@@ -52,7 +52,7 @@ OTHER_VARIABLES = frozenset(
             "REPLAY",
             "SEVERAL_NODES",
         ),
-        *("ATTACHMENT", "ATTACH_PLUGINS", "WORKER_THREADS"),
+        *("ATTACHMENT", "ATTACH_PLUGINS", "WORKER_THREADS", "USABLE_MEMORY"),
         *(
             "OWN_CHECKPOINT",
             "TRIAL",

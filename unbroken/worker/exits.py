@@ -23,7 +23,7 @@ from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
 from unbroken.worker import stages
 from unbroken.worker.last_words import has_own_hook, is_first_report
-from unbroken.worker.link import LAUNCH_FILE, Staged
+from unbroken.worker.link import LAUNCH_FILE, Failed, Staged, tell
 from unbroken.worker.restarting import exit_without_unwinding
 
 _STARTERS = (
@@ -158,7 +158,7 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
     A failure to write must not hide the error itself.
     """
     path = environment("TORCHELASTIC_ERROR_FILE")
-    if not path or os.path.exists(path):
+    if os.path.exists(path):
         return
     extra = {
         "py_callstack": "".join(traceback.format_exception(type(error), error, frames)),
@@ -167,8 +167,18 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
         "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
         "batch": describe_batch(frames),
     }
+    text = json.dumps({"message": {"message": _in_words(error), "extraInfo": extra}})
+    if path:
+        store_error(path, text)
+    else:  # the launcher may be on another host
+        tell(Failed(text))
+
+
+def store_error(path: str, text: str) -> None:
+    """The first error stays."""
+    if not path or os.path.exists(path):
+        return
     try:
-        text = json.dumps({"message": {"message": _in_words(error), "extraInfo": extra}})
         with open(f"{path}.part", "w", encoding="utf-8") as file:
             file.write(text)
         os.replace(f"{path}.part", path)

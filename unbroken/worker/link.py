@@ -169,6 +169,19 @@ class Joined(Struct, frozen=True, tag=True):
 
     role: Literal["launcher", "trainer"]
     placeholder: int = msgspec.field(default_factory=own_placeholder)
+    is_managed: bool = False
+
+
+class Relayed(Struct, frozen=True, tag=True):
+    """The next line is the request of a worker on another host, whose driver has this pid."""
+
+    driver: int
+
+
+class Failed(Struct, frozen=True, tag=True):
+    """Gives a relay the content of a worker's error file."""
+
+    report: str
 
 
 class Ranked(Struct, frozen=True, tag=True):
@@ -242,6 +255,8 @@ Request = (
     | Parked
     | Report
     | Joined
+    | Relayed
+    | Failed
     | Ranked
     | Trained
     | Launching
@@ -285,6 +300,7 @@ class Launch(Struct, kw_only=True):
         lost_mounts: The mount points that have disappeared. The job is known to need
             `needed_mount`, if that is set.
         directory: The working directory, if it was mounted again and must be entered anew.
+        has_ended: The launcher only waits for its agents and relays to exit.
     """
 
     id: str = ""
@@ -312,6 +328,7 @@ class Launch(Struct, kw_only=True):
     lost_mounts: tuple[str, ...] = ()
     needed_mount: str = ""
     directory: str = ""
+    has_ended: bool = False
 
 
 class Notice(Struct, frozen=True, kw_only=True):

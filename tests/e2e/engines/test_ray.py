@@ -2,6 +2,7 @@
 in the bits of the plain script.
 """
 
+import contextlib
 import json
 import os
 import signal
@@ -10,13 +11,15 @@ import sys
 import tempfile
 from pathlib import Path
 
+import psutil
 import pytest
 
 import unbroken
 from tests.rigs.attached import UNMODIFIED
 from tests.rigs.forked_ranks import starts
 from tests.rigs.hosts import UNSHARE, require
-from tests.rigs.private_ray import ray_job
+from tests.rigs.private_ray import ATTACH, StandingCluster, ray_job
+from tests.rigs.waiting import wait_until
 from tests.rigs.warm import CHECKOUT
 
 pytestmark = pytest.mark.long
@@ -25,7 +28,7 @@ pytestmark = pytest.mark.long
 RAY = Path(sys.prefix) / "ray"
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture(autouse=True, scope="module")
 def installed():
     if not RAY.exists():
         (pytest.fail if os.environ.get("CI") else pytest.skip)(
@@ -80,26 +83,70 @@ def test_ray_restarts_a_killed_worker_and_the_job_keeps_its_bits(name, tmp_path)
     assert certificate.steps_lost_total <= 3
 
 
+SCRIPT = ["python", UNMODIFIED / "ray_train_script.py"]
+# Ray ends the other workers at once, which may be before their rescue.
+EVERY_STEP = {"UNBROKEN_SNAPSHOT_EVERY": "1 steps"}
+
+
+@pytest.fixture(scope="module")
+def plain_output(installed, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    with ray_job(folder, SCRIPT, is_attached=False, env={}, path=[RAY]) as plain:
+        plain.finish()
+    return set(os.listdir(folder / "output"))
+
+
+def hold(folder, *steps):
+    (folder / "hold").mkdir()
+    for step in steps:
+        (folder / "hold" / str(step)).touch()
+
+
+@contextlib.contextmanager
+def held_after(job, step):
+    """Yield the pid of rank 1."""
+    pid = job.folder / "output" / str(step)
+    job.wait_for(lambda: pid.exists() and pid.read_text(), f"step {step}")
+    yield int(pid.read_text())
+    (job.folder / "hold" / str(step)).unlink()
+
+
 @pytest.mark.timeout(1800)
 @pytest.mark.defaults
-def test_an_attached_script_outlives_rays_own_restart_and_ours(tmp_path):
-    command = ["python", UNMODIFIED / "ray_train_script.py"]
-    folder, steps = tmp_path / "hit", ("4", "11")
-    (folder / "hold").mkdir(parents=True)
-    for step in steps:
-        (folder / "hold" / step).touch()
-    # Ray ends the other workers at once, which may be before their rescue.
-    env = {"UNBROKEN_SNAPSHOT_EVERY": "1 steps"}
-    with ray_job(folder, command, is_attached=True, env=env, path=[RAY]) as job:
+def test_an_attached_script_outlives_rays_own_restart_and_ours(tmp_path, plain_output):
+    steps = (4, 11)
+    hold(tmp_path, *steps)
+    with ray_job(tmp_path, SCRIPT, is_attached=True, env=EVERY_STEP, path=[RAY]) as job:
         for step in steps:
-            pid = folder / "output" / step
-            job.wait_for(lambda pid=pid: pid.exists() and pid.read_text(), f"step {step}")
-            os.kill(int(pid.read_text()), signal.SIGKILL)
-            (folder / "hold" / step).unlink()
+            with held_after(job, step) as pid:
+                os.kill(pid, signal.SIGKILL)
         job.finish()
-    for step, (resumed, source) in zip(map(int, steps), starts(job.run)[1:], strict=True):
+    for step, (resumed, source) in zip(steps, starts(job.run)[1:], strict=True):
         assert source == "memory" and step - 2 <= resumed <= step
     assert job.outcome["restarts"] == 1 and unbroken.open(job.run).certify().grade == "sequence"
-    with ray_job(tmp_path / "plain", command, is_attached=False, env={}, path=[RAY]) as plain:
-        plain.finish()
-    assert sorted(os.listdir(folder / "output")) == sorted(os.listdir(plain.folder / "output"))
+    assert set(os.listdir(tmp_path / "output")) == plain_output
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.defaults
+def test_a_standing_cluster_outlives_a_node_a_worker_and_a_stop(tmp_path, request):
+    hold(tmp_path, 4, 8, 12)
+    env = {"PYTHONPATH": f"{CHECKOUT}:{RAY}"}
+    with StandingCluster(tmp_path, env, Path(sys.executable).parent) as cluster:
+        cluster.start(["--num-cpus=0", "--include-dashboard=false"], ["--num-cpus=1"])
+        job = cluster.job([*ATTACH, *SCRIPT], **EVERY_STEP)
+        with held_after(job, 4):
+            cluster.lose(cluster.node_of(0))
+        with held_after(job, 8) as pid:
+            cluster.node_of(1).processes()[pid].kill()
+        with held_after(job, 12):
+            psutil.Process(job.process.pid).children()[0].terminate()
+            job.finish(128 + signal.SIGTERM)
+        assert job.outcome["restarts"] == 1 and job.outcome["committed"] >= 11
+        assert "unbroken: WARNING" not in job.errors
+        wait_until(lambda: not cluster.leftovers(), "nothing of ours remains")
+        cluster.job([*ATTACH, *SCRIPT], "again").finish()
+    (after_node, source), (after_worker, _), _ = starts(job.run)[1:]
+    assert source == "memory" and after_node >= 3 and after_worker >= 7
+    assert unbroken.open(job.run).certify().grade == "sequence"
+    assert set(os.listdir(tmp_path / "output")) == request.getfixturevalue("plain_output")

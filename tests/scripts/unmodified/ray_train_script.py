@@ -50,7 +50,8 @@ def train():
 
 shutil.rmtree(OUTPUT, ignore_errors=True)
 OUTPUT.mkdir()
-ray.init(num_cpus=4, include_dashboard=False, object_store_memory=100_000_000)
+if "RAY_ADDRESS" not in os.environ:
+    ray.init(num_cpus=4, include_dashboard=False, object_store_memory=100_000_000)
 TorchTrainer(
     train,
     scaling_config=ScalingConfig(num_workers=2),

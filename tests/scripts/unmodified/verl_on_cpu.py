@@ -163,9 +163,11 @@ class Server:
         import transformers
 
         self.model = transformers.AutoModelForCausalLM.from_pretrained(path).eval()
+        reach("server")
         self.length, self.step, self.asked = length, 0, collections.Counter()
 
     def load(self, weights, step):
+        reach(f"transfer-{step}")
         self.model.load_state_dict(weights)
         self.step = step
         self.asked.clear()
@@ -179,6 +181,8 @@ class Server:
         if temperature and not self.asked.total():
             reach(f"rollout-{self.step + 1}")
         self.asked[prompt] += bool(temperature)
+        if temperature:
+            self._misbehave(prompt)
         generator = torch.Generator().manual_seed(
             zlib.crc32(repr((self.step, prompt, self.asked[prompt])).encode())
         )
@@ -204,6 +208,13 @@ class Server:
             "extra_fields": {"global_steps": self.step},
         }
         return types.SimpleNamespace(token_ids=tokens, log_probs=log_probs, **rest)
+
+    def _misbehave(self, prompt):
+        step = str(self.step + 1)
+        if step in os.environ.get("SLOW_STEPS", "").split():
+            time.sleep(float(os.environ["RESPONSE_S"]))
+        if step == os.environ.get("PARTIAL_STEP") and self.asked[prompt] == 4:
+            raise RuntimeError("the engine has dropped this request")
 
     def _nothing(self, **ignored):
         pass
@@ -254,7 +265,14 @@ def _note_phases():
         reach(f"{phase}-{trainer.global_steps}")
         return method(trainer, *args, **kwargs)
 
-    phases = {"update": "_update_actor", "save": "_save_checkpoint", "validation": "_validate"}
+    reach("controller")
+    phases = {
+        "probabilities": "_compute_old_log_prob",
+        "critic": "_update_critic",
+        "update": "_update_actor",
+        "save": "_save_checkpoint",
+        "validation": "_validate",
+    }
     for phase, name in phases.items():
         setattr(PPOTrainer, name, functools.partialmethod(noted, phase, getattr(PPOTrainer, name)))
 

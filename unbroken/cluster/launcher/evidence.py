@@ -28,7 +28,7 @@ from unbroken.cluster.pool.links import Attempt
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.cgroups import oom_kills
-from unbroken.core.failures import FINAL_EXIT_CODES, OUTAGES, Failure
+from unbroken.core.failures import FINAL_EXIT_CODES, HANGS, OUTAGES, Failure
 from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
 from unbroken.diagnosis.error_rules import NO_SPACE
@@ -221,6 +221,8 @@ class Evidence:
 
     def _with_workers_reports(self, failure: Failure) -> Failure:
         attempt, ranks = self._pool.links.attempt, self._pool.assignment.ranks
+        if attempt.has_driver and failure.kind not in HANGS:
+            failure = replace(failure, rank=-1)
         # All ranks exit with the same error.
         if failure.codes and (corrupt := [rank for rank in attempt.corrupt if rank in ranks]):
             reason = attempt.corrupt[corrupt[0]]

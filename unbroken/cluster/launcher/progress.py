@@ -27,6 +27,7 @@ from unbroken.core.rescue_messages import Rescue
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import parse
 from unbroken.diagnosis.hangs import Late
+from unbroken.store.logs.lease import read_lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
@@ -99,12 +100,21 @@ class ProgressMonitor:
 
     def progress(self) -> Progress:
         """Query the run's progress."""
+        if self._links.is_run_remote:
+            return self._published()
         reply = self._with_agent(
             lambda agent: agent.ask(Status(), StatusReply, ANSWER_TIMEOUT_S)[0]
         )
         if reply is None or self._run is None:
             return Progress()
         return _progress("@".join(self._run[:2]), reply.facts)
+
+    def _published(self) -> Progress:
+        """Read what the coordinator shows to other hosts, which is a few seconds old."""
+        with contextlib.suppress(*AGENT_ERRORS):
+            if (run := self._links.run) and (lease := read_lease(*run[:2])):
+                return _progress("@".join(run[:2]), lease.status)
+        return Progress()
 
     def has_trained(self) -> bool:
         """Return True if the newest run has advanced since it was opened, or if its progress is
@@ -143,6 +153,8 @@ class ProgressMonitor:
 
     def note(self, kind: EventType[Open], at: dict[str, float], facts: dict[str, Any]) -> None:
         """Leave an event with the agent, which journals it with the next generation."""
+        if self._links.is_run_remote:  # where this host's clock means nothing
+            self.note_for_next_agent(kind, {}, facts)
         self._with_agent(lambda agent: agent.send(Note(name=kind.name, at=at, facts=facts)))
 
     def send(self, message: Posted | Retrying) -> None:
@@ -187,6 +199,11 @@ class ProgressMonitor:
         runs = {(run.directory, run.lineage, run.first_rank) for run in self._links.launch.runs}
         with contextlib.ExitStack() as stack:
             running = set()
+            self._links.launch.has_ended = True
+            for relay in self._links.relays:  # it waits for the agents of other hosts
+                with contextlib.suppress(ProcessLookupError):
+                    running.add(fd := pidfd(relay))
+                    stack.callback(os.close, fd)
             for run in runs:
                 with contextlib.suppress(*AGENT_ERRORS), contextlib.closing(_open(run)) as agent:
                     agent.ask(Dismiss(keeper_pid=os.getpid(), is_final=True), Dismiss, QUIET_EXIT_S)
@@ -217,7 +234,7 @@ class ProgressMonitor:
         if run != self._run or (self._client is not None and self._client.lost):
             self.close()
         self._run = run
-        if run is None:
+        if run is None or self._links.is_run_remote:
             return None
         try:
             if self._client is None:

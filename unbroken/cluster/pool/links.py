@@ -34,6 +34,7 @@ class Attempt:
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         paces, free_shares: By rank.
         fits: What rank 0 has reported, if anything.
+        has_driver: A framework has started the ranks, so the worker that exits is not one of them.
     """
 
     skippable: int | None = None
@@ -44,6 +45,7 @@ class Attempt:
     paces: dict[int, Pace] = field(default_factory=dict)
     free_shares: dict[int, float | None] = field(default_factory=dict)
     fits: link.Fits | None = None
+    has_driver: bool = False
 
 
 class WorkerLinks:
@@ -69,6 +71,8 @@ class WorkerLinks:
             of each run.
         unfinished: The folder of the run that was opened last, until the script ends it.
         skipped: That of an unfinished run which the command has ended without.
+        relays: The pids that have passed on requests from other hosts.
+        is_run_remote: The run that was opened last has its agents there.
     """
 
     def __init__(self, path: str, *, keeps_survivors: bool = False) -> None:
@@ -96,6 +100,8 @@ class WorkerLinks:
         self.supervisor = ""
         self.unfinished = ""
         self.skipped = ""
+        self.relays: set[int] = set()
+        self.is_run_remote = False
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._inner_runs: list[link.Opened] = []
         self._subscribers: dict[int, socket.socket] = {}
@@ -197,7 +203,8 @@ class WorkerLinks:
                 self.attempt.fits = request
             case link.Parked():
                 self.parked[pid] = request
-            case link.Joined(role, placeholder):
+            case link.Joined(role, placeholder, is_managed):
+                self.attempt.has_driver |= is_managed
                 self.placeholders[pid] = placeholder
                 if role == "launcher":
                     self.inner_paths[pid] = ""
@@ -244,8 +251,17 @@ class WorkerLinks:
             connection.settimeout(link.TIMEOUT_S)
             pid = peer_credentials(connection)[0]
             request = msgspec.json.decode(stream.readline(), type=_REQUEST)
+            is_remote = isinstance(request, link.Relayed)
+            if isinstance(request, link.Relayed):
+                self.relays.add(pid)
+                pid = request.driver
+                request = msgspec.json.decode(stream.readline(), type=_REQUEST)
+            if isinstance(request, link.Opened):
+                self.is_run_remote = is_remote
             if isinstance(request, attached_link.Request):
-                connection.sendall(msgspec.json.encode(self.answer_attached(pid, request)) + b"\n")
+                # The driver's open files are not those of a remote caller.
+                attached = self.answer_attached(0 if is_remote else pid, request)
+                connection.sendall(msgspec.json.encode(attached) + b"\n")
                 return
             with self._lock:
                 if self._is_closed:

@@ -1,1 +1,9 @@
-"""What `--attach` needs for any job on a Ray instance that the command starts."""
+"""What `--attach` needs for any job on Ray: the driver restarts, and Ray's workers are the ranks.
+
+If the command starts Ray, its workers inherit our hooks and reach the launcher (`processes.py`). On
+a standing cluster they get the hooks through the job's runtime environment (`standing.py`), and two
+kinds of actors outlive the driver (`relay.py`):
+
+    launcher <- socket <- Gateway <- Ray <- NodeKeeper <- socket <- workers
+    '--- the driver's node -----'           '--- each node that trains ---'
+"""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import re
 import sys
 from types import ModuleType
@@ -11,7 +12,10 @@ from typing import Any
 from msgspec import structs
 
 from unbroken.core.attachment import ATTACHMENT, attachment_in_force
+from unbroken.core.os import USABLE_MEMORY
 from unbroken.core.patches import Patch
+from unbroken.core.ports import environment
+from unbroken.worker.attach.trainings import before_training
 from unbroken.worker.exits import unwrappers
 
 
@@ -28,21 +32,34 @@ def patch_services(module: ModuleType) -> None:
 
     Patch(module, start_ray_process=start_managed)
     unwrappers.append(root_error)
+    before_training.append(_respect_memory_limit)
+
+
+def _respect_memory_limit(trainer: str) -> None:
+    """Ray kills a worker when this share of the node's memory is in use."""
+    if environment("RAY_RAYLET_PID") and environment("RAY_memory_monitor_refresh_ms") != "0":
+        os.environ[USABLE_MEMORY] = environment("RAY_memory_usage_threshold") or "0.95"
 
 
 def root_error(error: BaseException) -> BaseException:
     """Return the innermost error. The first line of Ray's wrappers only names the remote call."""
+    from unbroken.diagnosis.errors import is_consequence
+
     kinds = sys.modules["ray.exceptions"]
     # Ray Train collects the errors of its workers.
     if failures := getattr(error, "worker_failures", None):
-        return root_error(next(iter(failures.values())))
+        return min(map(root_error, failures.values()), key=is_consequence)
     if cause := getattr(error, "health_check_failure", None):
         return root_error(cause)
     if isinstance(error, kinds.RayTaskError):
         return root_error(error.cause)
+    is_actor_error = isinstance(error, kinds.RayActorError)
+    if isinstance(error, kinds.OutOfMemoryError) or (
+        is_actor_error and "low on memory" in str(error)
+    ):
+        return MemoryError(f"Ray has killed a worker, because its node is low on memory\n{error}")
     facts = dict(re.findall(r"^\t(\w+): (.*)", str(error), re.MULTILINE))
-    is_about_an_actor = isinstance(error, kinds.RayActorError) and "class_name" in facts
-    if not is_about_an_actor:
+    if not is_actor_error or "class_name" not in facts:
         return error
     name = facts.get("name", facts["class_name"].rpartition(".")[2])
     return RuntimeError(f"the Ray actor {name} on {facts.get('ip')} has died\n{error}")

@@ -3,7 +3,7 @@
 Its loop runs in one Ray actor, the *controller*, and the models are in others. `controller.py`
 drives an ordinary `Adapter` in each training worker (`worker.py`), and its own state travels in
 their snapshots. `batches.py` keeps the step's rollout, and `watch.py` finds hangs. A failure
-restarts the program that has started Ray.
+restarts the driver.
 """
 
 from __future__ import annotations
@@ -13,7 +13,13 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.attachment import attachment_in_force
+from unbroken.core.log import logger
 from unbroken.core.patches import Patch
+from unbroken.core.ports import SystemClock, environment
+from unbroken.core.restart_policy import OUTAGE_S
+from unbroken.worker.link import ATTEMPT_VARIABLE
+
+RETRY_S = 5.0
 
 
 def patch_trainer(module: ModuleType) -> None:
@@ -31,3 +37,23 @@ def patch_trainer(module: ModuleType) -> None:
         Controller(trainer, attachment).open(functools.partial(load, trainer))
 
     Patch(module.PPOTrainer, _load_checkpoint=attached_load)
+
+
+def patch_resources(module: ModuleType) -> None:
+    """Let a restart wait for its GPUs. verl would stop until a lost node has been replaced."""
+    check = module.ResourcePoolManager._check_resource_available
+
+    @functools.wraps(check)
+    def patient_check(pools: Any) -> None:
+        is_restart = attachment_in_force() is not None and environment(ATTEMPT_VARIABLE, "0") != "0"
+        for number in range(int(OUTAGE_S / RETRY_S) if is_restart else 0):
+            try:
+                check(pools)
+                return
+            except ValueError as error:
+                if number == 0:
+                    logger.info(f"{error}. Waiting up to {OUTAGE_S // 60} minutes for more nodes.")
+            SystemClock().sleep(RETRY_S)
+        check(pools)
+
+    Patch(module.ResourcePoolManager, _check_resource_available=patient_check)

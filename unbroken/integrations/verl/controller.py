@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import ray
@@ -24,7 +23,9 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
+from unbroken.core.ports import environment
 from unbroken.integrations.existing_run import ExistingRun
+from unbroken.integrations.ray.standing import DRIVER
 from unbroken.integrations.verl import own_files, queue, worker
 from unbroken.integrations.verl.batches import KeptBatches, Stage
 from unbroken.integrations.verl.watch import PHASES, Watch
@@ -52,7 +53,6 @@ class Controller:
     def __init__(self, trainer: Any, attachment: Attachment) -> None:
         self._trainer = trainer
         self._directory = next_directory(attachment)
-        self._scratch = Path(attachment.link).parent
         self._batches = KeptBatches(tier_at(self._directory))
         self._keeping = OptionalPart("the keeping of rollouts")
         self._is_resumed = False
@@ -110,7 +110,7 @@ class Controller:
         buffer = trainer.replay_buffer
         timeout = configure(None, None, Options()).hang_timeout
         with ExitStack() as stack:
-            stack.enter_context(Watch(trainer, manager, timeout, self._scratch).watching())
+            stack.enter_context(Watch(trainer, manager, timeout).watching())
             stack.enter_context(Patch(buffer, sample=partial(self._sample, buffer.sample)))
             stack.enter_context(
                 Patch(
@@ -211,8 +211,8 @@ def _unsupported(trainer: Any) -> str:
         return "an asynchronous trainer"
     if others := set(strategies) - {"fsdp", "fsdp2"}:
         return f"the strategy {others.pop()}"
-    if len(ray.nodes()) > 1:
-        return "several nodes"
+    if len(ray.nodes()) > 1 and not environment(DRIVER):
+        return "several nodes, unless `unbroken run` comes after `ray job submit --`"
     if not all(hasattr(trainer, name) for name in _SEAMS):
         return "this version of its trainer"
     return ""

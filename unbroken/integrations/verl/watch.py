@@ -9,13 +9,11 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any, NoReturn
 
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
-from unbroken.core.ports import SystemClock
 from unbroken.integrations.ray.actors import Actors
 from unbroken.integrations.ray.standstill import Standstill
 from unbroken.worker.exits import write_error_file
@@ -46,15 +44,12 @@ class Watch:
 
     Args:
         timeout: The option `hang_timeout`.
-        folder: For the actors' stacks.
     """
 
-    def __init__(
-        self, trainer: Any, manager: Any, timeout: float | str | None, folder: Path
-    ) -> None:
+    def __init__(self, trainer: Any, manager: Any, timeout: float | str | None) -> None:
         self._trainer = trainer
         self._manager = manager
-        self._actors = Actors(_handles(trainer, manager), folder, SystemClock())
+        self._actors = Actors(_handles(trainer, manager))
         self._detects_hangs = timeout is not None
         self._standstill = Standstill(timeout if isinstance(timeout, float) else None)
         self._phase = ""
@@ -134,16 +129,17 @@ class Watch:
         while not self._has_ended.wait(LOOK_S):
             self._require_actors()
             now_s = self._actors.cpu_seconds()
-            is_busy = any(abs(now_s[name] - before_s[name]) > BUSY_SHARE * LOOK_S for name in now_s)
-            before_s = now_s
+            used_s = [abs(now_s[name] - before_s.get(name, 0.0)) for name in now_s]
+            is_busy = max(used_s, default=0.0) > BUSY_SHARE * LOOK_S
+            before_s |= now_s
             # Looks are counted, and not the clock, so a suspended job does not hang.
             is_overdue = self._standstill.is_overdue_after(LOOK_S, is_busy=is_busy)
             if is_overdue and self._phase and self._detects_hangs:
-                _fail(self._diagnosis())
+                _fail(RuntimeError(self._diagnosis()))
 
     def _require_actors(self) -> None:
-        if dead := self._actors.dead():
-            _fail(f"{dead[0]} has died in step {self._trainer.global_steps}")
+        if death := self._actors.death(f"in step {self._trainer.global_steps}"):
+            _fail(death)
 
     def _diagnosis(self) -> str:
         sentences = [
@@ -175,7 +171,7 @@ def _handles(trainer: Any, manager: Any) -> dict[str, Any]:
     }
 
 
-def _fail(reason: str) -> NoReturn:
+def _fail(reason: Exception) -> NoReturn:
     """The controller's thread may be blocked. Its death ends the driver, with this reason."""
-    write_error_file(RuntimeError(reason), None)
+    write_error_file(reason, None)
     exit_without_unwinding(1)

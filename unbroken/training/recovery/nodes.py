@@ -138,7 +138,8 @@ class Nodes:
             is_held,
             own_node_name(),
         )
-        supervisor = "" if launcher else environment("UNBROKEN_KEEPER_PID")
+        is_one_job = bool(launcher or environment(ROUND_VARIABLE))
+        supervisor = "" if is_one_job else environment("UNBROKEN_KEEPER_PID")
         own = replace(own, build=_build_to_compare(), supervisor=supervisor)
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
         # All ranks raise, so that they take the next folder together.

@@ -25,6 +25,7 @@ from unbroken.core.ports import Clock, environment
 from unbroken.diagnosis.evidence import take_sample
 from unbroken.diagnosis.gloo_abort import hold_aborts, release_aborts
 from unbroken.worker import stages
+from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.link import Staged
 
 
@@ -62,9 +63,7 @@ class WatchdogClient:
             return
         timeout_s = self._hang_timeout if isinstance(self._hang_timeout, float) else None
         try:
-            _, fds = link.ask(
-                Watch(timeout_s=timeout_s, aloud=not environment("UNBROKEN_LAUNCH_FILE")), Watched
-            )
+            _, fds = link.ask(Watch(timeout_s=timeout_s, aloud=not _launcher_reports()), Watched)
         except UnbrokenError as error:  # safe: training needs no watchdog
             logger.warning(f"hang detection is off for this rank: {error}")
             return
@@ -88,6 +87,13 @@ class WatchdogClient:
         os.close(self._fd)
         self._fd = -1
         self._sampler = None
+
+
+def _launcher_reports() -> bool:
+    """A framework's workers may be on other hosts, or be restarted without the launcher."""
+    training = nearest_training()
+    is_managed = training is not None and training.attachment.is_managed
+    return bool(environment("UNBROKEN_LAUNCH_FILE")) and not is_managed
 
 
 def _report_stage(hang_timeout: float | None, is_inside: bool) -> None:

@@ -24,6 +24,8 @@ PATCHES = {
     "megatron.training.training": "unbroken.integrations.attaching:patch_megatron",
     "verl.trainer.ppo.v1.trainer_base": "unbroken.integrations.verl:patch_trainer",
     "ray._private.services": "unbroken.integrations.ray.processes:patch_services",
+    "ray._private.worker": "unbroken.integrations.ray.standing:patch_worker",
+    "verl.single_controller.ray.base": "unbroken.integrations.verl:patch_resources",
     "torch.optim.optimizer": "unbroken.integrations.without_trainer:patch_optimizer",
     "torch.utils.data.dataloader": "unbroken.integrations.loops.hooks:patch_data_loader",
     "torch.autograd": "unbroken.integrations.without_trainer:patch_autograd",
@@ -37,6 +39,7 @@ PATCHES = {
     "lightning_fabric.loggers.tensorboard": ".log_files:patch_logger_version",
     "torch.utils.tensorboard.writer": ".log_files:patch_tensorboard",
     "tensorboardX.writer": ".log_files:patch_tensorboard",
+    "hydra._internal.utils": ".placeholder:patch_hydra",
     "wandb": ".trackers:patch_wandb",
     "mlflow.tracking.client": ".trackers:patch_mlflow",
 }

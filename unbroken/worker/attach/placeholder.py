@@ -14,10 +14,13 @@ import resource
 import signal
 import stat
 import sys
+from collections.abc import Callable
+from types import ModuleType
 from typing import NoReturn
 
 from unbroken.core.attachment import Attachment
 from unbroken.core.os import adopt_orphans, die_with_parent
+from unbroken.core.patches import Patch
 from unbroken.worker.attached_link import PLACEHOLDER, Exited, Starting, ask, own_placeholder
 from unbroken.worker.exits import write_error_file
 
@@ -85,6 +88,21 @@ def _report_error(pid: int) -> None:
     error = getattr(sys, "last_value", None)
     if error is not None and os.getpid() == pid:
         write_error_file(error, error.__traceback__)
+
+
+def patch_hydra(module: ModuleType) -> None:
+    """Leave the error for `_report_error`, although Hydra catches it and exits with 1."""
+    run_and_report = module.run_and_report
+
+    def run_and_remember(function: Callable[[], object]) -> object:
+        try:
+            return run_and_report(function)
+        except SystemExit as end:
+            if end.code == 1 and isinstance(end.__context__, Exception):
+                sys.last_value = end.__context__
+            raise
+
+    Patch(module, run_and_report=run_and_remember)
 
 
 def _set_title(title: str) -> None:

@@ -24,7 +24,8 @@ def join(attachment: Attachment, joined: Joined) -> int:
     if tell(joined, attachment.link) is None:
         return 0
     _die_with(attachment.supervisor, os.getpid())
-    announce_training()
+    if not attachment.is_managed:  # the placeholder is the driver's, perhaps on another host
+        announce_training()
     return ask(attachment.link, Training(None, has_one_node=False)).index
 
 

@@ -39,6 +39,9 @@ class Training(NamedTuple):
 before_training: list[Callable[[str], None]] = []
 """Called with the trainer's name, once this process is a rank."""
 
+find_launcher: list[Callable[[Attachment], Attachment]] = []
+"""Each gives the attachment of a process on another host a `link` that works there."""
+
 _last_number: int | None = None
 """The place of this process's last training in its program, counted from 1."""
 _current: Training | None = None
@@ -79,6 +82,14 @@ def is_resumed(directory: str) -> bool:
     return (launch is not None and bool(launch.runs)) or has_run(directory)
 
 
+def _is_reopened(directory: str) -> bool:
+    """A framework may restart its workers without the launcher."""
+    if _is_restart():
+        return is_resumed(directory)
+    launch = tell(Ask())
+    return launch is not None and any(run.directory == directory for run in launch.runs)
+
+
 def _is_restart() -> bool:
     return environment("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
@@ -103,8 +114,15 @@ def has_one_node() -> bool:
     return is_alone and ROUND_VARIABLE.encode() not in variables
 
 
+def _with_link(attachment: Attachment) -> Attachment:
+    for find in find_launcher:
+        attachment = find(attachment)
+    return attachment
+
+
 def _next_place(attachment: Attachment, *, begins: bool = False) -> tuple[int, int]:
     """Return how many trainings of this program precede the next one, and that one's number."""
+    attachment = _with_link(attachment)
     index = _last_number
     if index is None and attachment.is_rank:
         # A rank may be a shell script. A training is counted at its end, when all its ranks have
@@ -139,11 +157,12 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     global _last_number, _current
     attachment = attachment_in_force()
     assert attachment is not None, "the patches check this first"
+    attachment = _with_link(attachment)
     if not attachment.is_rank:
         wait_for_promotion("before the training begins")
         with uncatchable():
             _require_one_process(attachment)
-        join(attachment, Joined("trainer"))
+        join(attachment, Joined("trainer", is_managed=attachment.is_managed))
     for call in before_training:
         call(trainer)
     with uncatchable():
@@ -152,7 +171,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     directory = own_directory or _training(attachment, number).directory
     if rank == 0 and own_directory:
         logger.info(f"{trainer} already uses unbroken, so its run stays in {directory}.")
-    elif rank == 0 and not (_is_restart() and is_resumed(directory)):
+    elif rank == 0 and not _is_reopened(directory):
         logger.info(f"Attached to {trainer}.")
     del os.environ[ATTACHMENT]
     _current = Training(attachment, number, directory)
