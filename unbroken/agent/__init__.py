@@ -1,4 +1,48 @@
 """The node agent: holds memory snapshots, persists them and detects hangs.
 
 It outlives the workers and does not import torch.
+
+Each node has a launcher and an agent. The agent of rank 0 is the *coordinator*. It holds the lease,
+chooses the restore step and writes the log. In each step, an agent sends only its step records and
+its snapshot, each to one other node. A checkpoint takes two rounds, which start at
+`agent/persist.py`:
+
+1. Each node reports the boxes that it holds and digests of its replicas. The coordinator compares
+   them and deals out the replicated pieces.
+2. Each node writes its share and returns a receipt, with 32 bytes per MiB of its shards. The
+   coordinator commits the receipts.
+
+No message lists all ranks, and the coordinator's work per message does not grow with the job:
+
+- `outbox.py`: A follower relays its workers' snapshots, votes and exits in one message.
+- `inventories.py`: The coordinator indexes what the followers hold, and settles once per batch of
+  messages.
+- `directory.py`: A node learns of two representatives per layout and of its neighbours, not of all
+  nodes.
+- `repeats.py`: A placement, holdings or list of parts crosses a connection again only when it has
+  changed.
+
+Agents read each other's slots through `snapshot/transfer.py`: to hash the leaves that straddle
+nodes, to keep peer copies (docs/clusters.md#peer-copies) and to restore. If a node is lost before
+its share is durable, the node with its copy writes that share.
+
+Some things change with the size of the job, so that the load on the leader, the coordinator and the
+shared folder stays bounded. Above these sizes:
+
+- 64 ranks: The journal has one digest for all rank roots, and groups the reasons for a retried step
+  by ranks.
+- 64 nodes: Health reports (docs/health.md#during-a-job) reach node 0 in groups. At 12,500 nodes:
+  196 groups.
+- 200 nodes: Launchers poll the leader less often than every 50 ms. At 12,500 nodes: every 1.6 s.
+- 256 nodes: Only 32 launchers, spread over the node indexes, know all members and can succeed the
+  leader.
+- 1,000 nodes: The coordinator's heartbeat, which also updates the other nodes' status, is slower
+  than once a second. At 12,500 nodes: every 12.5 s.
+- 8,000 nodes: Launchers look for a drain request less often than every 8 s. Preemption notices are
+  not delayed. At 12,500 nodes: every 12.5 s.
+- 4,096 lost ranks: All workers restart, even with `--survivors stay`.
+
+The messages of a checkpoint stay small if the job has few distinct shardings, as with DDP, HSDP and
+pipelines. If each node holds a shard of every tensor, as with FSDP2 over all nodes, each also gets
+the list of all others at the first checkpoint and after a restart.
 """

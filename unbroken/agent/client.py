@@ -397,7 +397,7 @@ class AgentClient:
         if self.superseded and aloud:
             logger.warning(
                 f"{len(self.superseded)} of the snapshots were never on disk, because a newer one "
-                "came before they were written: raise lose_at_most to take fewer"
+                "came before they were written: raise UNBROKEN_LOSE_AT_MOST to take fewer"
             )
         if self.failures and aloud:
             # One may have been tried more than once.

@@ -236,7 +236,7 @@ def choose(
             )
             best = older
         notes = tuple(
-            f"passed over: {text}"
+            f"Cannot resume from {text}"
             for text in _listing({k: v for k, v in passed.items() if k[1] >= best.step})
         )
         return structs.replace(best, notes=notes)
@@ -288,7 +288,7 @@ def _nothing_usable(
             f"this is restart {restart_count} of a job, but no run is here: is this the right "
             "folder, and is it mounted?"
         )
-    notes = [f"passed over: {text}" for text in _listing(passed)]
+    notes = [f"Cannot resume from {text}" for text in _listing(passed)]
     if state is not None:
         notes.insert(0, "the run here never made a checkpoint: starting fresh at step 0")
     return Choice(source="fresh", notes=tuple(notes))
@@ -314,10 +314,10 @@ def lineage(state: LogState | None) -> dict[int, int | None]:
 def _off_lineage(cut: MemoryCut, state: LogState | None) -> str:
     limits = lineage(state)
     if cut.generation not in limits:
-        return "its generation is not in this run's history"
+        return "it is not in this run's history"
     limit = limits[cut.generation]
     if limit is not None and cut.step > limit:
-        return f"a later generation resumed from step {limit}"
+        return f"a later start resumed from step {limit}"
     return ""
 
 
@@ -325,11 +325,11 @@ def _condemned(state: LogState | None) -> Iterator[tuple[Key, str]]:
     if state is None:
         return
     for entry in state.condemned:
-        yield ("disk", entry.step, entry.generation), f"condemned: {entry.reason}"
+        yield ("disk", entry.step, entry.generation), f"found damaged: {entry.reason}"
 
 
 def _listing(passed: Mapping[Key, str]) -> list[str]:
     return [
-        f"step {step} of generation {generation} ({source}): {reason}"
-        for (source, step, generation), reason in sorted(passed.items())
+        f"step {step} ({'memory snapshot' if source == 'memory' else 'checkpoint'}): {reason}"
+        for (source, step, _), reason in sorted(passed.items())
     ]

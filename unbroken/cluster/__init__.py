@@ -1,5 +1,23 @@
 """Start a node's workers, detect their failure within milliseconds, and decide whether to restart
 them.
+
+Start at `Launcher.step` in `cluster/launcher/loop.py`. Every node runs this one loop. It publishes
+a `NodeState`, and obeys the leader's `JobState`.
+
+- `flags`: torchrun's command line, our flags and the settings.
+- `launcher`: The loop, its contact with the leader, the set-up of a round, the time between rounds,
+  stop signals and the description of a failure.
+- `pool`: The node's worker processes and standbys, with torchrun's variables, log files and events,
+  and the relay that keeps their last output. An attached command is a pool of one.
+- `leader`: `Membership` decides for the job, and a `Meeting` connects the loop to it: in process on
+  one node, over a `TCPStore` on several.
+- `health`: The monitor and drain requests.
+
+Processes below a launcher talk to it through one socket, whose messages are in `worker/link.py`.
+They report the runs that they open, device faults and whether they can survive the loss of a peer.
+They learn of earlier runs, stops and replacements. Under torchrun there is no socket, and nothing
+is sent. Stop signals remain signals. Workers, the launcher and the health monitor all reach the
+agent through `agent/client.py`.
 """
 
 from __future__ import annotations

@@ -129,10 +129,8 @@ def decide(
         restarts = "1 restart" if options.max_restarts == 1 else f"{options.max_restarts} restarts"
         reason = f"{restarts} in {now_s - since_s:.0f} s brought no new checkpoint: {what}"
         return Verdict("stop", reason, undone=found.undone, culprit=found.culprit)
-    remarks = [
-        verdict.reason
-        or f"restart {used} of at most {options.max_restarts} without a new checkpoint"
-    ]
+    count = f" ({used} of at most {options.max_restarts} times since the last checkpoint)"
+    remarks = [verdict.reason or "restarting" + (count if used > 1 else "")]
     if found.culprit is not None:
         remarks.append(f"{found.culprit} is at fault, and nothing can take its place")
     remarks += [
@@ -177,8 +175,8 @@ def _wait(history: Sequence[Failure], options: Options) -> Verdict | None:
     if lasted_s >= limit_s:
         return Verdict(
             "stop",
-            f"the outage has lasted for {lasted_s:.0f} s, which is the limit (outage_timeout_s): "
-            f"{last.what}",
+            f"the outage has lasted for {lasted_s:.0f} s, which is the limit "
+            f"(UNBROKEN_OUTAGE_TIMEOUT_S): {last.what}",
         )
     pause_s = (
         min(max(1.0, PAUSE_SHARE * lasted_s), MAX_PAUSE_S, limit_s - lasted_s)

@@ -48,16 +48,16 @@ REMEDIES: dict[CauseKind, str] = {
     ),
     "node": "Repair or replace the node. With a spare node, the job continues by itself.",
     "hang": (
-        "Find out why that line does not return. If it is only slow, raise hang_timeout, or wrap "
-        "an evaluation in run.eval()."
+        "Find out why that line does not return. If it is only slow, allow it more time, as with "
+        "UNBROKEN_HANG_TIMEOUT=30m."
     ),
     "device_hang": (
         "Check that device with `unbroken health`, and look for Xid errors in the node's kernel "
         "log."
     ),
     "slow_rank": (
-        "Raise the timeout of the process group and collective_timeout, or divide that work among "
-        "the ranks."
+        "Raise the timeout of the process group and UNBROKEN_COLLECTIVE_TIMEOUT, or divide that "
+        "work among the ranks."
     ),
     "mismatch": (
         "Make all ranks call the same collectives, in the same order and with the same sizes."

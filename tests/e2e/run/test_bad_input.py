@@ -252,7 +252,7 @@ def test_I10_all_damaged_is_exit_3_with_each_and_its_reason(tmp_path: Path, resu
     assert caught.value.exit_code == 3
     for step, path in enumerate(paths):
         (line,) = [line for line in str(caught.value).splitlines() if path in line]
-        assert f"step {step} of generation 0" in line and "is not the file that the commit" in line
+        assert f"step {step} (checkpoint)" in line and "is not the file that the commit" in line
     again = files_of(directory)
     with pytest.raises(unbroken.NoCheckpoint, match="none is usable"):
         open_run(directory, resume=resume)

@@ -33,5 +33,5 @@ def test_I13_a_frozen_tensor_that_changes_resumes_exactly(
     finally:
         end_agent(tmp_path / "run")
     assert "Resumed from step 3 (memory snapshot)" in logs[0]
-    assert ("0 of 2 slots stay in memory" in logs[0]) == bool(free_bytes)
+    assert ("0 of 2 stay in memory" in logs[0]) == bool(free_bytes)
     assert commits(tmp_path / "run")[-1].state_root == commits(tmp_path / "whole")[-1].state_root

@@ -287,7 +287,7 @@ def test_I3_what_a_device_refuses_to_give_is_passed_over_and_not_condemned(
     run = tiny_run.open_run(directory, **OPTIONS)
     spoken = capsys.readouterr()
     assert "Resumed from step 3 (checkpoint)" in spoken.err
-    assert f"passed over: step 4 of generation 0 (disk): {pack}: cannot be read" in spoken.err, (
+    assert f"Cannot resume from step 4 (checkpoint): {pack}: cannot be read" in spoken.err, (
         spoken.err
     )
     run.close()

@@ -122,13 +122,13 @@ def test_I10_a_run_whose_checkpoints_are_all_bad_is_never_started_afresh(resume:
     }
     with pytest.raises(NoCheckpoint) as caught:
         choose([], [commit(10), commit(20)], resume, exclude, state=ONE)
-    assert "step 10 of generation 0 (disk): pack x changed" in str(caught.value)
-    assert "step 20 of generation 0 (disk): manifest y is missing" in str(caught.value)
+    assert "step 10 (checkpoint): pack x changed" in str(caught.value)
+    assert "step 20 (checkpoint): manifest y is missing" in str(caught.value)
 
 
 def test_I10_condemned_checkpoints_still_forbid_a_fresh_start() -> None:
     gone = CondemnEntry(step=20, generation=0, objects=("packs/x",), reason="digest differs")
-    with pytest.raises(NoCheckpoint, match=r"step 20 of generation 0 .*condemned: digest differs"):
+    with pytest.raises(NoCheckpoint, match=r"step 20 .*found damaged: digest differs"):
         choose([], [], "auto", {}, state=state(generation(0, None, 0), condemned=(gone,)))
 
 

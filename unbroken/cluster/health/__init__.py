@@ -3,4 +3,12 @@
 Each launcher has a `supervisor`, which runs a `monitor` in a separate process. The monitor of node
 0 also runs the `reviewer`, which compares the nodes and raises alerts. The `drainer` passes drain
 requests to the leader. Nothing in training waits for any of them (I17).
+
+In a drain:
+
+1. `Membership` names the spare that will take over. `cluster/launcher/spare.py` starts a hot
+   standby there for each worker, while training continues.
+2. When they are ready, or the time is up, all workers commit their step and exit.
+   `worker/restarting.py` keeps that exit short.
+3. The next round starts like a recovery. The drained launcher releases its agent, which exits.
 """

@@ -1,4 +1,30 @@
 """The launcher that decides for the whole job, and the others' connection to it.
 
 Start reading at `membership.py`.
+
+For a failure that repeats, start at `core/restart_policy.py` and `core/isolation.py`, which are
+pure. The manual (docs/failures.md#broken-hardware) has the rules.
+
+1. `cluster/leader/blame.py` finds the root cause among the nodes' reports, and its place. If there
+   is none, `node_tests.py` has the nodes tested in pairs.
+2. `placement.py` describes where the ranks could run instead. `decide` returns a move, a pause, the
+   permission to skip a step, or the end.
+3. The moves are part of the `JobState`, so they outlive a leader. Each launcher derives its list of
+   devices from them.
+4. The launcher of rank 0 posts the wait and the excluded parts in the run folder
+   (`planner/board.py`), where all views read them.
+
+`slow_parts.py` makes the same moves from the speeds that `training/pace.py` measures.
+
+In `cluster/launcher`, `lost_paths.py` turns the errors of a lost mount into an outage, and
+`shortages.py` has the agent give memory back. `agent/disk_space.py` decides when checkpoints make
+room.
+
+The lease only provides liveness. Safety comes from the put-if-absent commit log. Launchers keep
+their own membership on a `TCPStore`, because TorchElastic's rendezvous reorders nodes and dies with
+its host. One of them is the leader (docs/clusters.md#the-leader), and need not be on the
+coordinator's node. `cluster/leader/election.py` chooses it and `cluster/leader/membership.py` makes
+its decisions, with `admission.py`, `seating.py`, `resizing.py` and `node_testing.py`. None of them
+reads a clock, so tests run them on a virtual one. `cluster/leader/mailbox.py` has the store's keys.
+In a large job, a launcher reads only its own entry there, and a few *deputies* read all members.
 """

@@ -124,6 +124,7 @@ class WorkerPool:
         self.is_started = self.is_forked = self.has_unkillable = False
         self._clock = clock
         self._say = say
+        self._slow_imports: list[str] = []
         self._no_run = NoRunWarning(self.links, clock, say)
         self._events = Events(setup.config, setup.python, clock)
         self._exported: dict[str, str] = {}
@@ -172,6 +173,8 @@ class WorkerPool:
         self._envs = {
             local: self._variables(assignment, local) for local in range(len(assignment.ranks))
         }
+        while self._slow_imports:  # a healthy job has no use for these lines
+            self._say(self._slow_imports.pop(0))
         self._events.assigned(assignment)
         self._no_run.started()
         self.logs = Logs(self.setup.config, assignment.ranks, self._envs, self._events.timer)
@@ -334,7 +337,7 @@ class WorkerPool:
         if server is None or not self.is_forked:
             return
         if may_import:
-            server.learn(self._argv(0), tuple(self._envs[0]), self._say)
+            server.learn(self._argv(0), tuple(self._envs[0]), self._slow_imports.append)
         server.stand_by(
             len(self.processes),
             self.environments(self.assignment) if self.setup.holds_context else [],

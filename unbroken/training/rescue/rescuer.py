@@ -308,8 +308,8 @@ class _RescueClient:
     def _tell_refusal(self) -> None:
         if not self._has_told and self._connections.exchange.rank == 0:
             logger.info(
-                f"Step {self._recorded.step} cannot be rescued, so a failure goes back to the "
-                f"newest snapshot: {self._refusal}"
+                "A failure will repeat the steps since the newest snapshot, as seen at step "
+                f"{self._recorded.step}: {self._refusal}"
             )
         self._has_told = True
 

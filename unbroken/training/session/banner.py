@@ -57,7 +57,7 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         logger.warning(
             f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, "
             f"which is too little for all snapshots. {NUM_SLOTS - memory.slots_on_disk} of "
-            f"{NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk "
+            f"{NUM_SLOTS} stay in memory, and {size(memory.disk_bytes)} are staged on disk "
             f"in {slot_directory(local, memory.disk_bytes)}. This is slower. To avoid it, raise "
             "the job's memory limit"
         )
@@ -71,8 +71,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         return
     if memory.num_slots < MAX_SLOTS and context.config.snapshot_every != "off" and not is_explained:
         logger.info(
-            "A node has no memory for a third snapshot slot. A failure while a checkpoint is "
-            "written may go back to it."
+            "Host memory is short, so a node keeps two snapshots instead of three. A failure "
+            "during a checkpoint may then repeat more steps."
         )
     is_restart = (
         bool(attempt())

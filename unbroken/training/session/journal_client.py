@@ -169,7 +169,7 @@ class JournalClient:
                 self._link.send(Journal(generation=self._plan.generation, records=part))
         except AgentLost as error:
             warnings.warn(
-                f"{error}; training continues, another agent is started at the next boundary",
+                f"{error}; training continues, another agent is started after this step",
                 SaveWarning,
                 stacklevel=3,
             )

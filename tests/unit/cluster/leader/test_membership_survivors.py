@@ -91,7 +91,7 @@ def test_one_node_that_cannot_stay_restarts_all_and_counts_once():
     state = job.run(3)
     assert (
         state.lost == ()
-        and "restart 1 of" in state.reason
+        and "restarting" in state.reason
         and starts(job) == {"a": 2, "b": 2, "c": 2, "d": 0}
     )
 

@@ -468,7 +468,7 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
     one.reattach = reattach
     one.step()
     one.agent.hang_up()
-    with pytest.warns(SaveWarning, match="another agent is started at the next boundary"):
+    with pytest.warns(SaveWarning, match="another agent is started after this step"):
         one.step()
     assert one.checkpointer.flags(False).agent_lost
     one.checkpointer.boundary(LOST, last=False)

@@ -159,7 +159,7 @@ def test_I9_without_an_agent_there_is_one_warning_and_training_goes_on(ends: End
     journal = JournalClient(ends[0], plan(), 0, 1)
     ends[1].close()
     with pytest.warns(
-        SaveWarning, match="gone.*another agent is started at the next boundary"
+        SaveWarning, match="gone.*another agent is started after this step"
     ) as caught:
         journal.step(1, 0, applied(1), 1.0)
     assert len(caught) == 1

@@ -264,7 +264,7 @@ def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(
     announce(made, Generation(plan), plan_memory(MEMORY.ranks, 1 << 20))
     err = capsys.readouterr().err
     assert "needs up to 4.0 MiB on disk" in err
-    assert "0 of 2 slots stay in memory, and 2.1 MiB are staged on disk" in err
+    assert "0 of 2 stay in memory, and 2.1 MiB are staged on disk" in err
     assert "unbroken: disk of the run: this does not fit: free space" in err
 
 
