@@ -101,6 +101,9 @@ bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent 
 bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3, against torchrun. 20 minutes.
 	$(call record,random_kills,random_kills --layouts zero3 --span 8)
 
+bench-verl: $(STAMP) ## What attaching and a kill cost verl. Needs root and `make stacks STACKS=verl`.
+	$(call record,verl_cost)
+
 bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a real set-up, with and without hot standbys. Downloads a 270 MB model.
 	$(call record,real_restart)
 

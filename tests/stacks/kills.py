@@ -100,7 +100,7 @@ def test_torchtitans_own_entry_point(tmp_path, inputs):
         recipes.torchtitan(inputs),
         tmp_path,
         "step:3:1,save:8:0",
-        {"SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"},
+        {"SABOTAGE_AFTER_SNAPSHOT": "1", "UNBROKEN_SNAPSHOT_EVERY": "1"},
     )
     assert job.steps().count(8) == 1, "only the save is repeated"
     assert sorted(path.name for path in job.folder.glob("outputs/checkpoint/*")) == [

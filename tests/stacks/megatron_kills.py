@@ -133,7 +133,11 @@ def test_megatron_is_killed_in_a_step_an_evaluation_and_its_own_save(tmp_path, a
         tmp_path,
         attach=[],
         kills=kills,
-        env={"SABOTAGE_WORKERS": "1", "SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"},
+        env={
+            "SABOTAGE_WORKERS": "1",
+            "SABOTAGE_AFTER_SNAPSHOT": "1",
+            "UNBROKEN_SNAPSHOT_EVERY": "1",
+        },
     )
     kill_when_held(job, last)
     job.finish()
@@ -158,7 +162,7 @@ def test_megatron_is_killed_in_a_step_an_evaluation_and_its_own_save(tmp_path, a
 def test_megatron_restores_the_scripts_closures_globals_callbacks_and_model_attributes(tmp_path):
     recipe = recipes.megatron(PIPELINE, 2, recipes.UNMODIFIED / "pretrain_with_state.py")
     plain = recipe.start(tmp_path / "plain").finish()
-    env = {"SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"}
+    env = {"SABOTAGE_AFTER_SNAPSHOT": "1", "UNBROKEN_SNAPSHOT_EVERY": "1"}
     job = recipe.start(
         tmp_path / "killed", attach=[], kills="forward:4:1,evaluate:5:1", env=env
     ).finish()

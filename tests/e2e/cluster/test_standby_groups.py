@@ -16,44 +16,11 @@ from tests.rigs.host_limits import MemoryGroup
 from tests.rigs.hosts import inner_pid
 from tests.rigs.launched import WARM
 from tests.rigs.nodes import Cluster
+from tests.rigs.paths import SCRIPTS
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.long]
 
-SCRIPT = """
-import datetime, os, sqlite3, sys, time, torch
-import torch.distributed as dist
-from pathlib import Path
-folder, mode = Path(sys.argv[1]), sys.argv[2]
-dist.init_process_group("gloo")
-rank = dist.get_rank()
-log = open(folder / f"log-{rank}.txt", "w")
-print("step,loss", file=log)
-if mode == "tracker":
-    impatient = dist.new_group(timeout=datetime.timedelta(seconds=15))
-    if rank == 0:
-        (folder / f"tracker-{os.getpid()}").touch()
-    dist.barrier(impatient)
-settings = folder / "out" / "config.json"
-if rank == 0:
-    settings.parent.mkdir()
-    settings.write_text("2")
-dist.barrier()
-scale = int(settings.read_text()) if settings.exists() else 1
-if mode == "table":
-    sqlite3.connect(folder / f"{rank}.db").executescript(f"drop table if exists owner; create table owner as select {os.getpid()}")
-torch.manual_seed(0)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(9, 9), torch.nn.Dropout()))
-optimizer = torch.optim.AdamW(model.parameters())
-for step in range(12):
-    loss = model(torch.randn(4, 9) + scale * rank).square().mean()
-    while step in (4, 8) and (folder / f"hold-{step}").exists():
-        time.sleep(0.1)
-    loss.backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    print(step, loss.item(), file=log, flush=True)
-print(os.getpid(), os.nice(0), os.sched_getscheduler(0), file=open(folder / f"last-{rank}", "w"))
-"""  # noqa: E501
+SCRIPT = (SCRIPTS / "unmodified/set_up_with_files.py").read_text()
 
 
 def cluster_in(folder, mode="", **options):
@@ -127,7 +94,7 @@ def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_i
         node = cluster.start(0, *flags(tmp_path), nodes=1)
         # By then the barrier would have timed out.
         standbys = waiting(cluster, [node], 2, "for the other standbys")
-        assert len(list(tmp_path.glob("tracker-*"))) == 1 and "train.py:13" in node.stderr
+        assert len(list(tmp_path.glob("tracker-*"))) == 1 and "train.py:21" in node.stderr
         assert {os.sched_getscheduler(pid) for pid in standbys} == {os.SCHED_BATCH}
         os.kill(*titled([node], "(rank 2)"), signal.SIGKILL)
         (tmp_path / "hold-4").unlink()

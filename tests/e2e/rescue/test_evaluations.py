@@ -71,7 +71,7 @@ def outcome(folder, steps=12):
     ("env", "kills"),
     [
         (RESCUE_ALONE, "evaluate:5:1,evaluate:12:0"),
-        (EVERY_STEP | {"SABOTAGE_PAUSE_S": "1"}, "save:8:0,forward:11:2"),
+        (EVERY_STEP | {"SABOTAGE_AFTER_SNAPSHOT": "1"}, "save:8:0,forward:11:2"),
     ],
     ids=["rescue", "snapshots"],
 )

@@ -5,9 +5,10 @@ SABOTAGE is a list such as "step:5:1,evaluate:8:1,save:12:0" of moments, steps a
 once. The action "hold" in a fourth field waits for a signal instead. Records go to the folder
 SABOTAGE_DIR.
 
-With SABOTAGE_WORKERS, each rank lists its pid and steps. SABOTAGE_PAUSE_S stretches each save and
-each batch of an evaluation. With SABOTAGE_UPDATES, each rank lists its pid and a digest of the
-weights after each update of any optimizer.
+With SABOTAGE_WORKERS, each rank lists its pid and steps. With SABOTAGE_AFTER_SNAPSHOT, a kill in an
+evaluation or a save waits for that step's snapshot. With SABOTAGE_UPDATES, each rank lists its pid
+and a digest of the weights after each update of any optimizer. SABOTAGE_PAUSE_S stretches each save
+and each batch of an evaluation.
 
 For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume
 from its newest checkpoint.
@@ -43,13 +44,14 @@ def reach(moment, step):
         show_worker(step)
     if moment == "step" and rank == "0":
         record("step", step)
-    # A real one outlasts the copy of the early snapshot, and a tiny model's does not.
     if moment in ("evaluate", "save"):
         time.sleep(float(os.environ.get("SABOTAGE_PAUSE_S", "0")))
     for plan in os.environ.get("SABOTAGE", "").split(","):
         fired = os.path.join(os.environ["SABOTAGE_DIR"], plan)
         if plan.split(":")[:3] == [moment, str(step), rank] and not os.path.exists(fired):
             open(fired, "w").close()
+            if moment in ("evaluate", "save") and "SABOTAGE_AFTER_SNAPSHOT" in os.environ:
+                await_snapshot(step)
             if plan.endswith(":hold"):
                 hold()
             else:
@@ -57,6 +59,18 @@ def reach(moment, step):
                 os.kill(os.getpid(), signal.SIGKILL)
     if moment == "step" and "SABOTAGE_STEP_S" in os.environ:
         time.sleep(float(os.environ["SABOTAGE_STEP_S"]))
+
+
+def await_snapshot(step):
+    """A real evaluation or save outlasts the copy of its snapshot, and a tiny model's does not."""
+    from tests.rigs.waiting import wait_until
+    from unbroken.store.logs.lease import read_lease
+
+    def has_snapshot():
+        lease = read_lease(os.path.join(os.environ["SABOTAGE_DIR"], "run"))
+        return lease is not None and (lease.status.get("last_ready") or 0) >= step
+
+    wait_until(has_snapshot, f"the snapshot of step {step}", 300, every_s=0.2)
 
 
 def show_worker(step):

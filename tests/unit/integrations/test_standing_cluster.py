@@ -1,0 +1,61 @@
+"""The parts of a standing Ray cluster's protection that need no Ray."""
+
+import os
+import socket
+
+import msgspec
+
+from unbroken.cluster.launcher.progress import ProgressMonitor
+from unbroken.core.attachment import ATTACHMENT, BOOTSTRAP, Attachment
+from unbroken.core.cgroups import Limits
+from unbroken.core.events import RECOVERY
+from unbroken.core.os import USABLE_MEMORY, available_memory_bytes, short_socket_path
+from unbroken.core.ports import SystemClock
+from unbroken.integrations.ray.standing import Driver, job_variables
+from unbroken.store.logs.lease import WriterLease, own_writer
+from unbroken.worker import link
+
+DRIVER = Driver("launch", pid=4711, attempt=2, error_file="", settings_file="")
+
+
+def relay(links, request):
+    with socket.socket(socket.AF_UNIX) as connection, short_socket_path(links.path) as name:
+        connection.connect(name)
+        connection.sendall(link.line(link.Relayed(DRIVER.pid)) + link.line(request))
+        assert connection.recv(1)
+
+
+def test_workers_get_the_settings_but_no_secret_and_no_pid_of_this_host(monkeypatch):
+    for name in ("KEEP", "VERIFY", "HEALTH_NOTIFY", "DASHBOARD_TOKEN", "LAUNCHER_PID"):
+        monkeypatch.setenv(f"UNBROKEN_{name}", "ours")
+    given = {"PYTHONPATH": "src", "UNBROKEN_VERIFY": "1%"}
+    variables = job_variables(given, Attachment(directory="/$PATH", supervisor=7), DRIVER)
+    assert [name for name, value in variables.items() if value == "ours"] == ["UNBROKEN_KEEP"]
+    assert variables["PYTHONPATH"] == f"{BOOTSTRAP}:src"
+    arrived = msgspec.json.decode(os.path.expandvars(variables[ATTACHMENT]), type=Attachment)
+    assert arrived == Attachment(directory="/$PATH", is_managed=True)
+
+
+def test_stop_signals_for_a_remote_worker_go_to_its_driver(links):
+    relay(links, link.Joined("trainer", is_managed=True))
+    assert links.members == [(DRIVER.pid, "trainer")] and links.relays == {os.getpid()}
+
+
+def test_the_launcher_follows_a_run_whose_agents_are_elsewhere(links, tmp_path):
+    lease = WriterLease.acquire(str(tmp_path), own_writer(SystemClock()))
+    lease.status = {"generation": 1, "last_applied": 9, "last_committed": 8}
+    lease._renew()
+    relay(links, link.Opened(str(tmp_path), "main", 0, 0))
+    monitor = ProgressMonitor(links)
+    progress = monitor.progress()
+    lease.release()
+    assert (progress.applied, progress.committed) == (9, 8)
+    monitor.note(RECOVERY, {"detect": 1.0}, {"attempt": 1})
+    assert [(note.at, note.facts) for note in links.launch.notes] == [({}, {"attempt": 1})]
+
+
+def test_memory_above_rays_limit_is_not_available(monkeypatch):
+    monkeypatch.setattr("unbroken.core.os.limits", lambda: Limits(1000, memory_free_bytes=200))
+    assert available_memory_bytes() == 200
+    monkeypatch.setenv(USABLE_MEMORY, "0.95")
+    assert available_memory_bytes() == 150
