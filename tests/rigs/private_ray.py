@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import secrets
 import tempfile
 
 import psutil
@@ -78,6 +79,8 @@ class StandingCluster(Network):
             "HOME": str(folder),
             "PATH": f"{programs}:{os.environ['PATH']}:/usr/sbin",
             "GLOO_SOCKET_IFNAME": "eth0",
+            "RAY_AUTH_MODE": "token",
+            "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1",
             **dict.fromkeys(("TMPDIR", "RAY_TMPDIR", "XDG_RUNTIME_DIR"), "/run"),
             **env,
