@@ -17,10 +17,12 @@ TIMEOUT_S = 60.0
 
 def wait_until(condition, what, timeout_s=TIMEOUT_S, *, every_s=0.005):
     """Return the first true value of `condition`, or fail with `what` did not happen."""
-    deadline = time.monotonic() + timeout_s
+    began = time.monotonic()
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}"
-        select.select([], [], [], every_s)  # time.sleep is refused in the in-process tier
+        waited_s = time.monotonic() - began
+        assert waited_s < timeout_s, f"not within {timeout_s:g} s: {what}"
+        # A long wait must leave the CPU to the job. time.sleep is refused in the in-process tier.
+        select.select([], [], [], max(every_s, min(0.05, waited_s / 50)))
     return value
 
 

@@ -131,11 +131,17 @@ class Overwriting(_Request, frozen=True):
     is_unseen: bool = False
 
 
+class Disowning(_Request, frozen=True):
+    """The job writes into this folder, but it belongs to a service that outlives a restart."""
+
+    path: str
+
+
 AboutTraining = Starting | Training | TrainingEnded
 AboutFiles = (
     Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Clearing | Overwriting
 )
-Request = Exited | AboutTraining | AboutFiles
+Request = Exited | Disowning | AboutTraining | AboutFiles
 
 
 class Answer(Struct, kw_only=True):

@@ -172,6 +172,10 @@ class Joined(Struct, frozen=True, tag=True):
     is_managed: bool = False
 
 
+class Preparing(Struct, frozen=True, tag=True):
+    """A supported trainer has begun a set-up that may take long."""
+
+
 class Relayed(Struct, frozen=True, tag=True):
     """The next line is the request of a worker on another host, whose driver has this pid."""
 
@@ -255,6 +259,7 @@ Request = (
     | Parked
     | Report
     | Joined
+    | Preparing
     | Relayed
     | Failed
     | Ranked

@@ -143,7 +143,7 @@ def test_a_standing_cluster_outlives_a_node_a_worker_and_a_stop(tmp_path, reques
             psutil.Process(job.process.pid).children()[0].terminate()
             job.finish(128 + signal.SIGTERM)
         assert job.outcome["restarts"] == 1 and job.outcome["committed"] >= 11
-        assert "unbroken: WARNING" not in job.errors
+        assert "unbroken: WARNING" not in job.errors and "is kept as" not in job.errors
         wait_until(lambda: not cluster.leftovers(), "nothing of ours remains")
         cluster.job([*ATTACH, *SCRIPT], "again").finish()
     (after_node, source), (after_worker, _), _ = starts(job.run)[1:]

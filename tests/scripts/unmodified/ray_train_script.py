@@ -25,6 +25,7 @@ def train():
             self.layers = torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(8, 8))
 
         def training_step(self, rows, _):
+            time.sleep(0.5)  # stands for a device
             if self.global_rank == 1:
                 (OUTPUT / str(self.global_step)).write_text(str(os.getpid()))
                 while (HOLD / str(self.global_step)).exists():

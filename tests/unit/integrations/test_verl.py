@@ -59,3 +59,12 @@ def test_the_file_log_loses_only_the_rows_that_come_again(tmp_path):
     with open_after(path, 1) as log:
         log.write(b"next")
     assert path.read_bytes() == b'{"step":0}\n{"step":1}\nnext'
+
+
+def test_a_new_step_keeps_only_what_the_last_early_snapshot_needs(tmp_path):
+    batches = KeptBatches(DiskTier(str(tmp_path)))
+    names = [(2, "trained"), (3, "generated"), (3, "trained"), (4, "generated")]
+    for name in names:
+        batches.keep(*name, {"rows": []})
+    batches.discard(last_step=3)
+    assert [name for name in names if batches.read(*name)] == [(3, "trained")]

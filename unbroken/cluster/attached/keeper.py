@@ -66,12 +66,12 @@ class FileKeeper:
 
     Args:
         store: Their folder, below the first run folder.
-        skipped: Our own folders.
+        skipped: The folders that are not the job's. The caller may add more.
     """
 
     def __init__(self, store: str, skipped: set[str], say: Callable[[str], None]) -> None:
         self._store = store
-        self._skipped = {store, *skipped}
+        self._skipped = skipped
         self._say = say
         self._backup: Backup | None = None
         self._lock = contextlib.ExitStack()
@@ -96,7 +96,7 @@ class FileKeeper:
         self.settle(Comparison(is_repeat=False, open_files=in_use))
         self._settle_abandoned()
         self._join_closed(in_use)
-        found = files.find(self._skipped)
+        found = files.find({self._store, *self._skipped})
         for path in in_use:
             found.pop(path, None)
         backup = self._backup = Backup(self._new_folder())
@@ -254,7 +254,7 @@ class FileKeeper:
     def keep_end(self, number: int, step: int, files: JobFiles, since_s: float) -> None:
         """Back up what a training has written, because the code after it may be repeated."""
         self.forget_end(number)
-        found = files.find(self._skipped, since_s)
+        found = files.find({self._store, *self._skipped}, since_s)
         for path in files.logs | files.streams:
             found.pop(path, None)
         name = _end_name(number, step)

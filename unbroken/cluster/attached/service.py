@@ -55,6 +55,7 @@ class AttachedCommand:
     ) -> None:
         self._directory = attachment.directory
         self._scratch = os.path.realpath(scratch)
+        self._skipped = {self._scratch}
         self._clock = clock
         self._say = say
         self._launched_s = unix_time(clock)
@@ -150,7 +151,7 @@ class AttachedCommand:
     @functools.cached_property
     def _keeper(self) -> FileKeeper:
         """Use it only once a run exists."""
-        return FileKeeper(self._store, {self._scratch}, self._say)
+        return FileKeeper(self._store, self._skipped, self._say)
 
     def _try_files(self, pid: int, request: messages.Request) -> Answer | None:
         try:
@@ -184,6 +185,8 @@ class AttachedCommand:
                 self._keeper.put_back_log(request.path)
             case messages.Clearing() if self._runs.notes():
                 self._keeper.remove_new(request.path)
+            case messages.Disowning():
+                self._skipped.add(os.path.realpath(request.path))
             case messages.Overwriting():
                 self._overwriting(request)
         return None
@@ -317,7 +320,7 @@ class AttachedCommand:
         if not alone:
             pids += tuple(descendants(os.getpid()))
         runs = [os.path.realpath(self._runs.directory_of(one)) for one in self._runs.notes()]
-        ours = tuple(folder + os.sep for folder in (self._scratch, runtime_directory(), *runs))
+        ours = tuple(folder + os.sep for folder in (*self._skipped, runtime_directory(), *runs))
         return {
             path
             for path in open_for_writing(pids) - self._inherited

@@ -46,6 +46,7 @@ class Attempt:
     free_shares: dict[int, float | None] = field(default_factory=dict)
     fits: link.Fits | None = None
     has_driver: bool = False
+    has_trainer: bool = False
 
 
 class WorkerLinks:
@@ -193,6 +194,8 @@ class WorkerLinks:
                 self.hang_timeout_s = max(self.hang_timeout_s, request.hang_timeout or 0.0)
             case link.Sampled(evidence):
                 self.samples[pid] = evidence
+            case link.Preparing():
+                self.attempt.has_trainer = True
             case link.Stepped():
                 self.attempt.has_stepped = True
             case link.Paced(rank, pace):

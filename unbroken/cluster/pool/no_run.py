@@ -41,5 +41,6 @@ class NoRunWarning:
             return
         self._due_s = math.inf
         has_launcher = any(role == "launcher" for _, role in self._links.members)
-        if attachment_in_force() is not None and not self._links.launch.runs and not has_launcher:
+        is_protected = self._links.launch.runs or self._links.attempt.has_trainer or has_launcher
+        if attachment_in_force() is not None and not is_protected:
             self._say(WARNING)

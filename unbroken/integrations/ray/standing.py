@@ -20,6 +20,7 @@ from unbroken.core.ports import environment, whole_environment
 from unbroken.core.settings import FILE_VARIABLE, PREFIX, find_file
 from unbroken.worker.attach import trainings
 from unbroken.worker.attach.placeholder import announce_training
+from unbroken.worker.attached_link import Disowning, ask
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ def patch_worker(module: ModuleType) -> None:
             connect(node, *args, **kwargs)
             return
         announce_training()
+        ask(attachment.link, Disowning(node.get_logs_dir_path()))
         if node.head:  # this process has started Ray
             connect(node, *args, **kwargs)
             return

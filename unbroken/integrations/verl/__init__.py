@@ -17,7 +17,8 @@ from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment
 from unbroken.core.restart_policy import OUTAGE_S
-from unbroken.worker.link import ATTEMPT_VARIABLE
+from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.link import ATTEMPT_VARIABLE, Preparing, tell
 
 RETRY_S = 5.0
 
@@ -45,7 +46,11 @@ def patch_resources(module: ModuleType) -> None:
 
     @functools.wraps(check)
     def patient_check(pools: Any) -> None:
-        is_restart = attachment_in_force() is not None and environment(ATTEMPT_VARIABLE, "0") != "0"
+        if nearest_training() is None:
+            check(pools)
+            return
+        tell(Preparing())
+        is_restart = environment(ATTEMPT_VARIABLE, "0") != "0"
         for number in range(int(OUTAGE_S / RETRY_S) if is_restart else 0):
             try:
                 check(pools)

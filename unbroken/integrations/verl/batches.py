@@ -54,11 +54,15 @@ class KeptBatches:
                     return dict(packing.decode(data))
         return None
 
-    def discard(self, prefix: str = FOLDER) -> None:
-        """Remove all batches, or those whose path begins with `prefix`."""
+    def discard(self, prefix: str = FOLDER, *, last_step: int = 0) -> None:
+        """Remove all batches, or those whose path begins with `prefix`.
+
+        The trained batch of `last_step` stays, because a peer may have only its early snapshot.
+        """
         with contextlib.suppress(OSError, UnbrokenError):
             for path in self._paths(prefix):
-                self._tier.delete(path)
+                if not path.startswith(_name(last_step, "trained")):
+                    self._tier.delete(path)
 
     def _paths(self, prefix: str) -> list[str]:
         return [path for path in self._tier.list(FOLDER) if path.startswith(prefix)]

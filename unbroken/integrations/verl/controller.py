@@ -88,7 +88,7 @@ class Controller:
         self._position_loader(saved["loader"])
         if saved["kl"] is not None:
             trainer.kl_ctrl_in_reward.value = saved["kl"]
-        rollout = None if is_early else self._batches.read(saved["step"] + 1, "generated")
+        rollout = self._batches.read(saved["step"] + 1, "generated")
         # The user may have changed the reward for a new launch.
         if rollout is not None and rollout["launch"] == launch_id():
             self._rollout = rollout
@@ -134,7 +134,7 @@ class Controller:
             return self._trained_batch(metrics, times)
         self._on_workers(worker.call, WorkerAdapter.step_begins, self._state(number - 1))
         # A kept rollout is used only once, because it may be what makes the update fail.
-        self._batches.discard()
+        self._batches.discard(last_step=number - 1)
         self._first_prompts = ""
 
         batch = step(metrics, times)
