@@ -120,7 +120,13 @@ class StandingCluster(Network):
     def lose(self, node):
         self.power_off(self.nodes.pop(node.name))
 
-    def leftovers(self):
+    def wait_until_clean(self):
+        try:
+            wait_until(lambda: not self._leftovers(), "nothing of ours remains", every_s=1)
+        finally:
+            print(self._leftovers())
+
+    def _leftovers(self):
         """Return our processes and private folders on all hosts."""
         look = "pgrep -af '[u]nbroken[.: ]|ray::[G]ateway|ray::[N]odeKeeper'; ls -d /run/*-run-*"
         hosts = [self.head, *self.nodes.values()]

@@ -19,7 +19,6 @@ import unbroken
 from tests.rigs.attached import UNMODIFIED
 from tests.rigs.forked_ranks import starts
 from tests.rigs.private_ray import ATTACH, RAY_CLI, StandingCluster, processes_of, ray_job
-from tests.rigs.waiting import wait_until
 from tests.stacks.recipes import ENVIRONMENTS
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(3600)]
@@ -208,7 +207,8 @@ def test_a_submitted_job_outlives_a_lost_node_and_a_stop(inputs):
     hold(folder, "update-3", "rollout-6")
     command = [*ATTACH, *command_of("grpo", "trainer.nnodes=2 trainer.n_gpus_per_node=1")]
     # Ray takes longer than our short limit to notice a node without power.
-    with StandingCluster(folder, VARIABLES | {"UNBROKEN_HANG_TIMEOUT": None}, PROGRAMS) as cluster:
+    env = VARIABLES | {"UNBROKEN_HANG_TIMEOUT": None, "UNBROKEN_LOSE_AT_MOST": "1h"}
+    with StandingCluster(folder, env, PROGRAMS) as cluster:
         cluster.start(["--num-cpus=8"], ["--num-cpus=8", "--num-gpus=1"])
         job = cluster.job([*RAY_CLI, "job", "submit", "--submission-id=first", "--", *command])
         with at_event(job, "update-3"):
@@ -216,8 +216,9 @@ def test_a_submitted_job_outlives_a_lost_node_and_a_stop(inputs):
         with at_event(job, "rollout-6"):
             cluster.job([*RAY_CLI, "job", "stop", "first"], "stop").finish()
             job.finish()
-            wait_until(lambda: not cluster.leftovers(), "nothing of ours remains")
+            cluster.wait_until_clean()
         cluster.job([*RAY_CLI, "job", "submit", "--", *command], "again").finish()
-        wait_until(lambda: not cluster.leftovers(), "nothing of ours remains")
+        cluster.wait_until_clean()
     assert [step for step, _ in starts(job.run)] == [0, 2, 5]
+    assert re.search(r"has died in step 3: its node node. is lost", job.output)
     check(folder, plain_results(inputs, "grpo"), ["update-3", "rollout-6"])

@@ -19,7 +19,6 @@ from tests.rigs.attached import UNMODIFIED
 from tests.rigs.forked_ranks import starts
 from tests.rigs.hosts import UNSHARE, require
 from tests.rigs.private_ray import ATTACH, StandingCluster, ray_job
-from tests.rigs.waiting import wait_until
 from tests.rigs.warm import CHECKOUT
 
 pytestmark = pytest.mark.long
@@ -141,10 +140,10 @@ def test_a_standing_cluster_outlives_a_node_a_worker_and_a_stop(tmp_path, reques
             cluster.node_of(1).processes()[pid].kill()
         with held_after(job, 12):
             psutil.Process(job.process.pid).children()[0].terminate()
-            job.finish(128 + signal.SIGTERM)
+            job.finish()
         assert job.outcome["restarts"] == 1 and job.outcome["committed"] >= 11
         assert "unbroken: WARNING" not in job.errors and "is kept as" not in job.errors
-        wait_until(lambda: not cluster.leftovers(), "nothing of ours remains")
+        cluster.wait_until_clean()
         cluster.job([*ATTACH, *SCRIPT], "again").finish()
     (after_node, source), (after_worker, _), _ = starts(job.run)[1:]
     assert source == "memory" and after_node >= 3 and after_worker >= 7

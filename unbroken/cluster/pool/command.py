@@ -336,6 +336,7 @@ class CommandPool(WorkerPool):
             self._end_held()
             return
         is_wrapper = bool(self._known) and self.processes[0].pid not in self._known
+        is_wrapper |= self.links.attempt.has_driver
         if is_wrapper and self._is_in_grace and self.codes.get(0) != -signal.SIGKILL:
             self.codes[0] = 0  # the signal has ended the wrapper, and the members have left in time
         super().stop()

@@ -130,7 +130,11 @@ class Gateway:
             SystemClock().sleep(LOOK_S)
         # The other agents must stay until they have written their shares.
         self._ask_all("end_coordinators", is_final=True)
+        # A launcher waits for this process, unless it is killed, as by `ray job stop` after 3 s.
+        was_awaited = bool(self._keepers)
         self._close(list(self._keepers))
+        if was_awaited and not is_alive(self._launcher):
+            shutil.rmtree(os.path.dirname(self._path), ignore_errors=True)
         ray.kill(self._handle)
 
     def _ask_all(self, method: str, **kwargs: Any) -> dict[str, Any]:

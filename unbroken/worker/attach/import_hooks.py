@@ -57,7 +57,7 @@ The launcher reads them from the entry points, which is too slow for here.
 PROGRAMS = ("torch.distributed.run", "deepspeed.launcher.launch")
 """Modules that are also started with `python -m`, which would run a second, unpatched copy."""
 
-_NEEDED = (".trainer", ".training", ".run", ".launch", ".runner")
+_NEEDED = (".trainer", ".trainer_base", ".training", ".run", ".launch", ".runner")
 
 _plugins: dict[str, list[str]] = {}
 
