@@ -176,7 +176,7 @@ def _wait(history: Sequence[Failure], options: Options) -> Verdict | None:
         return Verdict(
             "stop",
             f"the outage has lasted for {lasted_s:.0f} s, which is the limit "
-            f"(UNBROKEN_OUTAGE_TIMEOUT_S): {last.what}",
+            f"(outage_timeout_s): {last.what}",
         )
     pause_s = (
         min(max(1.0, PAUSE_SHARE * lasted_s), MAX_PAUSE_S, limit_s - lasted_s)

@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.bad_steps import SKIPPABLE
-from unbroken.core.failures import HANGS, CauseKind, Failure
+from unbroken.core.failures import HANGS, OUTAGES, CauseKind, Failure, describe
+from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.diagnosis.error_rules import LOCKED_MEMORY, NO_SPACE, SHARED_MEMORY
 
 Record = TypeVar("Record")
@@ -232,6 +233,20 @@ class Surrender(Struct, frozen=True, kw_only=True):
     def remedy(self) -> str:
         """What to do before the job is started again."""
         return self.cause.remedy if self.cause else ""
+
+
+def restart_line(reason: str, failure: Failure, *, is_first: bool) -> str:
+    """Turn the reason for a restart into the line of the log.
+
+    The first hang or outage of its kind has the remedy too, because the user can act meanwhile.
+    """
+    if failure.kind in HANGS:  # the watchdog's exit code is not the job's
+        diagnosis = failure.error.removeprefix(f"{describe(HANG_EXIT_CODE)}: ")
+        if diagnosis != failure.error:
+            reason = reason.replace(failure.what, diagnosis)
+    if not is_first or failure.kind not in (*HANGS, *OUTAGES):
+        return reason
+    return f"{reason}. {Cause.of(failure, '').remedy}"
 
 
 def parse(facts: Any, kind: type[Record]) -> Record | None:

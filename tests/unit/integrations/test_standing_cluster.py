@@ -11,7 +11,8 @@ from unbroken.core.cgroups import Limits
 from unbroken.core.events import RECOVERY
 from unbroken.core.os import USABLE_MEMORY, available_memory_bytes, short_socket_path
 from unbroken.core.ports import SystemClock
-from unbroken.integrations.ray.standing import Driver, job_variables
+from unbroken.integrations.ray.driver import Driver
+from unbroken.integrations.ray.standing import job_variables
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.worker import link
 

@@ -54,11 +54,11 @@ class Announcer:
         self._posted = Posted(time_s=0.0, waiting=None)
         self._over: Waiting | None = None  # the leader does not learn when an outage has ended
 
-    def say_once(self, text: str) -> None:
-        """Print a line, unless it has been printed in this round."""
-        if text and text not in self._said:
+    def say_once(self, text: str, *, about: str = "") -> None:
+        """Print a line, unless this round has had it, or the line that it is `about`."""
+        if text and (about or text) not in self._said:
             self._say(text)
-            self._said.add(text)
+            self._said.add(about or text)
 
     def begin_round(self) -> None:
         """Allow all lines again."""

@@ -13,6 +13,7 @@ from unbroken.cluster.leader.membership import remembered
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.failures import Failure
 from unbroken.core.pace import Pace
+from unbroken.diagnosis.causes import restart_line
 
 
 class LeaderContact:
@@ -85,9 +86,12 @@ class LeaderContact:
         # (I20).
         known = (*self.history[-1:], self._rounds.job.failure)
         if job.failure is not None and job.failure not in known and node.round >= 0:
+            is_first = all(earlier.kind != job.failure.kind for earlier in self.history)
             self.history = remembered(self.history, job.failure)
             if job.phase != "ended":
-                self._say_once(job.reason)
+                self._say_once(
+                    restart_line(job.reason, job.failure, is_first=is_first), about=job.reason
+                )
 
     def publish_progress(self, end_signal: signal.Signals | None) -> None:
         """Tell the leader of a stop signal, and of the run's folder and the sizes that fit once

@@ -27,7 +27,7 @@ from unbroken.core.os import is_alive, pidfd, short_socket_path, wait_any
 from unbroken.core.ports import SystemClock
 from unbroken.core.runtime import scratch_directory
 from unbroken.integrations.ray.actors import on_node, own_node
-from unbroken.integrations.ray.standing import Driver
+from unbroken.integrations.ray.driver import Driver
 from unbroken.worker import attached_link, link
 from unbroken.worker.exits import store_error
 

@@ -18,6 +18,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment, whole_environment
 from unbroken.core.settings import FILE_VARIABLE, PREFIX, find_file
+from unbroken.integrations.ray.driver import DRIVER, Driver
 from unbroken.worker.attach import trainings
 from unbroken.worker.attach.placeholder import announce_training
 from unbroken.worker.attached_link import Disowning, ask
@@ -25,9 +26,6 @@ from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
 if TYPE_CHECKING:
     from unbroken.integrations.ray.relay import NodeLink
-
-DRIVER = "RAY_UNBROKEN_DRIVER"
-"""Has the `Driver`, in the workers of a standing cluster."""
 
 _PIDS = ("UNBROKEN_LAUNCHER_PID", "UNBROKEN_KEEPER_PID")
 _OF_THIS_HOST = (*_PIDS, LAUNCH_FILE, NODE_NAME_VARIABLE, FILE_VARIABLE)
@@ -38,20 +36,6 @@ LOCAL_FOLDER = (
     "WARNING: {directory} is in Ray's copy of the working directory, which other nodes do not see "
     "and Ray removes later. Give --attach a folder on a shared file system, or a bucket"
 )
-
-
-class Driver(Struct, frozen=True):
-    """One start of the program that has called `ray.init`. `launch` names its gateway."""
-
-    launch: str
-    pid: int
-    attempt: int
-    error_file: str
-    settings_file: str
-
-    def round(self, num_moves: int) -> str:
-        """Return the value of `ROUND_VARIABLE`, after rank 0 has changed its node so often."""
-        return f"{self.launch}/{num_moves:09d}/{self.attempt:09d}"
 
 
 def patch_worker(module: ModuleType) -> None:

@@ -25,7 +25,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.integrations.existing_run import ExistingRun
-from unbroken.integrations.ray.standing import DRIVER
+from unbroken.integrations.ray.driver import DRIVER
 from unbroken.integrations.verl import own_files, queue, worker
 from unbroken.integrations.verl.batches import KeptBatches, Stage
 from unbroken.integrations.verl.watch import PHASES, Watch

@@ -41,8 +41,8 @@ MIN_OVERHEAD_S = 10.0
 """A shorter time says little about our share of it."""
 
 NOT_CHECKED = (
-    "No step is computed again, so state outside the script's Python objects is not checked. "
-    "`unbroken check` tests it."
+    "No step was lost, so none could be compared with its first attempt. `unbroken check` tests "
+    "whether this script resumes exactly."
 )
 
 

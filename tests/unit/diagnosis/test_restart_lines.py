@@ -1,0 +1,23 @@
+"""The log of a restart says what to do, if the restart alone may not be enough."""
+
+from unbroken.core.failures import Failure
+from unbroken.diagnosis.causes import restart_line
+
+
+def line(error, kind, *, is_first=True):
+    failure = Failure(at_s=0, codes=((1, 1),), rank=1, error=error, kind=kind)
+    return restart_line(f"{failure.what}; restarting", failure, is_first=is_first)
+
+
+def test_a_kill_needs_no_advice():
+    assert line("SIGKILL", "unknown") == "rank 1 ended with SIGKILL; restarting"
+
+
+def test_a_hang_has_its_remedy_and_not_the_watchdogs_exit_code():
+    text = line("exit code 43: hang: Rank 1 is stuck", "hang")
+    assert text.startswith("hang: Rank 1 is stuck; restarting") and "UNBROKEN_HANG_TIMEOUT" in text
+
+
+def test_a_full_disk_asks_for_space_once_while_the_job_waits():
+    assert "free space there" in line("No space left on device", "storage")
+    assert "free space there" not in line("No space left on device", "storage", is_first=False)

@@ -1,0 +1,22 @@
+"""What the workers of a standing cluster know of their driver."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+DRIVER = "RAY_UNBROKEN_DRIVER"
+"""Has the `Driver`, in the workers of a standing cluster."""
+
+
+class Driver(Struct, frozen=True):
+    """One start of the program that has called `ray.init`. `launch` names its gateway."""
+
+    launch: str
+    pid: int
+    attempt: int
+    error_file: str
+    settings_file: str
+
+    def round(self, num_moves: int) -> str:
+        """Return the value of `ROUND_VARIABLE`, after rank 0 has changed its node so often."""
+        return f"{self.launch}/{num_moves:09d}/{self.attempt:09d}"
