@@ -105,7 +105,7 @@ bench-verl: $(STAMP) ## What attaching and a kill cost verl. Needs root and `mak
 	$(call record,verl_cost)
 
 bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a real set-up, with and without hot standbys. Downloads a 270 MB model.
-	$(call record,real_restart real_restart --arms hot default early_wait --kills 3)
+	$(call record,real_restart,real_restart --arms hot default early_wait --kills 3)
 
 bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
 	$(call record,lost_time)

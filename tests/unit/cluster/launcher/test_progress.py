@@ -32,7 +32,7 @@ from unbroken.core.messages import (
 from unbroken.core.os import wait_any
 from unbroken.training.recovery.attempts import tell_launcher
 
-NO_RUN = SimpleNamespace(run=None)
+NO_RUN = SimpleNamespace(run=None, is_run_remote=False)
 COMMITTED = Committed(step=5, generation=0, state_root="00", seconds=0.1)
 
 
