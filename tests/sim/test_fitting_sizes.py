@@ -23,6 +23,7 @@ def world_sizes(job):
     return [int(worker.env["WORLD_SIZE"]) for worker in job.workers if worker.rank == 0]
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("lost", "ab", ids=["the leader", "another node"])
 @pytest.mark.parametrize(
     ("nodes", "fits", "smaller"),

@@ -69,6 +69,7 @@ def test_slots_move_to_disk_before_the_memory_has_run_out(directory, monkeypatch
     assert commits(directory)[-1].step == 5
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("free_bytes", "kept"), [(1 << 30, [1, 3, 4, 5]), (1, [1, 5])])
 def test_a_short_disk_keeps_only_the_newest_checkpoint_and_milestones(
     directory, monkeypatch, free_bytes, kept

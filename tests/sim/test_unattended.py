@@ -80,6 +80,7 @@ def test_a_restart_that_hangs_is_shown_and_then_repeated(tmp_path, cpu_s, flags,
     assert job.launchers["a"].launcher.history[-1].line == "train.py:7"
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     "why", [{"is_working": True}, {"hang_timeout": None}, {"hang_timeout": 300.0}], ids=str
 )
@@ -121,6 +122,7 @@ def test_a_restart_that_spins_while_it_connects_is_repeated(tmp_path, cpu_s):
     assert history(job) == [("unknown", 0), ("hang", -1)]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("functions", "starts_s"),
     [([*CONNECTING[:3], DistributedDataParallel.__init__], [0, 200]), (CONNECTING, [120, 200])],

@@ -276,6 +276,7 @@ def test_the_types_of_pieces_on_the_page_are_those_of_the_code() -> None:
     assert {word for word in page if word.startswith("py:")} <= known
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("golden", GOLDENS, ids=lambda path: path.parent.name)
 def test_a_reader_written_from_the_page_reads_the_golden_run(golden: Path) -> None:
     folder = Folder(golden)

@@ -144,7 +144,6 @@ def test_I13_standbys_of_a_sharded_model_load_no_whole_tensors(tmp_path):
     assert_same(tmp_path / "job", tmp_path / "whole")
 
 
-@pytest.mark.real
 def test_I13_the_standby_and_the_agent_of_a_spare_replace_a_node(tmp_path, whole):  # noqa: F811
     with job(
         tmp_path, fault("stop", 1, 7, 0), fault("stop", 0, 12, 1), workers=1, loopback=True

@@ -77,6 +77,7 @@ class Loading(noisy_loaders.Loading):
         return Augmented(self.samples)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("workers", WORKERS)
 @pytest.mark.parametrize("driver", ["follow", "accelerate", "hugging_face", "lightning"])
 def test_a_trainer_or_an_own_loop_gets_the_plain_scripts_samples(directory, driver, workers):

@@ -65,7 +65,6 @@ RESCUED = {("trainer", "zero3 lora"), ("follow", "zero2"), ("accelerate", "zero3
 """These also fail with an exception, after which each rank gives its own shards."""
 
 
-@pytest.mark.real("follow-zero3")
 @pytest.mark.parametrize(
     ("loop", "setup"),
     [

@@ -69,7 +69,6 @@ def job(tmp_path: Path) -> Iterator[Callable[..., list[str]]]:
         keeper.wait()
 
 
-@pytest.mark.real("unbroken run")
 @pytest.mark.parametrize("launcher", ["unbroken run", "torch.distributed.run"])
 def test_I13_a_launcher_resumes_three_ranks_from_memory(
     tmp_path: Path, reference, launcher: str

@@ -140,7 +140,7 @@ with unbroken.Store("torch") as store:
 """  # noqa: E501
 
 
-@pytest.mark.real
+@pytest.mark.long
 def test_the_launcher_restarts_a_jax_script_and_torch_reads_its_checkpoint(tmp_path):
     import torch
 

@@ -23,7 +23,6 @@ def jobs() -> Iterator[Jobs]:
     found.close()
 
 
-@pytest.mark.real
 def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_however_it_saves(
     jobs: Jobs, tmp_path: Path
 ) -> None:

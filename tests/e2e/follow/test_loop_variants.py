@@ -107,6 +107,7 @@ LONG = [
 ]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     "habits", [*QUICK, *(pytest.param(habits, marks=pytest.mark.long) for habits in LONG)]
 )

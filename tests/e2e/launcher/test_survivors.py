@@ -221,7 +221,6 @@ def test_same_step_three_times_stops_the_job_also_when_ranks_are_replaced(tmp_pa
     assert "step 13 failed 3 times with the same error" in job.stderr
 
 
-@pytest.mark.real("3-1")
 @pytest.mark.parametrize(
     ("ranks", "seed"),
     [(ranks, seed) for ranks in (3, 4) for seed in range(1, 11)] if CAMPAIGN else [(3, 1), (4, 2)],

@@ -344,7 +344,7 @@ run._stepper._repeat()
 """  # noqa: E501
 
 
-@pytest.mark.real("reweight-plain-3-units0")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("compensation", "mode", "ranks", "units"),
     [

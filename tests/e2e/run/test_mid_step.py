@@ -83,6 +83,7 @@ def test_I13_a_run_closed_inside_a_step_goes_on_as_if_the_step_had_never_begun(
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("own", [True, False], ids=["Batches", "stateful"])
 def test_I8_a_step_repeated_in_place_draws_the_same_numbers_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: bool

@@ -33,7 +33,6 @@ def roots(folder, ranks, cases):
     }
 
 
-@pytest.mark.real
 def test_I13_I14_three_ranks_serve_any_units_and_an_older_run_keeps_its_bits(tmp_path):
     # One step, from before round-robin units and the integer norm.
     shutil.copytree(ROOT / "tests/golden/fsdp", tmp_path / "older")

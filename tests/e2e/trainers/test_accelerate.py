@@ -41,7 +41,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.real
+@pytest.mark.long
 @pytest.mark.defaults
 def test_I13_a_killed_loop_ends_in_the_same_bits(folder: Path) -> None:
     certificate = unbroken.open(folder / "hit").certify(folder / "whole")

@@ -116,6 +116,7 @@ def test_so_it_does_with_its_options(directory, planned, options):
     check(hugging_face, directory, Loading(), planned, **options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loading", LOADINGS)
 def test_lightning_repeats_a_validation_inside_an_epoch_at_its_end_and_after_the_last_step(
     directory, loading
@@ -155,6 +156,7 @@ def test_so_does_lightning_with_its_options(directory, loading, planned, options
     check(lightning, directory, loading, planned, **options)
 
 
+@pytest.mark.long
 def test_what_a_repeated_evaluation_does_to_the_data_lasts(directory):
     class Masks:
         """Collates for training and for evaluation, with one generator."""
@@ -182,6 +184,7 @@ def test_what_a_repeated_evaluation_does_to_the_data_lasts(directory):
     )
 
 
+@pytest.mark.long
 def test_the_metrics_the_best_checkpoint_and_the_certificate_are_those_of_a_run_without_failures(
     directory, tmp_path
 ):

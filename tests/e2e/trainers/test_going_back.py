@@ -46,6 +46,7 @@ def launch(directory, tmp_path):
     return run
 
 
+@pytest.mark.long
 def test_the_trainer_goes_back_once_and_the_commands_follow(launch, directory, tmp_path):
     launch()
     changed = {"max_grad_norm": 0.01, "data_seed": 5}
@@ -190,6 +191,7 @@ def test_megatrons_tracker_counts_only_if_it_was_written_after_a_later_checkpoin
     assert named == ((str(tmp_path / "iter_0000004"), 4, True, True) if is_edited else None)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("trainer", ["hugging_face", "lightning"])
 def test_a_checkpoint_whose_path_the_script_computes_is_not_hidden(tmp_path, trainer):
     job = RecordedJob(tmp_path)

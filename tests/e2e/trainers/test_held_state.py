@@ -28,7 +28,7 @@ def held_pointers(directory):
     return [one for one in unbroken.open(directory).variables() if "/held/" in str(one)]
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("kind", scripts.SAVED[1:])
 @pytest.mark.parametrize("driver", scripts.DRIVERS)
 def test_I24_a_restart_continues_with_all_that_has_changed(directory, driver, kind, capfd):

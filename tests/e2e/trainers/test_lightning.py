@@ -37,7 +37,7 @@ STEPS = 18
 """Updates of three passes over 22 samples, two at a time, two batches to an update."""
 
 
-@pytest.mark.real
+@pytest.mark.long
 @pytest.mark.defaults
 def test_I13_the_example_killed_three_times_on_two_ranks_ends_in_the_same_bits(
     tmp_path: Path,

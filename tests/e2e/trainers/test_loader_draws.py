@@ -33,6 +33,7 @@ pytestmark = pytest.mark.filterwarnings(
 )
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning, scripts.accelerate])
 def test_I19_augmentation_draws_as_in_the_plain_script(driver, directory):
     assert after_failures(driver, directory, Loading(), [7]) == driver(None, Loading())

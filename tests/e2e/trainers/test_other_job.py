@@ -36,7 +36,7 @@ def unseeded():
     return Net()
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("is_finished", [True, False])
 @pytest.mark.parametrize(
     ("change", "named"),

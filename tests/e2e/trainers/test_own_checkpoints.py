@@ -18,7 +18,7 @@ from unbroken.integrations.huggingface import UnbrokenCallback
 pytestmark = pytest.mark.filterwarnings(scripts.SLOW_DISK)
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.long
 @pytest.mark.parametrize("names_folder", [True, False])
 def test_the_trainers_torn_checkpoint_is_not_read_once_the_run_exists(
     names_folder, directory, tmp_path

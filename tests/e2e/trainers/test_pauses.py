@@ -37,6 +37,7 @@ def ending(directory):
     return certificate.final_step, certificate.finished
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("step", [3, pytest.param(6, marks=pytest.mark.long)])
 @pytest.mark.parametrize("driver", [hugging_face, lightning])
 def test_I25_a_pause_holds_in_a_restart_and_the_next_launch_ends_in_the_plain_bits(
@@ -52,6 +53,7 @@ def test_I25_a_pause_holds_in_a_restart_and_the_next_launch_ends_in_the_plain_bi
     assert ending(directory) == (8, True)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("driver", [hugging_face, lightning])
 def test_early_stopping_is_a_finish(directory, driver):
     for _ in range(2):

@@ -57,6 +57,7 @@ class Keeper(scripts.Keeper):
         self.everything.advance()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "driver",
     [follow, *(pytest.param(driver, marks=pytest.mark.long) for driver in scripts.DRIVERS)],

@@ -142,6 +142,7 @@ class ListsEpochs(Callback):
         self.epochs = state_dict["epochs"]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("net", "sampler", "workers"),
     [

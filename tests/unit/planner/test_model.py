@@ -49,7 +49,7 @@ def test_the_binomial_rule() -> None:
     assert [binomial_spares(400, mean, 0.99) for mean in (0, 9.3, 400)] == [0, 17, 400]
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("policy", "recall"), [*((policy, 0) for policy in POLICIES), ("barrier", 0.5)]
 )
@@ -96,6 +96,7 @@ def test_the_baseline_is_as_good_as_llama_3() -> None:
     assert (full.name, full.ettr > 0.9) == ("full", True)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("policy", POLICIES)
 def test_every_simulated_second_is_booked_and_a_seed_repeats(policy: str) -> None:
     scenario = build_scenario(

@@ -53,7 +53,7 @@ def world_of_one() -> Iterator[None]:
     dist.destroy_process_group()
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     "wrap",
     [

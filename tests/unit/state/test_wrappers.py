@@ -236,6 +236,7 @@ def test_dcp_stores_the_values_of_transparent_wrappers_and_names_a_way_for_other
         dcp.save({"a": quantized((3,))}, storage_writer=StorageWriter(tmp_path, step=2))
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("wrap", [transparent, quantized])
 def test_start_from_takes_the_wrapped_weights_of_another_run(tmp_path, wrap):
     def start(name, **options):

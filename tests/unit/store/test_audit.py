@@ -69,7 +69,7 @@ def _manifests(tier: MemoryTier):  # type: ignore[no-untyped-def]
     return [m for commit in repository.visible() for m in repository.manifests(commit)]
 
 
-@pytest.mark.matrix(quick=7)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("path", [path for path, _ in RUN.snapshot()])
 def test_I3_one_changed_byte_anywhere_is_found_and_the_file_named(path: str) -> None:
     raw = RUN.read(path)

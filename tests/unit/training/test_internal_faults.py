@@ -76,6 +76,7 @@ def train(folder, at_step_3=lambda: None, **options):
     return [parameter.tolist() for parameter in model.parameters()]
 
 
+@pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("target", UNPROTECTING + HARMLESS)
 def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(
     tmp_path, monkeypatch, caplog, target
@@ -93,6 +94,7 @@ def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(
     assert is_shown == (target in UNPROTECTING)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("target", [CAPTURE, HOOK])
 @pytest.mark.parametrize(
     "error",
@@ -129,6 +131,7 @@ def test_the_error_of_the_scripts_signal_handler_passes_through(tmp_path, monkey
         signal.signal(signal.SIGVTALRM, before)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("target", [CAPTURE, HOOK])
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 def test_a_run_that_must_stay_protected_stops(tmp_path, monkeypatch, target):

@@ -50,6 +50,7 @@ def train(directory, seed, *, loses="", crashes=False, every="1 steps"):
 LOSSES = ["", "optimizer", "generator", "position"]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 @pytest.mark.parametrize("loses", LOSSES)
 def test_a_restart_raises_an_alarm_only_for_lost_state(directory, monkeypatch, capsys, loses):
@@ -64,6 +65,7 @@ def test_a_restart_raises_an_alarm_only_for_lost_state(directory, monkeypatch, c
     )
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.usefixtures("runtime")
 @pytest.mark.parametrize("loses", LOSSES)
 def test_check_finds_lost_state_in_the_noise(tmp_path, loses):

@@ -76,6 +76,7 @@ def test_a_loader_begins_an_endless_pass_at_its_first_use_and_later_a_new_one(
     assert script.certificate().grade != "inexact"
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_resume_is_exact_and_silent(shape, tmp_path, runtime, capfd, caplog):
     script = Script(tmp_path, SHAPES[shape])

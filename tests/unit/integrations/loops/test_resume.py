@@ -323,7 +323,7 @@ WITH_WORKERS = {
 }
 
 
-@pytest.mark.matrix(quick=4)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_loop_resumes_to_the_bits_of_the_plain_script(tmp_path, capsys, shape):
     script = Script(tmp_path, SHAPES[shape])

@@ -17,7 +17,7 @@ result = repr(request)
 """
 
 
-@pytest.mark.matrix(quick=3)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", HOLDERS)
 def test_a_renewed_token_is_used(tmp_path, monkeypatch, name):
     script = Script(tmp_path, LOOP.format(name=name))

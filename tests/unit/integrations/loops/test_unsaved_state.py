@@ -82,7 +82,7 @@ def clean_environment(monkeypatch):
 @pytest.mark.filterwarnings(
     "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
 )
-@pytest.mark.matrix(quick=3)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("fail_after", [8, 7], ids=["a step is repeated", "no step is repeated"])
 @pytest.mark.parametrize("case", HIDDEN)
 def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail_after):

@@ -114,6 +114,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_two_resumes_are_exact_and_silent(name, tmp_path, runtime, capsys):
     script = Script(tmp_path, PROGRAMS[name])
@@ -162,6 +163,7 @@ def test_a_constant_is_restored_where_the_set_up_has_not_used_it_again(tmp_path,
     assert script.attached() == expected and "WARNING" not in capsys.readouterr().err
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("value", ["(n for n in range(99))", "threading.Lock()"])
 @pytest.mark.parametrize("is_made_again", [False, True])
 def test_a_variable_that_no_restart_can_bind_is_named_early(tmp_path, capsys, value, is_made_again):

@@ -81,6 +81,7 @@ NAMED = {
 }
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", NAMED)
 def test_a_setting_saves_what_is_not_found(tmp_path, monkeypatch, capsys, name):
     monkeypatch.setenv("UNBROKEN_VARIABLES", name)

@@ -114,6 +114,7 @@ def test_a_hard_batch_is_repeated_once_and_applied(directory):
     assert (outcomes(directory), ledger(directory).corruptions) == ({20: "data"}, [])
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.usefixtures("launcher")
 @pytest.mark.parametrize(("clips", "value"), [(False, 1e9), (True, 1e30)])
 def test_a_wrong_gradient_is_replaced_by_its_repeat(directory, clips, value):
@@ -364,6 +365,7 @@ def test_I28_under_loops_a_spike_only_warns(tmp_path, launcher, monkeypatch, cap
     assert "the loss spikes" in capfd.readouterr().err
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("place", ["variable", "file", "command without a rank"])
 def test_under_loops_a_spike_is_repeated_on_request(tmp_path, launcher, monkeypatch, place):
     monkeypatch.chdir(tmp_path)

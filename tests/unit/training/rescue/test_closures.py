@@ -64,7 +64,7 @@ def lbfgs(parameters, lr):
     return torch.optim.LBFGS(parameters, lr, max_iter=3)
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     ("kind", "call", "fails_in", "resumed"),
     [

@@ -137,6 +137,7 @@ def test_a_steps_error_is_recorded_before_the_rescue_in_which_the_process_may_be
     assert len(recorded) == 1
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("gone", "resumed"), [((7,), 0), ((8,), 4)])
 def test_nothing_is_copied_once_a_rank_without_a_replica_is_gone(
     directory, monkeypatch, gone, resumed
@@ -171,7 +172,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("change", CHANGES)
 def test_I18_a_rescued_step_is_the_snapshot_that_its_boundary_would_have_given(directory, change):
     assert_rescued_exactly(directory, after_step=in_step_3(CHANGES[change]))
@@ -228,7 +229,7 @@ WRITES = {
 }
 
 
-@pytest.mark.matrix(quick=2)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("write", WRITES)
 def test_I18_a_state_that_was_written_after_the_boundary_is_not_used(directory, write):
     train(directory, fail_in=5, before_failing=WRITES[write][0])

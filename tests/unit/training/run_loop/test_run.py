@@ -95,6 +95,7 @@ def test_a_unit_that_was_left_out_ends_the_loop_with_its_number(directory: Path)
     run.close()
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("units_done", [0, 1])
 def test_a_loop_that_was_left_inside_a_step_begins_that_step_again(
     directory: Path, expected: dict[str, bytes], units_done: int

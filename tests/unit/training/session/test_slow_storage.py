@@ -167,6 +167,7 @@ def test_the_last_checkpoint_cancels_an_older_write(tmp_path, monkeypatch):
     )
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("write_s", "steps"), [(0.1, [0, 3, 5]), (200, [0, 5])])
 def test_the_trainers_own_save_starts_no_checkpoint_on_slow_storage(
     tmp_path, monkeypatch, write_s, steps

@@ -117,7 +117,7 @@ WRITES = {
 }
 
 
-@pytest.mark.matrix(quick=3)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("write", WRITES)
 def test_I18_a_snapshot_whose_state_was_written_is_not_used(directory, write):
     do, undo = WRITES[write]
@@ -152,6 +152,7 @@ def test_a_state_that_outgrows_its_slots_gets_new_ones(directory):
     assert captured(directory)[-5:] == [2, 4, 5, 6, 7]
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("has_room", [True, False])
 def test_a_complete_step_exists_while_a_checkpoint_is_written_and_the_next_step_is_copied(
     directory, monkeypatch, has_room
@@ -178,6 +179,7 @@ def test_a_complete_step_exists_while_a_checkpoint_is_written_and_the_next_step_
     assert (complete[5], complete[6]) == ((3, 4) if has_room else (0, 0))
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("are_free", [True, False])
 def test_automatic_snapshots_trail_only_while_cores_are_free(directory, monkeypatch, are_free):
     trailed = []

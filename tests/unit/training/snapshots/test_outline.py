@@ -93,7 +93,7 @@ def pairs(monkeypatch):
     return found
 
 
-@pytest.mark.matrix(quick=3)
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("change", CHANGES)
 def test_the_outline_gives_the_pieces_of_a_walk(directory, pairs, change):
     def after_step(job, step):

@@ -192,6 +192,7 @@ USES = {
 }
 
 
+@pytest.mark.matrix(quick=4)
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.parametrize("how", [{}, {"launch": "second"}], ids=str)
 def test_the_code_after_a_finished_training_sees_that_trainings_files(job, any_size, use, how):

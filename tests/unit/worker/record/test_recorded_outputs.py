@@ -63,6 +63,7 @@ def takes_unix_time():
     return folder
 
 
+@pytest.mark.matrix(quick=4)
 @pytest.mark.parametrize(
     "how", [{}, {"node": "spare"}, {"launch": "second"}], ids=["restart", "spare", "by hand"]
 )
@@ -132,6 +133,7 @@ def written_whole(steps):
         Path("rows").write_text("\n".join(["header", *map(str, range(1, step + 1))]))
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
     "script",
     [

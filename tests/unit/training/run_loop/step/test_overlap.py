@@ -85,6 +85,7 @@ def two_steps(
     return all_ranks(world_size, rank)
 
 
+@pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("world_size", [2, 3, 4, 7])
 def test_I14_gradients_that_leave_during_backward_have_the_bits_of_those_that_wait(
     world_size: int,
