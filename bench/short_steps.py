@@ -61,6 +61,7 @@ def main() -> None:
     for job in args.jobs:
         trials = [trial(job) for _ in range(args.trials)]
         result[job] = {name: sorted(round(one[name], 3) for one in trials) for name in trials[0]}
+        print(job, result[job], file=sys.stderr)
     print(json.dumps(result))
 
 

@@ -95,7 +95,7 @@ def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(
     assert f"({frame.removeprefix('in ')})" in failure["error"]
     assert "at step 4" in failure["error"]
     assert str(file) in failure["error"]
-    assert f"unbroken: rank {rank} ended with {failure['error']}" in err, (
+    assert f"unbroken: {failure['error'].removeprefix('exit code 43: ')}; restarting" in err, (
         "the launcher's line says it all"
     )
     parts = file.read_text().split("\n== ")
