@@ -149,3 +149,10 @@ def test_a_standing_cluster_outlives_a_node_a_worker_and_a_stop(tmp_path, reques
     assert source == "memory" and after_node >= 3 and after_worker >= 7
     assert unbroken.open(job.run).certify().grade == "sequence"
     assert set(os.listdir(tmp_path / "output")) == request.getfixturevalue("plain_output")
+
+
+@pytest.mark.timeout(900)
+def test_the_trials_of_a_search_are_not_attached(tmp_path):
+    command = ["python", UNMODIFIED / "ray_tune_script.py"]
+    with ray_job(tmp_path, command, is_attached=True, env={}, path=[RAY]) as job:
+        assert "attached: False" in job.finish().output

@@ -35,6 +35,19 @@ def patch_services(module: ModuleType) -> None:
     before_training.append(_respect_memory_limit)
 
 
+def patch_tune(module: ModuleType) -> None:
+    """Leave out the trials of a search. They run side by side, and would share one run folder."""
+    create = module.Trainable.__init__
+
+    @functools.wraps(create)
+    def create_detached(*args: Any, **kwargs: Any) -> None:
+        if (attachment := attachment_in_force()) is not None and attachment.is_managed:
+            del os.environ[ATTACHMENT]
+        create(*args, **kwargs)
+
+    Patch(module.Trainable, __init__=create_detached)
+
+
 def _respect_memory_limit(trainer: str) -> None:
     """Ray kills a worker when this share of the node's memory is in use."""
     if environment("RAY_RAYLET_PID") and environment("RAY_memory_monitor_refresh_ms") != "0":

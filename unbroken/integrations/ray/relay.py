@@ -20,8 +20,9 @@ from ray.exceptions import RayError
 
 from unbroken.agent.client import AGENT_ERRORS, AgentClient
 from unbroken.core.attachment import Attachment
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Refused, describe
 from unbroken.core.limits import PERSIST_TIMEOUT_S, REPLY_TIMEOUT_S
+from unbroken.core.log import logger
 from unbroken.core.messages import Dismiss, Hello
 from unbroken.core.os import is_alive, pidfd, short_socket_path, wait_any
 from unbroken.core.ports import SystemClock
@@ -59,12 +60,15 @@ class NodeLink:
 
     @classmethod
     def find(cls, driver: Driver) -> NodeLink | None:
-        """Returns None if the driver could not start a gateway, which it has reported."""
+        """Returns None if our actors cannot run. The worker then uses only the run folder."""
         try:
-            gateway = ray.get_actor(driver.launch, NAMESPACE)
-        except ValueError:
+            return cls(ray.get_actor(driver.launch, NAMESPACE), driver)
+        except (ValueError, RayError) as error:
+            logger.warning(
+                "WARNING: this worker cannot reach `unbroken run`, so a restart will load the "
+                f"newest checkpoint instead of a snapshot: {describe(error)}"
+            )
             return None
-        return cls(gateway, driver)
 
     def take_rank_0(self) -> str:
         """Wait until this node's agent can become the coordinator, and return its round."""

@@ -24,6 +24,7 @@ PATCHES = {
     "megatron.training.training": "unbroken.integrations.attaching:patch_megatron",
     "verl.trainer.ppo.v1.trainer_base": "unbroken.integrations.verl:patch_trainer",
     "ray._private.services": "unbroken.integrations.ray.processes:patch_services",
+    "ray.tune.trainable.trainable": "unbroken.integrations.ray.processes:patch_tune",
     "ray._private.worker": "unbroken.integrations.ray.standing:patch_worker",
     "verl.single_controller.ray.base": "unbroken.integrations.verl:patch_resources",
     "torch.optim.optimizer": "unbroken.integrations.without_trainer:patch_optimizer",
