@@ -75,6 +75,12 @@ def tier_of(item):
     return "long" if item.get_closest_marker("long") else "in-process"
 
 
+def tests_shutdown(item):
+    """Return True if the test's warm processes go through Python's full shutdown."""
+    tier = tier_of(item)
+    return tier == "slow" or (tier == "long" and area_of(item.path) in ("launcher", "run"))
+
+
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=("in-process", "real", "long"), help="Run one tier only.")
     parser.addoption("--area", choices=all_areas(), help="Run one area only.")
@@ -242,7 +248,8 @@ def pytest_runtest_protocol(item):
     """
     tier = tier_of(item)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SKIP_TEARDOWN", "1" if tier == "real" else "0")  # see rigs/warm_main.py
+        patch.setenv("SKIP_TEARDOWN", "0" if tests_shutdown(item) else "1")
+        patch.setenv("WARM_TRAINERS", "1" if item.get_closest_marker("warm") else "0")
         patch.setattr("unbroken.agent.channel.start_module", start_warm)
         if tier == "in-process":
             patch.setattr(GUARD, "refused", [])  # a fixture that failed may have left some

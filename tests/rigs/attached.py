@@ -13,6 +13,7 @@ import psutil
 
 from tests.rigs.paths import ROOT, SCRIPTS
 from tests.rigs.waiting import Gate, wait_until
+from tests.rigs.warm import WarmProcess, wants_trainers
 
 UNMODIFIED = SCRIPTS / "unmodified"
 
@@ -23,11 +24,23 @@ QUIET = {
     "TOKENIZERS_PARALLELISM": "false",
 }
 
+PYTHONS = ("python", sys.executable)
+
+
+def torchrun_arguments(command):
+    """Return None if the command is not torchrun."""
+    if command[0] in PYTHONS and command[1:3] == ["-m", "torch.distributed.run"]:
+        return command[3:]
+    return command[1:] if command[0] == "torchrun" else None
+
 
 class Job:
     """One command in `folder`.
 
     With `attach`, a list of flags, it runs under unbroken and its run is `folder / "run"`.
+
+    In a test that is marked `warm`, no interpreter is started for Python or torchrun. A plain
+    torchrun then forks its workers, and `unbroken run` takes the arguments of an attached one.
     """
 
     def __init__(
@@ -54,28 +67,20 @@ class Job:
             "UNBROKEN_LOSE_AT_MOST": "2 steps",
         }
         variables = os.environ | QUIET | variables | (env or {})  # None unsets a variable
+        variables = {name: value for name, value in variables.items() if value is not None}
+        command, cwd = [*map(str, command)], cwd or self.folder
+        ranks = torchrun_arguments(command) if wants_trainers() else None
         if attach is not None:
-            command = [
-                "python",
-                "-m",
-                "unbroken",
-                "run",
-                "--json",
-                "--attach",
-                self.run,
-                *attach,
-                "--",
-                *command,
-            ]
+            ours = ["python", "-m", "unbroken", "run", "--json", "--attach", self.run, *attach]
+            command = [*map(str, ours), *(ranks or ["--", *command])]
+        elif ranks:
+            command = ["python", "-m", "tests.rigs.forking_torchrun", *ranks]
         with open(self._stdout, "wb") as stdout, open(self._stderr, "wb") as stderr:
-            self.process = subprocess.Popen(
-                [str(word) for word in command],
-                cwd=cwd or self.folder,
-                env={name: value for name, value in variables.items() if value is not None},
-                stdin=subprocess.DEVNULL,
-                stdout=stdout,
-                stderr=stderr,
-            )
+            if wants_trainers() and command[0] in PYTHONS:
+                self.process = WarmProcess(command[1:], variables, self.folder, cwd, f"{name}.std")
+            else:
+                streams = {"stdin": subprocess.DEVNULL, "stdout": stdout, "stderr": stderr}
+                self.process = subprocess.Popen(command, cwd=cwd, env=variables, **streams)
 
     def finish(self, code=0, timeout_s=1200):
         """Wait for this exit code, and return the job."""

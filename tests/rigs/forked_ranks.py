@@ -8,6 +8,7 @@ comes back to the test.
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import itertools
 import json
@@ -256,6 +257,7 @@ def serve(train: Callable[..., str]) -> None:
     """Run the jobs that come in on standard input; what the ranks print goes to standard error."""
     # Which optimizers import at their first step: once, not in every rank.
     importlib.import_module("torch._dynamo")
+    gc.freeze()  # or a collection in a rank would scan, and therefore copy, all of the engine
     with os.fdopen(os.dup(1), "w") as answers:
         os.dup2(2, 1)
         for line in sys.stdin:

@@ -18,6 +18,7 @@ import weakref
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
+from unittest import mock
 
 from tests.rigs.paths import ROOT
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer
@@ -32,30 +33,36 @@ def search_path() -> str:
     return os.pathsep.join(filter(None, (CHECKOUT, os.environ.get("PYTHONPATH"))))
 
 
+BASE = (
+    "torch",
+    "torch._dynamo",
+    "unbroken.training.run_loop.run",
+    "unbroken.integrations.follow",
+    "unbroken.cluster.launch",
+    "unbroken.cli.app",
+)
+TRAINERS = ("transformers.trainer", "lightning.pytorch", "deepspeed")
+"""DeepSpeed is left out where it is not on the path."""
+
+
+def wants_trainers() -> bool:
+    """Return True in a test that is marked `warm`."""
+    return os.environ.get("WARM_TRAINERS") == "1"
+
+
 @cache
-def server(paths: str) -> ForkServer:
+def server(paths: str, has_trainers: bool = False) -> ForkServer:
     """This test process's own, started when it is first needed."""
-    one = ForkServer(
-        (
-            "torch",
-            "torch._dynamo",
-            "unbroken.training.run_loop.run",
-            "unbroken.cluster.launch",
-            "unbroken.cli.app",
-        )
-    )
-    before = os.environ.get("PYTHONPATH")
-    os.environ["PYTHONPATH"] = paths
+    one = ForkServer(BASE + TRAINERS * has_trainers)
+    at_import = {"PYTHONPATH": paths, "DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1"}
     folder = os.getcwd()
     os.chdir(CHECKOUT)  # Python 3.10 lacks contextlib.chdir
     try:
-        one.open()
+        with mock.patch.dict(os.environ, at_import):
+            one.open()
+            one.warm_up()
     finally:
         os.chdir(folder)
-    if before is None:
-        del os.environ["PYTHONPATH"]
-    else:
-        os.environ["PYTHONPATH"] = before
     atexit.register(one.close)
     return one
 
@@ -74,7 +81,7 @@ def _remove(folder: Path, owner: int) -> None:
 class WarmProcess(ForkedProcess):
     """What tests ask of a `Popen(["python", *command], text=True)` in the checkout.
 
-    Its output goes to `out` and `err` in a folder.
+    Its output goes to `out` and `err` in a folder, whose names begin with `prefix`.
     """
 
     def __init__(
@@ -83,12 +90,13 @@ class WarmProcess(ForkedProcess):
         env: Mapping[str, str],
         folder: Path | None = None,
         cwd: Path | str = CHECKOUT,
+        prefix: str = "",
     ) -> None:
         if folder is None:
             folder = Path(tempfile.mkdtemp(prefix="process"))
             # TemporaryDirectory would warn, in whichever test is running then.
             weakref.finalize(self, _remove, folder, os.getpid())
-        self._out, self._err = folder / "out", folder / "err"
+        self._out, self._err = folder / f"{prefix}out", folder / f"{prefix}err"
         for path in (self._out, self._err):  # a test may look before the process writes
             path.touch()
         order = Order(
@@ -98,8 +106,14 @@ class WarmProcess(ForkedProcess):
             stderr=str(self._err),
         )
         paths = dict.fromkeys([*env["PYTHONPATH"].split(os.pathsep), CHECKOUT])
-        super().__init__(server(os.pathsep.join(paths)).fork(order))
+        super().__init__(server(os.pathsep.join(paths), wants_trainers()).fork(order))
         atexit.register(_kill_child, self.pid)  # a test that failed may not have ended it
+
+    def wait(self, timeout: float = 600) -> int:
+        return super().wait(timeout)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
 
     def communicate(self, timeout: float = 600) -> tuple[str, str]:
         """Standard output and error, once it has ended."""

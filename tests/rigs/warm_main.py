@@ -6,8 +6,8 @@ imported torch already, so it forks that server from itself. Everything else in 
 server is the product's code.
 
 Python takes 0.4 s to unload torch, longer than most of these processes work. With SKIP_TEARDOWN=1,
-they and the workers forked from them exit without that. tiers.py sets it for the real scenarios, so
-the long ones still see a crash during shutdown.
+they and the workers forked from them exit without that. tiers.py leaves it off in two areas, which
+therefore see a crash during shutdown, as all cold processes do.
 """
 
 from __future__ import annotations

@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
 TRAINER, LIGHTNING = UNMODIFIED / "trainer_script.py", UNMODIFIED / "lightning_script.py"
 ENGINES = Path(sys.prefix, "engines")
 TORCHRUN = ["torchrun", "--nproc-per-node", "3", TRAINER, "out"]
+IMPORT_ONCE = {"UNBROKEN_PRELOAD": "torch,transformers.trainer"}
+"""For tests of the launcher inside a command, in which each rank's imports would take most time."""
 
 
 def weights(job):
@@ -101,7 +103,7 @@ def test_a_killed_trainer_script_ends_with_the_bits_of_the_plain_script(
         command,
         attach=flags,
         kills="forward:8:1",
-        env={"DS_ACCELERATOR": "cpu"},
+        env={"DS_ACCELERATOR": "cpu"} | ({} if launcher == "torchrun" else IMPORT_ONCE),
         path=path,
     ).finish()
     assert weights(job) == reference
@@ -113,6 +115,7 @@ def test_a_killed_trainer_script_ends_with_the_bits_of_the_plain_script(
     )
 
 
+@pytest.mark.warm
 def test_a_trainer_script_restarts_from_hot_standbys_that_hold_its_state(tmp_path, reference):
     flags, patient = ["--nproc-per-node", "3", "--standby", "3"], {"UNBROKEN_HANG_TIMEOUT": "10m"}
     job = Job(tmp_path, [TRAINER, "out"], attach=flags, kills="step:6:1:hold,step:7:1", env=patient)
@@ -126,6 +129,7 @@ def test_a_trainer_script_restarts_from_hot_standbys_that_hold_its_state(tmp_pat
 
 
 @pytest.mark.parametrize("script", [[TRAINER, "out"], [LIGHTNING, "out", "3"]], ids=["hf", "pl"])
+@pytest.mark.warm
 def test_a_trainer_restarts_from_standbys_and_again_while_the_next_ones_start(tmp_path, script):
     command = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3", *script]
     plain = Job(tmp_path / "plain", command).finish()
@@ -237,7 +241,7 @@ def test_the_death_of_the_launcher_inside_the_command_costs_no_step(tmp_path, re
         f"torchrun --nproc-per-node 3 {TRAINER} out | cat\nsleep 1; echo merged >> merged\n",
     )
     (tmp_path / "hosts").write_text("localhost slots=3\n")
-    env = {
+    env = IMPORT_ONCE | {
         "DS_ACCELERATOR": "cpu",
         "UNBROKEN_LOSE_AT_MOST": "100 steps",
         "UNBROKEN_HANG_TIMEOUT": "10m",
@@ -261,7 +265,7 @@ def test_the_death_of_the_launcher_inside_the_command_costs_no_step(tmp_path, re
 
 
 def test_the_launchers_inside_the_commands_of_three_nodes_die_in_turn(tmp_path, reference):
-    port, env = reserve_port(), {"SABOTAGE_STEP_S": "0.5"}
+    port, env = reserve_port(), IMPORT_ONCE | {"SABOTAGE_STEP_S": "0.5"}
     torchrun = ["torchrun", "--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={port}"]
     jobs = [
         Job(
@@ -456,6 +460,7 @@ def test_check_takes_an_attached_command(tmp_path):
     assert job.outcome["verdict"] == "exact" and not job.run.exists()
 
 
+@pytest.mark.warm
 def test_the_tutorials_script_is_checked_and_survives_a_kill(tmp_path):
     command = ["python", ROOT / "examples" / "plain_trainer.py", "out", "12"]
     job = Job(tmp_path / "job", command, attach=[], kills="step:7:0").finish()

@@ -233,6 +233,7 @@ def test_I11_a_node_that_stays_alone_says_what_it_waited_for(tmp_path, index, wo
         ("lightning_run", "lightning.pytorch"),
     ],
 )
+@pytest.mark.warm
 def test_I13_each_integration_resumes_from_memory_on_two_nodes(tmp_path, rig, library):
     with Cluster(
         tmp_path,

@@ -82,6 +82,7 @@ def test_the_verdict_and_that_nothing_real_is_written(tmp_path, expression, code
         ("dcp", 2),
     ],
 )
+@pytest.mark.warm
 def test_the_examples_are_exact(tmp_path, name, ranks):
     exit_code, result = check(
         "--nproc-per-node", ranks, f"{CHECKOUT}/examples/train_{name}.py", tmp_path / "run"

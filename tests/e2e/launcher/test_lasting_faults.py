@@ -80,6 +80,7 @@ def test_nan_whose_updates_a_scaler_drops_is_traced_to_the_device_or_the_data(
     assert (cluster.weights(), [seat.device for seat in cluster.seats]) == (expected, devices)
 
 
+@pytest.mark.warm
 def test_an_attached_lightning_job_outlives_a_broken_device_and_an_outage(tmp_path):
     script = LOOP.with_name("lightning_on_faulty_hardware.py")
     expected = plain_weights(tmp_path / "plain", [script, tmp_path / "plain", STEPS], 3)

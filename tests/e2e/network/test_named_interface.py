@@ -68,4 +68,4 @@ def test_peer_copies_use_the_named_network(tmp_path, variable, value):
             }
             print(host.name, sent)
             assert sent["fast0"] > 2 * OWN_BYTES and sent["eth0"] < OWN_BYTES
-    assert "Peer copies use fast0 (10.79.0." in "".join(outputs)
+    assert "Snapshots reach other nodes over fast0 (10.79.0." in "".join(outputs)

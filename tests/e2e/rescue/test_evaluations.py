@@ -18,6 +18,7 @@ from tests.rigs.waiting import Gate, wait_until
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.warm,
     pytest.mark.defaults,
     pytest.mark.timeout(900),
     pytest.mark.usefixtures("runtime"),
@@ -119,22 +120,13 @@ def test_I15_the_shards_of_a_node_that_is_lost_in_an_evaluation_come_from_its_pe
     }
     env["PYTHONPATH"] = f"{UNMODIFIED / 'saboteur'}:{ROOT}:{ENGINES}"
     script = [UNMODIFIED / "trainer_script.py", folder / "out", *arguments]
-    command = [
-        sys.executable,
-        "-m",
-        "unbroken",
-        "run",
-        f"--attach={folder}/run",
-        f"--nnodes={RANKS}",
-        f"--master-port={reserve_port()}",
-    ]
+    flags = [f"--attach={folder}/run", f"--nnodes={RANKS}", f"--master-port={reserve_port()}"]
 
     def node(name, index):
         started = Node(
             tmp_path / name,
-            [f"--node-rank={index}", *map(str, script)],
+            [*flags, f"--node-rank={index}", *map(str, script)],
             ENVIRONMENT | EVERY_STEP | env,
-            command,
         )
         return stack.enter_context(closing(started))
 

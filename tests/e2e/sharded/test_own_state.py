@@ -96,7 +96,7 @@ def test_a_spare_gets_the_first_nodes_experts_from_its_peer(jobs, tmp_path):
         first.freeze()
         first.kill()
         assert [second.wait(), spare.wait()] == [0, 0]
-        assert "bytes from peer" in spare.stderr + second.stderr
+        assert "from the memory of other nodes" in spare.stderr + second.stderr
     assert [step for step, _ in starts(folder)] == [0, 4]
     assert (tmp_path / "run.digests").read_text() == jobs.run(
         tmp_path, 4, script=script, driver="plain"

@@ -4,7 +4,7 @@ import pytest
 
 from tests.rigs.attached import UNMODIFIED, Job
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.warm]
 
 TORCHRUN = ["torchrun", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "3"]
 SCRIPT = UNMODIFIED / "catching.py"

@@ -102,6 +102,7 @@ def test_the_log_is_that_of_a_trainer_that_nobody_killed(job: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.warm
 def test_I13_the_example_killed_three_times_ends_in_the_same_bits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

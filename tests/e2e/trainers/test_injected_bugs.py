@@ -9,7 +9,12 @@ import pytest
 from tests.rigs.attached import Job
 from tests.scripts import own_faults
 
-pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("runtime")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.warm,
+    pytest.mark.defaults,
+    pytest.mark.usefixtures("runtime"),
+]
 
 
 @pytest.mark.parametrize("stack", own_faults.OWN)

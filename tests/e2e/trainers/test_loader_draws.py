@@ -2,16 +2,13 @@
 and without failures (I13, I19).
 """
 
-import subprocess
-import sys
-
 import pytest
 import torch
 
 import unbroken
 from tests.rigs import noisy_loaders as scripts
+from tests.rigs.attached import Job
 from tests.rigs.noisy_loaders import Loading, after_failures
-from tests.rigs.ports import reserve_port
 from tests.scripts.noisy_ranks import CASES, RANKS
 from unbroken.data.framework import FrameworkLoader
 
@@ -147,25 +144,13 @@ def test_a_stream_that_shuffles_with_the_models_generator_is_reported(
 
 
 @LONG
+@pytest.mark.warm
 def test_I19_three_ranks_end_as_the_plain_script(tmp_path):
-    launcher = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        f"--nproc-per-node={RANKS}",
-        "--master-addr=127.0.0.1",
-    ]
-    command = [
-        *launcher,
-        f"--master-port={reserve_port()}",
-        "-m",
-        "tests.scripts.noisy_ranks",
-        str(tmp_path),
-    ]
-    job = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
-    verdicts = [line for line in job.stdout.splitlines() if "the plain script's weights" in line]
+    command = ["torchrun", f"--nproc-per-node={RANKS}", "-m", "tests.scripts.noisy_ranks", tmp_path]
+    job = Job(tmp_path, command, env={"UNBROKEN_LOSE_AT_MOST": None}).finish(timeout_s=600)
+    verdicts = [line for line in job.output.splitlines() if "the plain script's weights" in line]
     assert verdicts == [f"{name}: the plain script's weights on {RANKS} ranks" for name in CASES], (
-        job.stderr[-4000:]
+        job.errors[-4000:]
     )
 
 

@@ -5,7 +5,7 @@ import pytest
 import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.warm]
 
 BOUND = UNMODIFIED / "loops" / "bound_to_process.py"
 

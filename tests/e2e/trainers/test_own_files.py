@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
     ("stack", "tag", "steps"),
     [("lightning", "loss", range(12)), ("trainer", "train/loss", range(1, 13))],
 )
+@pytest.mark.warm
 def test_every_tracker_continues_one_run_with_each_step_once(
     tmp_path, monkeypatch, stack, tag, steps
 ):
@@ -63,6 +64,7 @@ def test_every_tracker_continues_one_run_with_each_step_once(
         (["nothing"], 0, [4, 8, 4, 8, 12]),
     ],
 )
+@pytest.mark.warm
 def test_an_unprotected_loop_is_restarted_unless_it_would_overwrite_its_checkpoint(
     tmp_path, arguments, code, saved
 ):

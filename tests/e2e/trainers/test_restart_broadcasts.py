@@ -9,7 +9,7 @@ import pytest
 from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.forked_ranks import ENGINES
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.warm]
 
 RANKS = 3
 

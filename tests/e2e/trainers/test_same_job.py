@@ -100,6 +100,7 @@ def test_I26_edits_and_kills_change_nothing(tmp_path, name):
     assert (certificate.grade, certificate.finished) == ("sequence", True)
 
 
+@pytest.mark.warm
 def test_a_launch_by_hand_continues_and_without_the_record_its_refusal_is_a_failure(tmp_path):
     command = ["python", "train.py"]
     plain = Job(project(tmp_path / "plain"), command).finish()

@@ -17,6 +17,7 @@ from its newest checkpoint.
 import builtins
 import collections
 import functools
+import gc
 import hashlib
 import os
 import signal
@@ -24,6 +25,10 @@ import sys
 import time
 
 builtins.SABOTEUR = True
+
+# Collections take a sixth of the time of importing a trainer. Benchmarks pay that.
+if "PYTEST_CURRENT_TEST" in os.environ:
+    gc.set_threshold(50_000)
 
 
 def append(name, line):
