@@ -442,7 +442,7 @@ class RunFolder:
             else:
                 self._lease = WriterLease.acquire(self.directory, self.writer, self.lineage)
             if self._lease.took_over:
-                self._notes.append(f"took the run over from {self._lease.took_over}")
+                self._notes.append(f"This node took the run over from {self._lease.took_over}.")
 
     def check_lease(self) -> None:
         """Raise Fenced if another writer has taken the lease over."""

@@ -144,9 +144,10 @@ def describe_peer_network() -> str:
     """Name the interface on which this node serves its snapshots to the others."""
     master = environment("MASTER_ADDR")
     if is_loopback(master):
-        return "Peer copies use the loopback interface."
+        return "Snapshots reach other nodes over the loopback interface."
     if (named := named_interface()) is not None:
-        return f"Peer copies use {named.name} ({named.address}), as {named.variable} says."
+        link = f"{named.name} ({named.address})"
+        return f"Snapshots reach other nodes over {link}, as {named.variable} says."
     interface = interface_towards(master)
     route = (
         f"the route to {master or 'node 0'}"
@@ -157,12 +158,12 @@ def describe_peer_network() -> str:
         f"{name}={value}" for name, value in requested_interfaces().items()
     ):
         return (
-            f"Peer copies use {route}, because no running interface with a routable address "
-            f"matches {requested}."
+            f"Snapshots reach other nodes over {route}, because no running interface with a "
+            f"routable address matches {requested}."
         )
     return (
-        f"Peer copies use {route}, until probes find a faster link. NCCL_SOCKET_IFNAME or "
-        "GLOO_SOCKET_IFNAME selects an interface."
+        f"Snapshots reach other nodes over {route}, until probes find a faster link. "
+        "NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME selects an interface."
     )
 
 

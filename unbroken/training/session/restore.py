@@ -19,6 +19,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.agent.client import AgentClient
+from unbroken.core.amounts import size
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import CheckFailed, Damaged, NoCheckpoint, Unreadable
 from unbroken.core.events import RESTORED
@@ -409,13 +410,10 @@ class Restorer:
 
     def _report_sources(self, link: AgentClient, bytes_from: Mapping[str, int]) -> None:
         if self.exchange.rank == 0:
-            facts = {f"{origin}_bytes": size for origin, size in bytes_from.items()}
+            facts = {f"{origin}_bytes": amount for origin, amount in bytes_from.items()}
             link.send(Note(name=RESTORED.name, at={}, facts=facts))
         if "peer" in bytes_from:
-            amounts = ", ".join(
-                f"{size:,} bytes from {origin}" for origin, size in sorted(bytes_from.items())
-            )
-            self.notes += (f"read {amounts}",)
+            self.notes += (f"Read {size(bytes_from['peer'])} from the memory of other nodes.",)
 
     def _note_resize(self, plan: Plan, loaded: Loaded) -> None:
         """Say which random streams end or begin because the number of ranks has changed.

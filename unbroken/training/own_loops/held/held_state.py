@@ -132,8 +132,8 @@ class HeldState:
         if self._record.left and _is_first_rank():
             left = _listed(self._record.left, MAX_LEFT)
             logger.info(
-                f"left to the script, and not restored: {left}. If the training depends on one of "
-                "them, name it in UNBROKEN_VARIABLES"
+                f"These are left to the script, and not restored: {left}. If the training depends "
+                "on one of them, name it in UNBROKEN_VARIABLES."
             )
         leaves = _leaves(self._select().graph)
         # Even if with the same values.
