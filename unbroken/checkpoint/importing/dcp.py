@@ -46,6 +46,7 @@ _KNOWN = (
     _RECORDS
     | {
         f"{_HOME}filesystem._StorageInfo",
+        "builtins.getattr",  # early versions of Python 3.11 pickle an enum member by its name
         "torch.Size",
         "torch.serialization._get_layout",
         "collections.OrderedDict",

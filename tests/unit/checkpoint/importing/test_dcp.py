@@ -64,6 +64,16 @@ def change(folder: Path, act: Callable[[Metadata], Any]) -> None:
     path.write_bytes(pickle.dumps(metadata))
 
 
+def test_metadata_from_a_python_that_pickles_enums_by_name_is_read(folder, monkeypatch):
+    monkeypatch.setattr(
+        dcp.metadata._MEM_FORMAT_ENCODING,
+        "__reduce_ex__",
+        lambda member, _: (getattr, (type(member), member.name)),
+    )
+    change(folder, lambda _: None)
+    assert read_dcp(str(folder))["step"] == 3
+
+
 def test_it_is_read_as_it_was_saved(saved: Path) -> None:
     back, expected = read_dcp(str(saved)), state()
     assert {n: v.tolist() for n, v in back["model"].items()} == {
