@@ -42,6 +42,9 @@ LONGEST_POLL_S = 0.1
 The tests' own code may not sleep at all.
 """
 
+IS_EXTRA_CASE = pytest.StashKey[bool]()
+"""A long case of an in-process matrix. Its agents are threads too, which see the test's patches."""
+
 
 def all_areas():
     return sorted(
@@ -116,6 +119,7 @@ def mark_long_cases(items):
         kept = {i * len(cases) // quick for i in range(quick)}
         for index, case in enumerate(cases):
             if index not in kept:
+                case.stash[IS_EXTRA_CASE] = tier_of(case) == "in-process"
                 case.add_marker(pytest.mark.long)
 
 
@@ -254,6 +258,7 @@ def pytest_runtest_protocol(item):
         if tier == "in-process":
             patch.setattr(GUARD, "refused", [])  # a fixture that failed may have left some
             patch.setattr(GUARD, "is_active", True)
+        if tier == "in-process" or item.stash.get(IS_EXTRA_CASE, False):
             # Only the crash area can cut the power, and here flushing would take a tenth of the
             # time.
             patch.setattr(os, "fsync", os.fstat)
