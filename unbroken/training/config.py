@@ -571,6 +571,7 @@ def _of_trial(trial: Trial | None) -> dict[str, Any]:
         "log_to": (),
         "copy_to": None,
         "snapshot_every": "off",
+        "keep": 100,  # a removal would race with the copies of the folder
     }
     steps = 10**9 if trial.is_open_ended else trial.last_step
     return {"trial": trial, "lose_at_most": Interval(steps=steps), **private}

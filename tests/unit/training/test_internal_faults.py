@@ -5,6 +5,7 @@ I23).
 import pkgutil
 import signal
 
+import msgspec
 import pytest
 import torch
 
@@ -12,6 +13,7 @@ import unbroken
 from tests.rigs import threaded_agents
 from unbroken.core.errors import GaveUp, StepLost
 from unbroken.core.ports import SystemClock
+from unbroken.core.trial import TRIAL, Trial
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.session import session
 from unbroken.web.concerns import concerns_of
@@ -144,3 +146,23 @@ def test_a_bug_in_a_restore_stops_the_job(tmp_path, monkeypatch):
     inject(monkeypatch, "unbroken.training.session.stages:Stages.load", bug)
     with pytest.raises(KeyError, match="injected"):
         train(tmp_path / "run")
+
+
+@pytest.fixture
+def trial(tmp_path, monkeypatch):
+    made = Trial(directory=str(tmp_path / "trial"), kill_step=4, last_step=7)
+    monkeypatch.setenv(TRIAL, msgspec.json.encode(made).decode())
+    return made
+
+
+def test_a_bug_ends_a_check_which_would_else_blame_the_script(tmp_path, monkeypatch, trial):
+    target = "unbroken.training.session.trial_course:TrialCourse.copy"
+    with pytest.raises(unbroken.GaveUp, match="KeyError: 'injected'"):
+        train(tmp_path / "run", lambda: inject(monkeypatch, target, bug))
+
+
+def test_a_check_removes_no_checkpoint_while_its_folder_may_be_copied(tmp_path, trial):
+    with pytest.raises(SystemExit):
+        train(tmp_path / "run", keep=1)
+    threaded_agents.stop()
+    assert [one.step for one in unbroken.open(trial.directory).steps()] == [0, 4, 5, 7]

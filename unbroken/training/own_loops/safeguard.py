@@ -79,7 +79,8 @@ class Safeguard(OptionalPart):
         for step in steps:
             with contextlib.suppress(Exception):  # the bug may be in any of them
                 step()
-        if context.config.if_unprotected == "stop":
+        # `unbroken check` would take the missing steps for a fault of the script.
+        if context.config.if_unprotected == "stop" or context.config.trial is not None:
             raise GaveUp(reason)
         if session.stop.requested:  # no boundary will obey it
             signal.raise_signal(signal.Signals[session.stop.name])
