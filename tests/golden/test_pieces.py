@@ -44,8 +44,8 @@ def check(request, tmp_path):
     return check
 
 
-# The folder was written on a CPU with AVX2, and a restore computes nothing.
-@pytest.mark.filterwarnings("ignore:.*differ. environment/kernels/cpu_capability")
+# The folder was written with one CPU and one Python, and a restore computes nothing.
+@pytest.mark.filterwarnings("ignore:.*differ. environment/")
 def test_tensor_subclasses_and_opaque_state(check):
     def train(folder, seed):
         torch.manual_seed(seed)

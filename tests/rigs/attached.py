@@ -24,6 +24,7 @@ QUIET = {
     "TOKENIZERS_PARALLELISM": "false",
 }
 
+FORKING_TORCHRUN = ("python", "-m", "tests.rigs.forking_torchrun")
 PYTHONS = ("python", sys.executable)
 
 
@@ -39,8 +40,8 @@ class Job:
 
     With `attach`, a list of flags, it runs under unbroken and its run is `folder / "run"`.
 
-    In a test that is marked `warm`, no interpreter is started for Python or torchrun. A plain
-    torchrun then forks its workers, and `unbroken run` takes the arguments of an attached one.
+    In a test that is marked `warm`, no interpreter is started for Python or torchrun. The ranks of
+    a plain torchrun are then forked, and `unbroken run` takes the arguments of an attached one.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class Job:
             ours = ["python", "-m", "unbroken", "run", "--json", "--attach", self.run, *attach]
             command = [*map(str, ours), *(ranks or ["--", *command])]
         elif ranks:
-            command = ["python", "-m", "tests.rigs.forking_torchrun", *ranks]
+            command = [*FORKING_TORCHRUN, *ranks]
         with open(self._stdout, "wb") as stdout, open(self._stderr, "wb") as stderr:
             if wants_trainers() and command[0] in PYTHONS:
                 self.process = WarmProcess(command[1:], variables, self.folder, cwd, f"{name}.std")

@@ -1,16 +1,18 @@
-"""torchrun, with workers that are forked from this process and so share its imports."""
+"""Take torchrun's arguments for one node, and fork the ranks, which so import transformers once."""
 
 import os
 import runpy
 import sys
 
-from torch.distributed.launcher.api import elastic_launch
-from torch.distributed.run import config_from_args, parse_args
+import transformers.trainer  # noqa: F401
+from torch.distributed.run import parse_args
+from torch.multiprocessing import start_processes
 
 from tests.rigs.ports import reserve_port
 
 
-def work(args):
+def be_rank(rank, args):
+    os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
     sys.argv = [args.training_script, *args.training_script_args]
     if args.module:
         runpy.run_module(args.training_script, run_name="__main__", alter_sys=True)
@@ -20,7 +22,9 @@ def work(args):
 
 
 if __name__ == "__main__":
-    given = parse_args(["--start-method=fork", f"--master-port={reserve_port()}", *sys.argv[1:]])
-    # The other backends call `inspect.stack`, which takes seconds beside transformers.
-    given.rdzv_backend, given.rdzv_endpoint = "static", ""
-    elastic_launch(config_from_args(given)[0], work)(given)
+    given = parse_args(sys.argv[1:])
+    os.environ |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), given.nproc_per_node)
+    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
+    os.environ |= {"GROUP_RANK": "0", "TORCHELASTIC_RUN_ID": "none"}
+    start_processes(be_rank, (given,), int(given.nproc_per_node), start_method="fork")
+    os._exit(0)

@@ -87,3 +87,11 @@ class Gate:
         """Hold the next process too."""
         (self._folder / "gate.released").unlink()
         (self._folder / "gate.reached").unlink()
+
+
+def wait_for_output(text: str, descriptor: int) -> None:
+    """Wait until another process has written to a descriptor that `capfd` captures.
+
+    `readouterr` would lose what arrives between its read and its truncation.
+    """
+    wait_until(lambda: text in Path(f"/proc/self/fd/{descriptor}").read_text(), repr(text))

@@ -18,12 +18,13 @@ from unbroken.core.attachment import attachment_in_force
 SHARED = [
     *(
         f"training.own_loops.own_loop:OwnLoop.{name}"
-        for name in ("_step", "_record", "_applied", "_require_open")
+        for name in ("_step", "_record", "_require_open")
     ),
     *(
         f"training.session.checkpointer:Checkpointer.{name}"
         for name in ("flags", "stepped", "_act", "_saves_with_new_agent")
     ),
+    "training.own_loops.step_queue:StepQueue._applied",
     "training.own_loops.step_checks:StepChecks.after_step",
     "training.own_loops.rank_step:RankStep.report",
     "training.session.ending:Ending.close",

@@ -7,9 +7,8 @@ import json
 import pytest
 
 import unbroken
-from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.attached import FORKING_TORCHRUN, UNMODIFIED, Job
 from tests.rigs.forked_ranks import starts
-from tests.rigs.ports import reserve_port
 from tests.rigs.struck import launch
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
@@ -49,9 +48,9 @@ def test_an_attached_trainer_job_ends_in_the_plain_bits_after_kills(tmp_path, en
         (tmp_path / "zero3.json").write_text(json.dumps(ZERO_3))
         script += ["--deepspeed", tmp_path / "zero3.json"]
     # LOCAL_SIZE spares numactl.
-    env = {"DS_ACCELERATOR": "cpu", "LOCAL_SIZE": "3", "MASTER_PORT": str(reserve_port())}
+    env = {"DS_ACCELERATOR": "cpu", "LOCAL_SIZE": "3"}
     plain = Job(
-        tmp_path / "plain", ["python", UNMODIFIED / "forked.py", 3, *script], env=env
+        tmp_path / "plain", [*FORKING_TORCHRUN, "--nproc-per-node=3", *script], env=env
     ).finish()
     job = Job(
         tmp_path / "job", [*launcher, *script], attach=[], kills="forward:5:1,forward:8:0", env=env

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 import unbroken
-from tests.rigs.attached import ROOT, UNMODIFIED, Job
+from tests.rigs.attached import FORKING_TORCHRUN, ROOT, UNMODIFIED, Job
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import Gate, wait_for_exit, wait_until
 
@@ -40,12 +40,8 @@ def shell(folder, text):
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
-    command = ["python", UNMODIFIED / "forked.py", 3, TRAINER, "out"]
-    return weights(
-        Job(
-            tmp_path_factory.mktemp("reference"), command, env={"MASTER_PORT": str(reserve_port())}
-        ).finish()
-    )
+    command = [*FORKING_TORCHRUN, *TORCHRUN[1:]]
+    return weights(Job(tmp_path_factory.mktemp("reference"), command).finish())
 
 
 def launchers(port):

@@ -20,7 +20,7 @@ from tests.rigs.nodes import Cluster
 from tests.rigs.ports import reserve_port
 from tests.rigs.rescues import restarts
 
-pytestmark = [pytest.mark.long, pytest.mark.warm, pytest.mark.defaults]
+pytestmark = [pytest.mark.long, pytest.mark.defaults]
 
 LOOPS = UNMODIFIED / "loops"
 GPT, EPOCHS = LOOPS / "gpt_loop.py", LOOPS / "epoch_loop.py"
@@ -57,6 +57,7 @@ def kill_from_outside(job, after_step, rng):
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.warm
 def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, case):
     num_ranks, script = CASES[case]
     path, rng = [ENGINES] * case.startswith("zero"), random.Random(case)
@@ -87,6 +88,7 @@ def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, ca
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+@pytest.mark.warm
 def test_a_spare_replaces_the_first_node(tmp_path, kind):
     torchrun = ["python", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 3]
     plain = Job(tmp_path / "plain", [*torchrun, GPT, "out", kind]).finish()
@@ -117,6 +119,7 @@ def test_a_spare_replaces_the_first_node(tmp_path, kind):
     assert unbroken.open(tmp_path / "run").certify().grade == "sequence"
 
 
+@pytest.mark.warm
 def test_a_script_that_a_shell_starts_resumes_and_repeats_no_finished_step(tmp_path):
     plain = Job(tmp_path / "plain", ["python", GPT, "out"]).finish()
     env = ENV | {"UNBROKEN_SNAPSHOT_EVERY": "1 steps", "SABOTAGE_STEP_S": "0.05"}
@@ -132,6 +135,7 @@ def test_a_script_that_a_shell_starts_resumes_and_repeats_no_finished_step(tmp_p
     assert unbroken.open(job.run).certify().grade == "sequence"
 
 
+@pytest.mark.warm
 def test_ranks_that_the_script_spawns_resume(tmp_path):
     text = EPOCHS.read_text().partition('if __name__ == "__main__":')[0]
     text += f"""
@@ -194,6 +198,7 @@ def install_package(folder):
 @pytest.mark.parametrize(
     "command", [["./fit", "out"], ["sh", "-c", "./fit out && true"]], ids=["forked", "from a shell"]
 )
+@pytest.mark.warm
 def test_a_console_script_resumes(tmp_path, command):
     path = install_package(tmp_path)
     (tmp_path / "fit").write_text(f"#!{sys.executable}\nfrom fitter.cli import main\nmain()\n")
@@ -204,6 +209,7 @@ def test_a_console_script_resumes(tmp_path, command):
     assert job.steps().count(1) == 1 and "WARNING" not in job.errors
 
 
+@pytest.mark.warm
 def test_a_package_that_is_not_found_is_named_in_a_command_that_works(tmp_path):
     path = install_package(tmp_path)
     (tmp_path / "train.py").write_text(

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.fake_trainer import FakeJob, agent_pid, prepared_agent, run_folder, status, steps
-from tests.rigs.waiting import wait_for_exit, wait_until
+from tests.rigs.waiting import wait_for_exit, wait_for_output, wait_until
 from unbroken.agent.channel import address, connect, listen
 
 pytestmark = pytest.mark.long
@@ -100,10 +100,7 @@ def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_end
         with listen(path):
             job.snapshot()
             os.kill(pid, signal.SIGCONT)
-            wait_until(
-                lambda: "has taken over" in capfd.readouterr().out,
-                "the agent notices the other one",
-            )
+            wait_for_output("has taken over", 1)
             gate.release()
             job.committed()
             wait_for_exit(pid)

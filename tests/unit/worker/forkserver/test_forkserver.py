@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.rigs.waiting import wait_until
+from tests.rigs.waiting import wait_for_output, wait_until
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
 from unbroken.core.os import kill_group
 from unbroken.worker.forkserver.server import GROUP_SIGNALS, Order
@@ -342,7 +342,7 @@ def test_a_device_that_takes_no_context_costs_nothing_but_time(
 ) -> None:
     server = holders(tmp_path, monkeypatch, [place(0, BROKEN="0"), place(1, BROKEN="0")])
     zero, one = server.standby
-    wait_until(lambda: "in exclusive use" in capfd.readouterr().err, "the complaint")
+    wait_for_output("in exclusive use", 2)
     wait_until(
         lambda: Path(f"/proc/{zero}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z",
         "its end",
