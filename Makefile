@@ -21,7 +21,10 @@ SLURM := slurmctld slurmd slurm-client munge iproute2 openssl procps
 HOSTS := moosefs-master moosefs-chunkserver moosefs-client fuse3 iproute2 nftables openmpi-bin strace
 MONITORING := chromium chromium-driver prometheus
 WORKERS ?= 2
-AREA ?= $(shell $(BIN)/python -m tests.tiers)
+# Areas that run side by side. Each often waits for other processes.
+LANES ?= 3
+AREAS = $(shell $(BIN)/python -m tests.tiers)
+ONLY := $(if $(filter command line,$(origin AREA)),$(AREA))
 PYTEST_ARGS ?=
 LEGS ?= torch-2.6 torch-2.8 conda lowest newest
 # Real and long tests often wait for other processes. A file stays on one worker and shares its fixtures.
@@ -108,11 +111,12 @@ test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. 
 	$(PYTEST) $(BY_FILE) --tier real --junit-xml build/tests/real.xml
 	$(REPORT)
 
-test-all: $(if $(filter command line,$(origin AREA)),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(PLUGINS) $(RAY) servers hosts schedulers monitoring ## Run `make test` and the long tests. AREA=cluster runs the long tests of one area.
-	@failed=; for area in $(AREA); do \
-		echo "Area $$area"; $(PYTEST) $(BY_FILE) --tier long --area $$area --junit-xml build/tests/$$area.xml || failed="$$failed $$area"; \
-	done; test -z "$$failed" || { echo "Failed areas:$$failed"; exit 1; }
+test-all: $(if $(ONLY),$(STAMP) $(ENGINES),test) $(QUANTISERS) $(OLDEST) $(PLUGINS) $(RAY) servers hosts schedulers monitoring ## Run `make test` and the long tests, except those in tests/covered.txt. AREA=cluster runs every long test of one area.
+	@$(MAKE) --no-print-directory --keep-going $(if $(ONLY),,--jobs $(LANES) --output-sync) $(addprefix area-,$(or $(ONLY),$(AREAS)))
 	$(REPORT)
+
+area-%:
+	$(if $(ONLY),$(PYTEST) $(BY_FILE),SKIP_COVERED=1 $(PYTEST)) --tier long --area $* --timeout 900 --junit-xml build/tests/$*.xml
 
 STACKS ?= trl llamafactory swift axolotl torchtitan megatron sentence-transformers open_clip litgpt torchtune verl
 stacks: $(STAMP)
@@ -120,7 +124,7 @@ stacks: $(STAMP)
 	PATH="$(abspath $(BIN)):$$PATH" sh tests/stacks/install.sh $(STACKS)
 
 test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift, Axolotl, torchtitan, Megatron-LM, open_clip, litgpt, torchtune and verl, installed from PyPI. Downloads a 270 MB model.
-	$(BIN)/python -m pytest tests/stacks/kills.py tests/stacks/megatron_kills.py tests/stacks/program_kills.py tests/stacks/verl_kills.py $(STACKS_ARGS)
+	$(BIN)/python -m pytest $(BY_FILE) tests/stacks/kills.py tests/stacks/megatron_kills.py tests/stacks/program_kills.py tests/stacks/verl_kills.py $(STACKS_ARGS)
 	$(if $(STACKS_ARGS),,$(BIN)/python -m pytest tests/e2e/trainers/test_adapter_contract.py -k megatron)
 
 test-versions: $(BASE) ## Test on old and new versions of Python, torch and transformers. LEGS selects. Needs micromamba and 15 GB.

@@ -36,6 +36,9 @@ AREAS = {
 What is not listed belongs to "operations".
 """
 
+LONGEST_AREAS = ("cluster", "engines", "launcher", "sharded", "state", "trainers")
+"""`make test-all` starts these first."""
+
 LONGEST_POLL_S = 0.1
 """The product may poll for a condition in steps of this length.
 
@@ -136,15 +139,20 @@ def check_real_cases(items, config):
                 )
 
 
+def deselect(config, items, is_left_out):
+    config.hook.pytest_deselected(items=list(filter(is_left_out, items)))
+    items[:] = [item for item in items if not is_left_out(item)]
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     mark_long_cases(items)
     check_real_cases(items, config)
     if config.option.tier:
-        config.hook.pytest_deselected(
-            items=[item for item in items if tier_of(item) != config.option.tier]
-        )
-        items[:] = [item for item in items if tier_of(item) == config.option.tier]
+        deselect(config, items, lambda item: tier_of(item) != config.option.tier)
+    if os.environ.get("SKIP_COVERED") == "1":  # a variable also reaches a pytest inside a test
+        covered = set((TESTS / "covered.txt").read_text().splitlines())
+        deselect(config, items, lambda item: item.nodeid in covered)
     if "slow" not in config.option.markexpr:
         for item in items:
             if item.get_closest_marker("slow"):
@@ -279,4 +287,4 @@ def in_process_guard():
 
 
 if __name__ == "__main__":
-    print(*all_areas())
+    print(*sorted(all_areas(), key=lambda area: area not in LONGEST_AREAS))
