@@ -35,6 +35,12 @@ def test_the_export_has_the_tensors_of_megatrons_own_checkpoint(run, tmp_path):
     assert digest_of(tensors_in(tmp_path / "out/iter_0000003")) == EXPECTED.read_text()
 
 
+def test_the_export_has_no_enum_by_name_which_megatron_would_refuse(run, tmp_path, monkeypatch):
+    monkeypatch.setattr("enum.Enum.__reduce_ex__", lambda one, _: (getattr, (type(one), one.name)))
+    run.export(tmp_path / "out", format="megatron")
+    assert b"getattr" not in (tmp_path / "out/iter_0000003/.metadata").read_bytes()
+
+
 def test_safetensors_get_the_same_whole_tensors(run, tmp_path):
     run.export(tmp_path / "out")
     model, optimizer = (

@@ -12,6 +12,7 @@ import itertools
 import os
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
+from enum import Enum
 from typing import Any, NamedTuple
 
 import msgspec
@@ -27,6 +28,7 @@ from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, Writ
 
 from unbroken.core.errors import Damaged
 from unbroken.core.os import sync_directory
+from unbroken.core.patches import Patch
 from unbroken.core.records import StoredPiece
 from unbroken.state import pointers, tensors
 from unbroken.state.engine import MASTER
@@ -236,7 +238,10 @@ def _save(planner: _Planner, writer: FileSystemWriter) -> None:
         [writer.prepare_local_plan(planner.create_local_plan())]
     )
     (plan,) = writer.prepare_global_plan(plans)
-    writer.finish(metadata, [writer.write_data(plan, planner).wait()])
+    written = writer.write_data(plan, planner).wait()
+    # Early versions of Python 3.11 pickle an enum member through `getattr`, which Megatron refuses.
+    with Patch(Enum, __reduce_ex__=lambda member, _: (type(member), (member.value,))):
+        writer.finish(metadata, [written])
 
 
 def _read(pieces: Pieces, chunk: Chunk) -> torch.Tensor:
