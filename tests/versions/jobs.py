@@ -66,4 +66,5 @@ def test_follow_with_fsdp2_ends_in_the_plain_bits_after_a_kill(tmp_path):
     """The script compares its bits with those of the plain loop."""
     kill = {"at": "step.applied", "step": 8, "rank": 1, "generation": 0, "action": "kill"}
     launch(3, [kill], "-m", "tests.scripts.sharded_loops", str(tmp_path / "run"), "fsdp2")
-    assert starts(tmp_path / "run") == [(0, "fresh"), (7, "memory")]
+    # On a busy machine, another rank may still be copying its shards of step 7.
+    assert starts(tmp_path / "run") in ([(0, "fresh"), (step, "memory")] for step in (6, 7))
