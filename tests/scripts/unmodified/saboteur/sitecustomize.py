@@ -26,7 +26,7 @@ import time
 
 builtins.SABOTEUR = True
 
-# Collections take a sixth of the time of importing a trainer. Benchmarks pay that.
+# Collections slow down the import of a trainer. Benchmarks pay that.
 if "PYTEST_CURRENT_TEST" in os.environ:
     gc.set_threshold(50_000)
 
