@@ -43,11 +43,9 @@ class Interval:
     seconds: float | None = None
 
     def __str__(self) -> str:
-        return (
-            f"a checkpoint every {self.steps} steps"
-            if self.steps is not None
-            else f"a checkpoint every {self.seconds:g} s"
-        )
+        if self.steps is None:
+            return f"a checkpoint every {self.seconds:g} s"
+        return "a checkpoint every " + ("step" if self.steps == 1 else f"{self.steps} steps")
 
     def due(self, step: int, since_s: float, step_s: float) -> bool:
         """Return whether a snapshot is due after `step`, given the time since the last one and the

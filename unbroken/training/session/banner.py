@@ -84,6 +84,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     start = _describe_start(context, plan)
     if logs_settings and context.settings.is_followed:
         start += f" {_summary(context, memory)}"
+    if logs_settings and len(context.connections.nodes.groups) > 1:
+        start += f" {describe_peer_network()}"
     logger.info(start)
     if plan.early:
         logger.info(f"Repeating the evaluation or save that follows step {plan.step}.")
@@ -120,8 +122,6 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
     config, disk = context.config, _judge_room(context, memory.state_bytes)
     if not context.settings.is_followed:
         _log_details(context, plan, memory, disk)
-    if len(context.connections.nodes.groups) > 1:
-        logger.info(describe_peer_network())
     if strange := told_strange_variables():
         logger.warning(strange)
     if config.copy_to:
