@@ -195,6 +195,8 @@ def train(folder, script, driver, steps=8, seed=0, leaves_at=0):
 
 if __name__ == "__main__":
     if sys.argv[1:]:  # under a launcher: FOLDER SCRIPT
-        Path(f"{sys.argv[1]}.digests").write_text(train(sys.argv[1], sys.argv[2], "follow"))
+        result = train(sys.argv[1], sys.argv[2], "follow")
+        if dist.get_rank() == 0:  # MooseFS can refuse a file that two hosts create at once
+            Path(f"{sys.argv[1]}.digests").write_text(result)
     else:
         serve(train)
