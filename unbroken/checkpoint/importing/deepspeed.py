@@ -28,6 +28,8 @@ from unbroken.core.errors import Damaged, NoCheckpoint, Refused
 _MODEL = re.compile(r"(?:zero_pp_rank_(\d{1,6})_)?mp_rank_(\d{1,4})_model_states\.pt")
 _OPTIM = re.compile(r"(?:bf16_|fp16_)?zero_pp_rank_(\d{1,6})_mp_rank_(\d{1,4})_optim_states\.pt")
 _LATEST = "latest"
+# Early versions of Python 3.11 pickle an enum member by its name.
+_STAGES = {"disabled": 0, "optimizer_states": 1, "gradients": 2, "weights": 3}
 
 _ITS_OWN = frozenset({
     "module", "optimizer", "buffer_names", "param_shapes", "frozen_param_shapes",
@@ -169,7 +171,8 @@ def _joined(
 ) -> tuple[dict[str, Any], dict[str, Any] | None]:
     """Weights and optimizer state out of all ranks' partitions."""
     ranks = [_partition(file) for file in files]
-    stage, count = int(ranks[0]["zero_stage"]), ranks[0]["partition_count"]
+    stage, count = ranks[0]["zero_stage"], ranks[0]["partition_count"]
+    stage = int(_STAGES.get(stage, stage))
     if max(count if isinstance(count, list) else [count]) != len(ranks):
         raise Damaged(
             os.path.dirname(files[0]),

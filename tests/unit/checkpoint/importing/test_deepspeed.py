@@ -4,6 +4,7 @@ parameters were.
 
 from __future__ import annotations
 
+import enum
 import json
 import os
 import pickle
@@ -18,6 +19,7 @@ from safetensors.torch import load_file
 from tests.scripts.deepspeed_files import Net, optimizer_of
 from tests.unit.checkpoint.importing.test_live import stack_of, start
 from unbroken.checkpoint.importing.foreign import open_source
+from unbroken.checkpoint.importing.torch_file import read_torch_file
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused, UnbrokenError
 
 REAL = Path(__file__).parents[3] / "golden" / "deepspeed"
@@ -147,3 +149,24 @@ def test_values_of_other_kinds_are_errors_of_ours(copied: Path) -> None:
         torch.save({"optimizer_state_dict": broken}, file)
         with pytest.raises(UnbrokenError):
             open_source(copied)
+
+
+class StageByName(enum.IntEnum):
+    """DeepSpeed's stages, pickled as Python 3.11.2 does it."""
+
+    gradients = 2
+    weights = 3
+
+    def __reduce_ex__(self, protocol):
+        return getattr, (type(self), self.name)
+
+
+def test_a_stage_that_is_pickled_by_its_name(copied):
+    for file in list(copied.glob("*/*_optim_states.pt")):
+        state = read_torch_file(str(file), pass_over=True)
+        partition = state["optimizer_state_dict"]
+        partition["zero_stage"] = StageByName(partition["zero_stage"])
+        file.unlink()  # its tensors still map it
+        torch.save(state, file)
+    model = open_source(copied).state["model"]
+    assert all(torch.equal(model[name], TRAINED[name]) for name in WEIGHTS)
