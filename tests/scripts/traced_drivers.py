@@ -71,7 +71,11 @@ class Trace(contextlib.ExitStack):
     def wait_for_commit(self, folder):
         """The restore of a rescued step has more collectives until that step is durable."""
         step = self._step - 1
-        wait_until(lambda: unbroken.open(folder).steps()[-1].step >= step, "a commit", 10)
+        wait_until(
+            lambda: any(saved.step >= step for saved in unbroken.open(folder).steps()),
+            "a commit",
+            10,
+        )
 
     def mark(self, title):
         for kind, events in sorted(self._events.items()):

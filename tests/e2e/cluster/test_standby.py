@@ -45,7 +45,9 @@ def train(folder, mode, ranks, *flags, until="", before_kill=lambda pids: None):
         )
         if until:
             wait_until(
-                lambda: unbroken.open(folder / "run").steps()[-1].step == 6, "the checkpoint", 240
+                lambda: 6 in (saved.step for saved in unbroken.open(folder / "run").steps()),
+                "the checkpoint",
+                240,
             )
             early = (folder / "log").read_text().split()[1::2]
             before_kill(early)
