@@ -85,6 +85,13 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def small_heap() -> None:
+    """Freeze what earlier files have imported, because each run searches the heap for loaders."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Set `PINNED_RECOVERY`, unless the test is marked `defaults`.

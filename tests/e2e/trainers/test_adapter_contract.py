@@ -165,7 +165,7 @@ def stored(run):
 
 
 @with_pinned_root
-@pytest.mark.real("lightning", "loops")
+@pytest.mark.real("loops")
 def test_the_state_root_and_the_stored_keys_are_the_pinned_ones(trainings, finished, request):
     """`--pin` writes the files that are missing."""
     path, found = PINNED / f"{trainings.name}.json", stored(finished[0] / "run")

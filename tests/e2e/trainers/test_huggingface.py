@@ -149,7 +149,7 @@ def checkpoint(plain: Any, step: int) -> Path:
     return Path(plain.args.output_dir) / f"checkpoint-{step}"
 
 
-@pytest.mark.matrix(quick=1)
+@pytest.mark.matrix(quick=0)
 @pytest.mark.parametrize("step", [4, 8])
 def test_a_run_adopts_a_trainers_checkpoint_in_mid_run_and_ends_as_that_trainer_did(
     plain: Any, step: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]

@@ -293,6 +293,7 @@ def test_ports(ports, suspects):
     assert found(ibstat(*ports)) == [(f"ib{number}:1", "suspect") for number in suspects]
 
 
+@pytest.mark.matrix(quick=0)
 @settings(max_examples=15)
 @example(1, 7, 0)
 @given(st.integers(1, 8), st.integers(0, 8), st.integers(0, 11))

@@ -147,6 +147,7 @@ def mlflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return MlflowClient(tracking_uri=(tmp_path / "ml").as_uri())
 
 
+@pytest.mark.matrix(quick=0)
 def test_mlflow_has_one_run_whatever_happens_and_half_a_step_is_completed(
     tmp_path: Path, mlflow: Any
 ) -> None:

@@ -22,6 +22,7 @@ def after(failures_s):
     )
 
 
+@pytest.mark.matrix(quick=0)
 def test_the_interval_follows_the_failure_rate_up_and_down():
     calm = [36000.0 * number for number in range(1, 6)]
     storm = calm + [calm[-1] + 3600 * number for number in range(1, 6)]
@@ -54,6 +55,7 @@ def test_a_risk_takes_one_snapshot_and_raises_the_budget_while_it_lasts():
     assert decide(replace(risky, budget=0), None).budget_factor == 1
 
 
+@pytest.mark.matrix(quick=0)
 def test_memory_errors_roll_back_once():
     corrupt = replace(START, risks=(Risk("n3", 1.0, corrupt_since_s=990),))
     first = decide(corrupt, None)

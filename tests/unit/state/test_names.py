@@ -79,6 +79,7 @@ def test_wrappers_do_not_change_parameter_names(wrap: Any, world_of_one: None) -
     assert names.parameters(model)["first.weight"] is inner.first.weight
 
 
+@pytest.mark.matrix(quick=0)
 def test_a_compiled_submodule_does_not_change_parameter_names() -> None:
     model = nn.Sequential(
         compiled(nn.Linear(2, 2)), nn.Sequential(DataParallel(nn.Linear(2, 1, bias=False)))

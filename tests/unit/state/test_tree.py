@@ -113,6 +113,7 @@ STATES = st.recursive(
 )
 
 
+@pytest.mark.matrix(quick=0)
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(STATES)
 def test_any_state_comes_back_as_it_was_and_saves_to_the_same_bytes_again(state: Any) -> None:

@@ -112,6 +112,7 @@ def callback_with(**makers):
     return build
 
 
+@pytest.mark.matrix(quick=41)
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("name", KINDS)
 def test_state_continues_through_restarts(name, holder):

@@ -108,6 +108,7 @@ def test_without_a_launcher_a_spike_is_only_shown(directory, tmp_path):
     assert [(mark.x, mark.kind) for mark in panel.marks] == [(20, "spike")]
 
 
+@pytest.mark.matrix(quick=0)
 @pytest.mark.usefixtures("launcher")
 def test_a_hard_batch_is_repeated_once_and_applied(directory):
     assert restarted(directory, hard=[20]) == (train(hard=[20]), 1)
@@ -203,6 +204,7 @@ def test_the_steps_that_steering_distrusts_are_computed_again(directory, monkeyp
     assert restarted(directory, flips={8: 0.5}) == (train(), 1)
 
 
+@pytest.mark.matrix(quick=0)
 def test_verify_goes_back_to_before_a_fault_that_never_varies(directory):
     flips = {12: 0.5}
     with (

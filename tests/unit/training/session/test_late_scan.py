@@ -12,6 +12,7 @@ from unbroken.agent.registry import SnapshotRegistry
 pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")]
 
 
+@pytest.mark.matrix(quick=0)
 def test_an_infinite_moment_that_was_restored_is_never_committed(directory, monkeypatch):
     def poison(job, step):
         if step == 3:
