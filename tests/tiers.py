@@ -36,8 +36,9 @@ AREAS = {
 What is not listed belongs to "operations".
 """
 
-LONGEST_AREAS = ("cluster", "engines", "launcher", "sharded", "state", "trainers")
-"""`make test-all` starts these first."""
+LONGEST_AREAS = ("trainers", "engines", "network", "operations", "launcher", "cluster", "deepspeed")
+SHORTEST_AREAS = ("follow", "policies", "run", "crash", "data")
+"""`make test-all` starts with the longest and ends with the shortest, so its lanes end together."""
 
 LONGEST_POLL_S = 0.1
 """The product may poll for a condition in steps of this length.
@@ -287,4 +288,5 @@ def in_process_guard():
 
 
 if __name__ == "__main__":
-    print(*sorted(all_areas(), key=lambda area: area not in LONGEST_AREAS))
+    others = [area for area in all_areas() if area not in LONGEST_AREAS + SHORTEST_AREAS]
+    print(*LONGEST_AREAS, *others, *SHORTEST_AREAS)
