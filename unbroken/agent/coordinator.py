@@ -69,7 +69,7 @@ class Coordinator(NodeAgent):
         self._memory = self._registry.table.memory
         self._watchdog = Watchdog(self._registry, folder, clock)
         self._followers = Followers(server, self._registry, clock)
-        self._registry.has_workers = lambda: self._num_workers() > 0
+        self._registry.has_workers = self._has_workers
         self._judge = HangJudge(
             clock, lambda: itertools.chain([self._watchdog.stall], self._followers.stalls)
         )
@@ -196,6 +196,10 @@ class Coordinator(NodeAgent):
 
     def _num_workers(self) -> int:
         return len(self._server.ranks) + len(self._followers.ranks)
+
+    def _has_workers(self) -> bool:
+        """Those of other nodes do not delay this agent's exit, so they no longer count then."""
+        return bool(self._server.ranks or (self._followers.ranks and not self._is_leaving))
 
     def _hear_followers(self) -> None:
         """Take in all that has arrived, and settle once."""

@@ -83,6 +83,7 @@ class NodeAgent(ABC):
         self._ending_since: float | None = None
         self._serve_until_s = 0.0
         self._is_awaited = False
+        self._is_leaving = False
         self._board = m.Posted(time_s=0.0, waiting=None)
         self._diagnosis = OptionalPart("hang detection", on_off=self._warn)
         self._answers: dict[type[Struct], Callable[[Client, Any], None]] = {
@@ -221,6 +222,7 @@ class NodeAgent(ABC):
         elif self._lonely_since is None:
             self._lonely_since = now
         since = self._lonely_since if self._ending_since is None else self._ending_since
+        self._is_leaving = False
         if since is None or (
             now < self._serve_until_s and any(client.role == "worker" for client in self._server)
         ):
@@ -228,11 +230,12 @@ class NodeAgent(ABC):
         # A worker's last records may have arrived between the last turn and the request to end.
         if self._ending_since is not None:
             self._server.hear_queued()
-        if self._is_persisting():
-            return now - since > PERSIST_TIMEOUT_S
         # A follower may yet be asked for its share of a checkpoint.
         lingers = self._first_rank > 0 or not self._is_awaited
-        if self._ending_since is None and lingers and now - since < LINGER_S:
+        self._is_leaving = self._ending_since is not None or not lingers or now - since >= LINGER_S
+        if self._is_persisting():
+            return now - since > PERSIST_TIMEOUT_S
+        if not self._is_leaving:
             return False
         if self._is_copying() and now < (
             self._serve_until_s if self._ending_since is not None else since + COPY_TIMEOUT_S

@@ -19,6 +19,7 @@ from unbroken.core import messages as m
 from unbroken.core.codec.digest import digest
 from unbroken.core.os import is_alive
 from unbroken.core.ports import SystemClock
+from unbroken.core.step_point import StepPoint
 from unbroken.store.packs.stored_state import StoredState
 
 pytestmark = pytest.mark.long
@@ -125,11 +126,12 @@ def test_I15_all_nodes_keep_a_common_step_while_one_takes_no_snapshots(job):
     assert job.committed().step == 2
 
 
-def remember(job):
+def remember(job, *, early=False):
     """Take a memory-only snapshot, and return the slots that hold it."""
     job.train(1)
     slots = [
-        wait_until(lambda rank=rank: rank.freeze(job.step), "a free slot") for rank in job.ranks
+        wait_until(lambda rank=rank: rank.freeze(job.step, early=early), "a free slot")
+        for rank in job.ranks
     ]
     for rank, slot in zip(job.ranks, slots, strict=True):
         rank.send(
@@ -139,6 +141,7 @@ def remember(job):
                 rank=rank.rank,
                 slot=rank.slots.index(slot),
                 memory_only=True,
+                early=early,
             )
         )
     wait_until(
@@ -178,6 +181,19 @@ def test_I15_a_memory_snapshot_replaces_the_older_one_only_once_it_is_copied(
         finally:
             for agent in job.agents[1:]:
                 os.kill(agent.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("early", [False, True])
+@pytest.mark.parametrize("ending", ["dismissal", "signal"])
+def test_the_newest_snapshot_is_stored_if_rank_0_is_the_first_to_end(job, ending, early):
+    remember(job, early=early)
+    if ending == "dismissal":
+        job.ranks[0].ask(m.Dismiss(keeper_pid=os.getpid(), is_final=True), m.Dismiss)
+    else:
+        os.kill(job.agents[0].pid, signal.SIGTERM)
+    job.ranks[0].vanish()
+    wait_until(lambda: not is_alive(job.agents[0].pid), "the coordinator has exited")
+    assert open_run(job.directory).visible()[-1].point == StepPoint.of(2, early=early)
 
 
 def test_with_three_slots_a_node_keeps_at_most_two_copies(tmp_path, monkeypatch):
