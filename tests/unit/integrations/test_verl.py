@@ -66,5 +66,18 @@ def test_a_new_step_keeps_only_what_the_last_early_snapshot_needs(tmp_path):
     names = [(2, "trained"), (3, "generated"), (3, "trained"), (4, "generated")]
     for name in names:
         batches.keep(*name, {"rows": []})
-    batches.discard(last_step=3)
+    batches.discard_unneeded(3)
     assert [name for name in names if batches.read(*name)] == [(3, "trained")]
+
+
+def test_the_batch_that_a_restart_has_used_stays_for_its_checkpoint(tmp_path):
+    KeptBatches(DiskTier(str(tmp_path))).keep(2, "trained", {"rows": [2]})
+    for _ in range(2):
+        batches = KeptBatches(DiskTier(str(tmp_path)))
+        assert batches.resume(2) == {"rows": [2]}
+        for step in (3, 4):
+            batches.keep(step, "trained", {"rows": [step]})
+            batches.discard_unneeded(step)
+        assert batches.read(3, "trained") is None
+    batches.discard()
+    assert batches.read(2, "trained") is None

@@ -26,6 +26,7 @@ class KeptBatches:
     def __init__(self, tier: Tier) -> None:
         self._tier = tier
         self._has_warned = False
+        self._base_step = 0
 
     def keep(self, step: int, stage: Stage, contents: dict[str, Any]) -> bool:
         """Returns False if the batch cannot be stored."""
@@ -54,14 +55,23 @@ class KeptBatches:
                     return dict(packing.decode(data))
         return None
 
-    def discard(self, prefix: str = FOLDER, *, last_step: int = 0) -> None:
-        """Remove all batches, or those whose path begins with `prefix`.
+    def resume(self, step: int) -> dict[str, Any] | None:
+        """Return the batch that belongs to the restored early snapshot of `step`."""
+        self._base_step = step
+        return self.read(step, "trained")
 
-        The trained batch of `last_step` stays, because a peer may have only its early snapshot.
+    def discard_unneeded(self, step: int) -> None:
+        """Keep only the trained batches whose early snapshots a restart may load.
+
+        A peer may have only that of `step`, and the restored one has become a checkpoint.
         """
+        self.discard(kept=(_name(step, "trained"), _name(self._base_step, "trained")))
+
+    def discard(self, prefix: str = FOLDER, *, kept: tuple[str, ...] = ()) -> None:
+        """Remove all batches, or those whose path begins with `prefix`."""
         with contextlib.suppress(OSError, UnbrokenError):
             for path in self._paths(prefix):
-                if not path.startswith(_name(last_step, "trained")):
+                if not path.startswith(kept):
                     self._tier.delete(path)
 
     def _paths(self, prefix: str) -> list[str]:

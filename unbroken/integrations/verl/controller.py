@@ -134,7 +134,7 @@ class Controller:
             return self._trained_batch(metrics, times)
         self._on_workers(worker.call, WorkerAdapter.step_begins, self._state(number - 1))
         # A kept rollout is used only once, because it may be what makes the update fail.
-        self._batches.discard(last_step=number - 1)
+        self._batches.discard_unneeded(number - 1)
         self._first_prompts = ""
 
         batch = step(metrics, times)
@@ -148,7 +148,7 @@ class Controller:
     def _trained_batch(self, metrics: dict[str, Any], times: dict[str, float]) -> Any:
         trainer = self._trainer
         self._repeats_end = False
-        kept = self._batches.read(trainer.global_steps, "trained")
+        kept = self._batches.resume(trainer.global_steps)
         if kept is None:
             raise RuntimeError(
                 f"the batch of step {trainer.global_steps} is gone, so a restart repeats that step"
