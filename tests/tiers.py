@@ -151,6 +151,8 @@ def pytest_collection_modifyitems(config, items):
     check_real_cases(items, config)
     if config.option.tier:
         deselect(config, items, lambda item: tier_of(item) != config.option.tier)
+    if config.option.tier == "real":  # as the last file, it would leave the other worker idle
+        items.sort(key=lambda item: item.path.parent.name != "generator")
     if os.environ.get("SKIP_COVERED") == "1":  # a variable also reaches a pytest inside a test
         covered = set((TESTS / "covered.txt").read_text().splitlines())
         deselect(config, items, lambda item: item.nodeid in covered)
