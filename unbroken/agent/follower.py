@@ -36,6 +36,7 @@ from unbroken.core import messages as m
 from unbroken.core.events import NOT_RESCUED, UNPROTECTED
 from unbroken.core.hosts import own_node_name
 from unbroken.core.lag import LAG
+from unbroken.core.limits import EXIT_TIMEOUT_S
 from unbroken.core.os import hostname, yield_to_others
 from unbroken.core.records import EventRecord
 from unbroken.health.network.routes import RecentRoutes
@@ -67,6 +68,7 @@ class Follower(NodeAgent):
         self._outbox = Outbox()
         self._held: set[MemoryCut] = set()
         self._world_size = 0
+        self._others_end_s = 0.0
         self._is_training = self._is_retired = self._has_resumed = False
         self._memory = NodeMemory(self._clock, self._server.wake)
         self._persister = ThreadPoolExecutor(1, "persist", initializer=yield_to_others)
@@ -175,6 +177,7 @@ class Follower(NodeAgent):
 
     def _worker_left(self, rank: int, why: str) -> None:
         self._is_training = self._is_training and bool(self._server.ranks)
+        self._others_end_s = self._clock.monotonic() + EXIT_TIMEOUT_S
         self._post(Left(self.generation, rank, why))
 
     def _post(self, message: Left | m.Ready | m.Refuse) -> None:
@@ -189,7 +192,9 @@ class Follower(NodeAgent):
         return min(super()._patience_s(), max(0.0, self._outbox.due_s - self._clock.monotonic()))
 
     def _is_persisting(self) -> bool:
-        return self._directive.phase != "idle" and bool(self._held)
+        # The write may begin only when the workers of the other nodes have ended too.
+        may_begin = self._directive.has_unstored and self._clock.monotonic() < self._others_end_s
+        return (self._directive.phase != "idle" or may_begin) and bool(self._held)
 
     def _vacate(self) -> None:
         self._hold(self._directive.hold)

@@ -210,7 +210,7 @@ class Followers:
         now_s = self._clock.monotonic()
         hold, phase = registry.table.to_hold, registry.phase
         cancelled = registry.table.memory.gate.cancelled
-        state = (hold, cancelled, phase, registry.generation, judge.alarm)
+        state = (hold, cancelled, phase, registry.has_unstored, registry.generation, judge.alarm)
         receivers: Iterable[str] = self._newcomers
         if state != self._published or now_s - self._published_s >= self.heartbeat_s:
             self._published = state
@@ -221,6 +221,7 @@ class Followers:
             cancelled=cancelled,
             alarm=judge.alarm,
             phase=phase,
+            has_unstored=registry.has_unstored,
             facts=registry.facts() | judge.facts(),
         )
         for agent in receivers:

@@ -59,12 +59,14 @@ class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
 
     `hold` names the snapshots to protect, and `cancelled` one that must not be written any further.
     `alarm` is for the watchdogs. `phase` and `facts` answer the workers' `Status`.
+    `has_unstored` is set while the newest snapshot would be lost without the nodes' memory.
     """
 
     hold: frozenset[SnapshotId] = frozenset()
     cancelled: SnapshotId | None = None
     alarm: Alarm | None = None
     phase: str = "idle"
+    has_unstored: bool = False
     facts: dict[str, Any] = msgspec.field(default_factory=dict)
 
 

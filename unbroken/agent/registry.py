@@ -148,6 +148,11 @@ class SnapshotRegistry:
             else "idle"
         )
 
+    @property
+    def has_unstored(self) -> bool:
+        """True if the newest snapshot is still to be written when the job ends."""
+        return self._newest is not None and _stamp(self._newest) not in self._fates
+
     def stop(self) -> bool:
         """Sync the journals and stop the persist thread. Returns False on timeout."""
         self._prompt_sync.stop()

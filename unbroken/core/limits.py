@@ -142,7 +142,10 @@ LINGER_S = 2.0
 """The agent ends this long after its last client has gone and its slots are durable."""
 
 EXIT_TIMEOUT_S = 30.0
-"""A rank that ends without close() waits this long for the others' last snapshots."""
+"""A rank that ends without close() waits this long for the others' last snapshots.
+
+Its agent waits as long for their write to begin.
+"""
 
 COLLECTIVE_TIMEOUT_S = 600.0
 """A collective fails after this long without progress.

@@ -17,6 +17,7 @@ from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket
 from unbroken.agent.secret import read_secret
 from unbroken.core import messages as m
 from unbroken.core.codec.digest import digest
+from unbroken.core.limits import EXIT_TIMEOUT_S, LINGER_S
 from unbroken.core.os import is_alive
 from unbroken.core.ports import SystemClock
 from unbroken.core.step_point import StepPoint
@@ -183,17 +184,47 @@ def test_I15_a_memory_snapshot_replaces_the_older_one_only_once_it_is_copied(
                 os.kill(agent.pid, signal.SIGKILL)
 
 
+def end_node(job, node, ending):
+    if ending == "dismissal":
+        job.ranks[node].ask(m.Dismiss(keeper_pid=os.getpid(), is_final=True), m.Dismiss)
+    else:
+        os.kill(job.agents[node].pid, signal.SIGTERM)
+    job.ranks[node].vanish()
+
+
 @pytest.mark.parametrize("early", [False, True])
 @pytest.mark.parametrize("ending", ["dismissal", "signal"])
 def test_the_newest_snapshot_is_stored_if_rank_0_is_the_first_to_end(job, ending, early):
     remember(job, early=early)
-    if ending == "dismissal":
-        job.ranks[0].ask(m.Dismiss(keeper_pid=os.getpid(), is_final=True), m.Dismiss)
-    else:
-        os.kill(job.agents[0].pid, signal.SIGTERM)
-    job.ranks[0].vanish()
+    end_node(job, 0, ending)
     wait_until(lambda: not is_alive(job.agents[0].pid), "the coordinator has exited")
     assert open_run(job.directory).visible()[-1].point == StepPoint.of(2, early=early)
+
+
+@pytest.mark.parametrize("early", [False, True])
+@pytest.mark.parametrize("ending", ["dismissal", "signal"])
+def test_the_newest_snapshot_is_stored_if_rank_0_is_the_last_to_end(
+    tmp_path, monkeypatch, ending, early
+):
+    with run_folder(tmp_path, monkeypatch) as directory:
+        job = ThreeNodes(directory, 3)
+        job.start(rules=m.Rules(peer_bytes_per_s=0, persists_all=False))
+        job.train(1)
+        job.save()
+        slots = remember(job, early=early)
+        wait_until(lambda: all(slot.held for slot in slots), "all nodes hold it")
+        end_node(job, 2, ending)
+        end_node(job, 1, ending)
+        SystemClock().sleep(LINGER_S + 1)
+        end_node(job, 0, ending)
+        wait_until(lambda: not any(is_alive(one.pid) for one in job.agents), "all have exited")
+        assert open_run(directory).visible()[-1].point == StepPoint.of(2, early=early)
+
+
+def test_a_node_leaves_without_waiting_for_the_others_if_all_is_stored(job):
+    end_node(job, 2, "signal")
+    wait_until(lambda: not is_alive(job.agents[2].pid), "it has exited", EXIT_TIMEOUT_S / 2)
+    assert status(job.directory).facts["members"] == [0, 1]
 
 
 def test_with_three_slots_a_node_keeps_at_most_two_copies(tmp_path, monkeypatch):
