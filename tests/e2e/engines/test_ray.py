@@ -20,6 +20,7 @@ from tests.rigs.forked_ranks import starts
 from tests.rigs.hosts import UNSHARE, require
 from tests.rigs.private_ray import ATTACH, StandingCluster, ray_job
 from tests.rigs.warm import CHECKOUT
+from unbroken.store.logs.lease import read_lease
 
 pytestmark = pytest.mark.long
 
@@ -98,12 +99,28 @@ def plain_output(installed, tmp_path_factory):
 def hold(folder, *steps):
     (folder / "hold").mkdir()
     for step in steps:
+        (folder / "hold" / str(step - 2)).touch()
         (folder / "hold" / str(step)).touch()
+
+
+def has_no_write_left(job, step):
+    status = read_lease(str(job.run)).status
+    return (
+        (status.get("last_applied") or 0) >= step
+        and (status["last_committed"] or 0) >= status["base"]
+        and status["draining"] is None
+    )
 
 
 @contextlib.contextmanager
 def held_after(job, step):
-    """Yield the pid of rank 1."""
+    """Yield the pid of rank 1.
+
+    On a busy machine, writes may occupy all slots. So they finish before the last two steps.
+    """
+    job.wait_for((job.folder / "output" / str(step - 2)).exists, f"step {step - 2}")
+    job.wait_for(lambda: has_no_write_left(job, step - 3), "the writes have finished")
+    (job.folder / "hold" / str(step - 2)).unlink()
     pid = job.folder / "output" / str(step)
     job.wait_for(lambda: pid.exists() and pid.read_text(), f"step {step}")
     yield int(pid.read_text())
