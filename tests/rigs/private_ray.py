@@ -110,12 +110,14 @@ class StandingCluster(Network):
         """Each node of the job has one rank."""
 
         def hosts():
-            return read_lease(str(self.folder / "run")).status.get("hosts", ())
+            status = read_lease(str(self.folder / "run")).status
+            if status.get("workers", 0) < 2:
+                return None
+            # Agents that only offer their old snapshots are listed right after the coordinator.
+            found = [status["hosts"][0], *status["hosts"][1 - status["workers"] :]]
+            return set(found) <= self.nodes.keys() and found
 
-        wait_until(
-            lambda: len(hosts()) > 1 and set(hosts()) <= self.nodes.keys(), "all have joined"
-        )
-        return self.nodes[hosts()[rank]]
+        return self.nodes[wait_until(hosts, "all have joined")[rank]]
 
     def lose(self, node):
         self.power_off(self.nodes.pop(node.name))

@@ -16,6 +16,7 @@ import pytest
 
 import unbroken
 from tests.rigs.attached import UNMODIFIED
+from tests.rigs.fake_trainer import open_run
 from tests.rigs.forked_ranks import starts
 from tests.rigs.hosts import UNSHARE, require
 from tests.rigs.private_ray import ATTACH, StandingCluster, ray_job
@@ -107,8 +108,8 @@ def has_no_write_left(job, step):
     status = read_lease(str(job.run)).status
     return (
         (status.get("last_applied") or 0) >= step
-        and (status["last_committed"] or 0) >= status["base"]
         and status["draining"] is None
+        and max([0, *(one.step for one in open_run(str(job.run)).visible())]) >= status["base"]
     )
 
 
