@@ -203,12 +203,13 @@ def test_the_newest_snapshot_is_stored_if_rank_0_is_the_first_to_end(job, ending
 
 @pytest.mark.parametrize("early", [False, True])
 @pytest.mark.parametrize("ending", ["dismissal", "signal"])
+@pytest.mark.parametrize("rate", [1e9, 0])
 def test_the_newest_snapshot_is_stored_if_rank_0_is_the_last_to_end(
-    tmp_path, monkeypatch, ending, early
+    tmp_path, monkeypatch, rate, ending, early
 ):
     with run_folder(tmp_path, monkeypatch) as directory:
         job = ThreeNodes(directory, 3)
-        job.start(rules=m.Rules(peer_bytes_per_s=0, persists_all=False))
+        job.start(rules=m.Rules(peer_bytes_per_s=rate, persists_all=False))
         job.train(1)
         job.save()
         slots = remember(job, early=early)
