@@ -3,9 +3,7 @@ watchdog ends them.
 """
 
 import functools
-import os
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import pytest
 import torch
@@ -13,12 +11,9 @@ import torch
 from tests.contract.test_device import ACCELERATORS
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
 from tests.scripts.rescued_job import Failure
-from unbroken.core.os import memory_file
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Capture
-from unbroken.snapshot.capture.pinning import SlotPages, fastest_mapping
 from unbroken.snapshot.capture.reserve import BLOCK_BYTES, joined_bytes, reserve_of
-from unbroken.snapshot.slots import Slot
 from unbroken.state.flatten import Item
 from unbroken.training.stream_probe import stream_probe
 
@@ -152,18 +147,3 @@ def test_the_sampler_sees_that_the_training_stream_hangs(kind):
             assert pool.submit(probe).result()
         finally:
             torch.ops.standin.set_hung(False)
-
-
-@pytest.mark.parametrize("kind", STANDIN + [kind for kind in ACCELERATORS if kind == "cuda"])
-def test_a_lent_slot_is_written_through_the_mapping_that_is_pinned_already(kind):
-    size_bytes = 1 << 20
-    with (
-        closing(Slot(memory_file("slot", size_bytes), size_bytes)) as own,
-        closing(Slot(os.dup(own.fd), size_bytes)) as lent,
-    ):
-        with closing(SlotPages(own, torch.device(kind, 0))) as pages:
-            assert pages.prepare()
-            with fastest_mapping(lent) as slot:
-                assert slot is own
-        with fastest_mapping(lent) as slot:
-            assert slot is lent

@@ -1,5 +1,5 @@
-"""Snapshotter of tensors on an accelerator: fingerprints, pinned slots, and copies that overlap the
-next step.
+"""Snapshotter of tensors on an accelerator: fingerprints, pinned buffers, and copies that overlap
+the next step.
 """
 
 from __future__ import annotations
@@ -21,10 +21,9 @@ from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs import trailed_job
 from tests.rigs.agent_end import WAIT_S, AgentEnd
 from tests.rigs.snapshotters import snapshotter
-from tests.rigs.waiting import wait_until
 from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock
-from unbroken.snapshot.capture import device_copy
+from unbroken.snapshot.capture import device_copy, staging
 from unbroken.snapshot.capture.copying import Capture, Replicas, fingerprints
 from unbroken.snapshot.capture.sampling import Sampler
 from unbroken.snapshot.node_snapshot import NodeSnapshot
@@ -67,8 +66,6 @@ class Worker:
 
 @pytest.fixture
 def worker(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
-    if not hasattr(torch.get_device_module(device), "cudart"):
-        pytest.skip("this device cannot pin existing memory")
     made, copy = Worker(device), device_copy._copy_with_sums
     monkeypatch.setattr(
         device_copy, "_copy_with_sums", lambda *args: made.go.wait(WAIT_S) and copy(*args)
@@ -120,56 +117,41 @@ def test_only_this_ranks_share_leaves_the_device_and_into_pinned_memory(
     assert after["unpinned_bytes"] - before["unpinned_bytes"] < 100
 
 
-@pytest.fixture
-def registrations(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Records the threads that pin memory. Pinning fails if `code` is set."""
-    module = torch.get_device_module(device)
-    if not hasattr(module, "cudart"):
-        pytest.skip("this device cannot pin existing memory")
-    runtime, seen = module.cudart(), SimpleNamespace(threads=[], code=0)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_pinned_memory_does_not_grow_with_the_state(device, overlap, monkeypatch):
+    if device.type != "standin":
+        pytest.skip("only the stand-in counts bytes")
+    monkeypatch.setattr(staging, "BUFFER_BYTES", 10_001)
+    empty, before_bytes, locked = staging._Buffer.empty, torch.ops.standin.locked_bytes(), []
 
-    def register(*args: int) -> int:
-        seen.threads.append(threading.current_thread())
-        return seen.code or runtime.cudaHostRegister(*args)
+    def watched(buffer):
+        locked.append(torch.ops.standin.locked_bytes() - before_bytes)
+        empty(buffer)
 
-    monkeypatch.setattr(
-        module,
-        "cudart",
-        lambda: SimpleNamespace(
-            cudaHostRegister=register, cudaHostUnregister=runtime.cudaHostUnregister
-        ),
-    )
-    return seen
-
-
-def test_slots_are_pinned_before_their_snapshots_and_not_by_the_training_thread(
-    device: torch.device, registrations: SimpleNamespace
-) -> None:
+    monkeypatch.setattr(staging._Buffer, "empty", watched)
     worker = Worker(device)
+    worker.weight.data.copy_(values := torch.arange(70_001.0))
     with closing(worker.agent), closing(worker.snapshots):
-        worker.snapshots.slots.reserve(1 << 20, wait=False)
-        worker.snapshots.slots.pin_for(worker.items)
-        wait_until(lambda: len(registrations.threads) == 2, "both slots are pinned")
         for step in range(3):
-            worker.take(step, overlap=False)
-        assert worker.newest() == (2, [[1.0], [1.0]])
-    assert (
-        len(registrations.threads) == 2 and threading.current_thread() not in registrations.threads
-    )
+            worker.take(step, overlap=overlap)
+            assert worker.snapshots.settle()
+            assert worker.newest() == (step, [values.tolist(), [1.0]])
+    assert 2 * staging.BUFFER_BYTES <= max(locked) < 2.01 * staging.BUFFER_BYTES
 
 
-def test_a_failure_to_pin_is_reported_once_and_snapshots_block(
-    device: torch.device, registrations: SimpleNamespace, capsys: pytest.CaptureFixture[str]
-) -> None:
-    registrations.code, worker = 304, Worker(device)
+def test_a_failure_to_pin_is_reported_once_and_snapshots_go_on(device, capsys, monkeypatch):
+    def empty(*args, pin_memory=False, **kwargs):
+        if pin_memory:
+            raise RuntimeError("CUDA error: OS call failed")
+        return plain(*args, **kwargs)
+
+    plain, worker = torch.empty, Worker(device)
+    monkeypatch.setattr(torch, "empty", empty)
     with closing(worker.agent), closing(worker.snapshots):
         for step in range(3):
             worker.take(step)
-            assert worker.newest() == (step, [[1.0], [1.0]])
-    assert (
-        capsys.readouterr().err.count("could not be pinned: cudaHostRegister returned error 304")
-        == 1
-    )
+            assert worker.snapshots.settle() and worker.newest() == (step, [[1.0], [1.0]])
+    assert capsys.readouterr().err.count("no host memory could be pinned") == 1
 
 
 def test_a_fingerprint_depends_on_the_values_and_their_order_but_not_on_the_layout(
@@ -225,9 +207,6 @@ def test_a_run_with_a_frozen_layer_resumes_exactly_from_overlapped_snapshots(
 def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not_used(
     device: torch.device, tmp_path: Path
 ) -> None:
-    if not hasattr(torch.get_device_module(device), "cudart"):
-        pytest.skip("this device cannot pin existing memory")
-
     def swap(job, step):
         if step == 4:
             kept = job.weight.detach().clone()
@@ -253,39 +232,6 @@ def test_I18_samples_that_are_gathered_by_address_equal_those_of_views(
     before = {sampler.read() for _ in range(3)}
     weights[1].data.add_(1)
     assert sampler.read() == sampler.read_again() == Sampler(weights).read() not in before
-
-
-def test_slots_are_pinned_in_chunks_that_no_copy_spans(device, registrations, monkeypatch):
-    monkeypatch.setattr(device_copy, "PIN_BYTES", 64 << 10)
-    worker = Worker(device)
-    with closing(worker.agent), closing(worker.snapshots):
-        for step, overlap in enumerate([False, True]):
-            worker.take(step, overlap=overlap)
-            assert worker.snapshots.settle() and worker.newest() == (step, [[1.0], [1.0]])
-    assert len(registrations.threads) >= 10
-
-
-def test_no_automatic_snapshot_waits_for_its_slot_to_be_pinned(device, tmp_path, monkeypatch):
-    go, pin, pinned = threading.Event(), device_copy.pin, []
-
-    def pin_the_first_slot_only(*args):
-        if pinned:
-            go.wait(WAIT_S)
-        pinned.append(pin(*args))
-        return pinned[-1]
-
-    def after(job, step):
-        if step == 3:
-            go.set()
-            pages = job.run._loop.session.checkpointer.snapshots.slots.pages.values()
-            wait_until(lambda: not any(one.is_queued for one in pages), "all slots are pinned")
-
-    monkeypatch.setattr("unbroken.snapshot.capture.pinning.pin", pin_the_first_slot_only)
-    monkeypatch.setattr(
-        "unbroken.training.snapshots.memory_schedule.is_affordable", lambda *_: True
-    )
-    trailed_job.train(tmp_path / "run", after=after, device=device, snapshot_every="auto")
-    assert trailed_job.captured(tmp_path / "run")[:2] == [0, 4]
 
 
 def capture_of(tensors):
@@ -352,7 +298,7 @@ def test_a_trailing_copy_leaves_the_copy_engine_to_training_in_between(
 ):
     if device.type != "standin":
         pytest.skip("only the stand-in shows its copy engine")
-    monkeypatch.setattr(device_copy, "BURST_BYTES", 32 << 10)
+    monkeypatch.setattr(staging, "BUFFER_BYTES", 32 << 10)
     bursts = {}
 
     def after(job, step):
@@ -361,4 +307,4 @@ def test_a_trailing_copy_leaves_the_copy_engine_to_training_in_between(
     assert trailed_job.train(directory, device=device, after=after, rescue=True)[
         1
     ] == trailed_job.plain(device)
-    assert 0 < bursts[trailed_job.STEPS - 1] <= device_copy.BURST_BYTES, bursts
+    assert 0 < bursts[trailed_job.STEPS - 1] <= staging.BUFFER_BYTES, bursts

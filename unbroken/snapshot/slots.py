@@ -249,7 +249,7 @@ class Slot:
 
     @property
     def memory(self) -> memoryview:
-        """The whole mapping, for pinning."""
+        """The whole mapping."""
         return self._view[:]
 
     @property

@@ -45,6 +45,7 @@ def install(folder: Path) -> None:
     assert done.returncode == 0, done.stderr
     shutil.copy(HERE / "package.py", package / "__init__.py")
     shutil.copy(HERE / "collectives.py", package)
+    shutil.copy(HERE / "nvml.py", folder / "pynvml.py")
     (told / "METADATA").write_text("Metadata-Version: 2.1\nName: standin\nVersion: 1.0\n")
     (told / "entry_points.txt").write_text("[torch.backends]\nstandin = standin:load\n")
 

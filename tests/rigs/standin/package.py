@@ -54,6 +54,14 @@ class Module(ModuleType):
     def max_memory_allocated(self) -> int:
         return self.counters()["peak_bytes"]
 
+    def max_memory_reserved(self, device: Any = None) -> int:
+        return self.max_memory_allocated()
+
+    def get_device_properties(self, device: Any = "standin") -> SimpleNamespace:
+        return SimpleNamespace(
+            name="stand-in", uuid=f"standin-{self._index(device)}", total_memory=TOTAL_BYTES
+        )
+
     def mem_get_info(self, device: Any = None) -> tuple[int, int]:
         return TOTAL_BYTES - self.memory_allocated() - BUFFER_BYTES * len(connected), TOTAL_BYTES
 

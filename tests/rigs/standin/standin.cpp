@@ -8,6 +8,7 @@
 // - Kernels refuse host tensors. New memory holds garbage. A norm depends on the tensor's alignment.
 // - One copy engine serves a stream's consecutive copies to the host without a break. The longest such burst on a side stream is counted.
 // - `set_limit` bounds the memory of this process. After `set_noise`, backward kernels never repeat their last bits.
+// - Processes may share a device, whose driver frees their memory late (driver.h).
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/LegacyTypeDispatch.h>
@@ -31,6 +32,7 @@
 #include <random>
 #include <thread>
 
+#include "driver.h"
 #include "timeline.h"
 
 namespace {
@@ -69,8 +71,22 @@ void touch(const at::Tensor& tensor, bool writes, const std::string& what) {
 
 // Memory
 
+std::mutex pinned_lock;
+auto& pinned = *new std::map<const char*, size_t>;
+Driver& driver = *new Driver;
+
+int64_t locked_bytes() {
+  const std::lock_guard<std::mutex> held(pinned_lock);
+  int64_t total = 0;
+  for (const auto& [start, size] : pinned) total += size;
+  return total;
+}
+
+// Like torch's allocator, the driver keeps what this process has had at its peak.
 void require_room(int64_t size) {
-  TORCH_CHECK_WITH(OutOfMemoryError, size <= limit_bytes - timeline.allocated_bytes, "CUDA out of memory. Tried to allocate ", size, " bytes");
+  if (size) driver.open(current_device, [] { return timeline.peak_bytes.load(); }, locked_bytes);
+  const auto free_bytes = limit_bytes - driver.others_bytes - timeline.allocated_bytes;
+  TORCH_CHECK_WITH(OutOfMemoryError, size <= free_bytes, "CUDA out of memory. Tried to allocate ", size, " bytes");
 }
 
 struct Memory final : c10::Allocator {
@@ -90,9 +106,6 @@ struct Memory final : c10::Allocator {
   c10::DeleterFnPtr raw_deleter() const override { return &release; }
   void copy_data(void* to, const void* from, size_t size) const override { default_copy_data(to, from, size); }
 } memory;
-
-std::mutex pinned_lock;
-std::map<const char*, size_t> pinned;
 
 struct PinnedMemory final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
@@ -518,6 +531,7 @@ TORCH_LIBRARY(standin, library) {
   library.def("counters() -> int[]", +[]() -> std::vector<int64_t> {
     return {num_waits, pinned_bytes, unpinned_bytes, timeline.allocated_bytes, timeline.peak_bytes};
   });
+  library.def("locked_bytes() -> int", locked_bytes);
   library.def("take_burst() -> int", +[]() -> int64_t { return burst_bytes.exchange(0); });
   library.def("set_limit(int size) -> ()", +[](int64_t size) { limit_bytes = size; });
   library.def("set_noise(float share) -> ()", +[](double share) { noise = share; });

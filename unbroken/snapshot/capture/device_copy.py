@@ -1,4 +1,4 @@
-"""Fingerprint tensors on an accelerator, and copy them to pinned host memory.
+"""Fingerprint tensors on an accelerator, and copy them to host memory.
 
 A fingerprint needs no transfer of the tensor. Each row of 64 KiB is multiplied by fixed random keys
 and summed modulo 2**64, which gives the same result in any order. A changed row keeps its sum with
@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from itertools import pairwise
 
 import numpy as np
 import torch
@@ -27,6 +26,7 @@ from unbroken.core.errors import SaveFailed
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.meter import METER
 from unbroken.core.records import Piece
+from unbroken.snapshot.capture.staging import Staging
 from unbroken.snapshot.slots import checksum
 
 BLOCK_BYTES = 8 << 20
@@ -35,91 +35,16 @@ WORK_BLOCKS = 5
 one copy.
 """
 
-PIN_BYTES = 128 << 20
-"""Memory is pinned in chunks that end at multiples of this address.
-
-The driver holds a lock meanwhile, which stalls other CUDA calls.
-"""
-
-BURST_BYTES = 32 << 20
-"""Beside training, the host waits for the device after copies of this size.
-
-A copy engine finishes all that one stream has queued before it serves another, whatever their
-priorities. Each `.item()` of the training would otherwise wait for the whole snapshot.
-"""
-
 DeviceOutOfMemory = torch.OutOfMemoryError
 
 _stream_lock = threading.Lock()  # a torch.Stream cannot be entered by two threads at once
 ROW_WORDS = 16 << 10
 _ALLOCATION_BYTES = 512  # the least that torch's allocator gives out
-_PIN_FLAGS = {
-    "cuda": 1,  # cudaHostRegisterPortable
-    "npu": 0x10000000,  # ACL_HOST_REG_PINNED
-}
 _CAPTURE_MODE_RELAXED = 2
 
 
 class ChangedDuringCopy(SaveFailed):
     """A tensor was modified between the step boundary and the end of its background copy."""
-
-
-class PinningFailed(RuntimeError):
-    """The driver has refused to page-lock host memory."""
-
-
-def pin(memory: memoryview, device: torch.device) -> Callable[[], object]:
-    """Page-lock host memory.
-
-    Returns the call that undoes it, to be made before unmapping.
-
-    Raises:
-        PinningFailed: With the driver's error code, or if the device has no way to pin it.
-    """
-    address = torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
-    with contextlib.ExitStack() as pinned:
-        try:
-            name, register, unregister = _pinning_calls(device)
-            for start, end in _chunks(address, len(memory)):
-                if code := int(register(address + start, end - start, _PIN_FLAGS[name])):
-                    # This thread's next kernel launch reports and clears the error.
-                    with contextlib.suppress(RuntimeError):
-                        torch.ones(1, device=device)
-                    raise PinningFailed(f"{name}HostRegister returned error {code}")
-                pinned.callback(unregister, address + start)
-        except RuntimeError as error:  # also from a build of torch_npu that lacks the calls
-            raise PinningFailed(str(error)) from error
-        return pinned.pop_all().close
-
-
-def _pinning_calls(
-    device: torch.device,
-) -> tuple[str, Callable[[int, int, int], int], Callable[[int], int]]:
-    """Return the name of the device's runtime, and its calls that pin and release host memory."""
-    module = torch.get_device_module(device)
-    if hasattr(module, "npurt"):
-        runtime = module.npurt()
-        return "npu", runtime.npuHostRegister, runtime.npuHostUnregister
-    if hasattr(module, "cudart"):
-        runtime = module.cudart()
-        return "cuda", runtime.cudaHostRegister, runtime.cudaHostUnregister
-    raise PinningFailed(f"torch.{device.type} has neither cudart() nor npurt()")
-
-
-def copy_to_host(source: torch.Tensor, target: memoryview, *, non_blocking: bool = False) -> None:
-    """Copy bytes from a device to memory that `pin` may have pinned.
-
-    CUDA refuses a copy that spans two pinned chunks.
-    """
-    host = torch.frombuffer(target, dtype=torch.uint8)
-    if len(source) != len(host):
-        raise ValueError("a tensor was resized before it was copied")
-    for start, end in _chunks(host.data_ptr(), len(host)):
-        host[start:end].copy_(source[start:end], non_blocking=non_blocking)
-
-
-def _chunks(address: int, size_bytes: int) -> Iterable[tuple[int, int]]:
-    return pairwise([0, *range(PIN_BYTES - address % PIN_BYTES, size_bytes, PIN_BYTES), size_bytes])
 
 
 def work_bytes(sizes: Sequence[int]) -> int:
@@ -135,7 +60,7 @@ def enter_side_thread(device: torch.device) -> None:
     # Or leaving a stream would create a context on device 0.
     torch.accelerator.set_device_index(device.index)
     if device.type == "cuda" and torch.version.hip is None:
-        # While a script captures a CUDA graph, calls such as cudaHostRegister in any other thread
+        # While a script captures a CUDA graph, calls such as cudaHostAlloc in any other thread
         # fail the capture, unless it opts out.
         with contextlib.suppress(OSError):
             ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(
@@ -172,6 +97,7 @@ class DeviceCopy:
         self._now: list[tuple[Piece, torch.Tensor, memoryview]] = []
         self._later: list[tuple[Piece, torch.Tensor, memoryview]] = []
         self._is_submitted = False
+        self._staging = Staging(device)
 
     def fingerprint(self, piece: Piece, tensor: torch.Tensor) -> None:
         """Queue the fingerprint on the current stream."""
@@ -192,34 +118,20 @@ class DeviceCopy:
         """Queue the copies, after all kernels.
 
         With one hardware queue, a kernel that waits for a copy would hold up those of training.
+        The host waits only if they exceed one staging buffer.
         """
-        for source, target in self._transfers():
-            copy_to_host(source, target, non_blocking=True)
+        self._queue_copies()
         self._is_submitted = True
         follow_training(self._device)
 
-    def _transfers(self) -> Iterator[tuple[torch.Tensor, memoryview]]:
+    def _queue_copies(self) -> None:
         for _, tensor, target in self._now:
             if tensor.nbytes != len(target):
                 raise ValueError("a tensor was resized before it was copied")
             start = 0
-            blocks = (
-                torch.split(flat_bytes(tensor), BURST_BYTES)
-                if _is_dense(tensor)
-                else _blocks(tensor)
-            )
-            for block in blocks:
-                yield block, target[start : start + len(block)]
+            for block in [flat_bytes(tensor)] if _is_dense(tensor) else _blocks(tensor):
+                self._staging.copy(block, target[start : start + len(block)])
                 start += len(block)
-
-    def _copy_in_bursts(self, stream: torch.Stream) -> None:
-        queued_bytes = 0
-        for source, target in self._transfers():
-            if queued_bytes + len(source) > BURST_BYTES:
-                stream.synchronize()
-                queued_bytes = 0
-            copy_to_host(source, target, non_blocking=True)
-            queued_bytes += len(source)
 
     def finish(self) -> dict[Piece, bytes]:
         """Make the remaining copies on the side stream, wait for all work, and return the
@@ -233,12 +145,14 @@ class DeviceCopy:
         with _stream_lock, on_stream(stream):
             try:
                 if not self._is_submitted:
-                    self._copy_in_bursts(stream)
+                    self._queue_copies()
                 sums = {
-                    piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later
+                    piece: _copy_with_sums(tensor, target, self._staging)
+                    for piece, tensor, target in self._later
                 }
             finally:
                 stream.synchronize()
+            self._staging.finish()
             expected, copied = _read_sums(self._sums), _read_sums(sums)
         changed = [
             piece for piece, found in copied.items() if not np.array_equal(found, expected[piece])
@@ -407,12 +321,14 @@ def _row_sums(block: torch.Tensor) -> Iterable[torch.Tensor]:
         yield (words[-rest:] * keys[:rest]).sum(0, keepdim=True)
 
 
-def _copy_with_sums(tensor: torch.Tensor, target: memoryview) -> list[torch.Tensor]:
+def _copy_with_sums(
+    tensor: torch.Tensor, target: memoryview, staging: Staging
+) -> list[torch.Tensor]:
     sums: list[torch.Tensor] = []
     start = 0
     for live in _blocks(tensor):
         block = live.clone()  # the sums must describe exactly the bytes that reach the host
-        copy_to_host(block, target[start : start + len(block)], non_blocking=True)
+        staging.copy(block, target[start : start + len(block)])
         sums += _row_sums(block)
         start += len(block)
     return sums

@@ -24,7 +24,6 @@ from unbroken.core.records import Piece
 from unbroken.snapshot.capture.device_copy import (
     ROW_WORDS,
     DeviceCopy,
-    copy_to_host,
     enter_side_thread,
     flat_bytes,
     row_keys,
@@ -100,7 +99,7 @@ class Reserve:
             # The sums must describe exactly the bytes that reach the host.
             block = self._block[: len(part)].copy_(part)
             if target is not None:
-                copy_to_host(block, target[start : start + len(part)])
+                torch.frombuffer(target[start : start + len(part)], dtype=torch.uint8).copy_(block)
             sums.append(self._row_sums(len(part)))
         return checksum(b"".join(sums))
 

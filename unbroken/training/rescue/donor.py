@@ -23,7 +23,6 @@ from unbroken.snapshot.capture.copying import (
     plan_slot,
 )
 from unbroken.snapshot.capture.frozen import FrozenSlot
-from unbroken.snapshot.capture.pinning import fastest_mapping
 from unbroken.snapshot.capture.slot_writer import SlotWriter
 from unbroken.snapshot.slots import Hashes, Slot, slot_bytes
 from unbroken.state.flatten import Item
@@ -88,7 +87,7 @@ class Donor:
             }
             (slot,) = self._borrow(rank, slot_bytes(index), 1)
             stack.callback(slot.close)
-            slot = stack.enter_context(fastest_mapping(slot))
+            slot.populate()
             writer = SlotWriter(slot, index, frozen_slot.id)
             hashes = known | writer.capture(items, known).finish()
             failpoint("rescue.copied")

@@ -212,8 +212,6 @@ class MemoryPolicy:
         if not self._snapshots.has_spare_slot():
             reason = "the earlier snapshots are still being copied to a peer or written to storage"
             return "no_slot", reason
-        if self._snapshots.slots.is_pinning():
-            return "pinning", "their memory is still being pinned"
         return None
 
     def _why_not_trailing(self) -> str:

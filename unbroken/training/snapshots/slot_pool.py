@@ -17,8 +17,8 @@ from unbroken.core.os import available_memory_bytes
 from unbroken.core.ports import Clock
 from unbroken.core.records import SlotIndex
 from unbroken.snapshot.capture.frozen import FrozenSlot
-from unbroken.snapshot.capture.pinning import SlotPages, allocate_in_background, pin_in_background
-from unbroken.snapshot.slots import Slot, pick, writable
+from unbroken.snapshot.capture.pages import SlotPages, allocate_in_background
+from unbroken.snapshot.slots import Slot, pick
 from unbroken.state.tree import Item
 from unbroken.training.snapshots.memory_plan import MemoryPlan, must_give_back, spare_bytes
 from unbroken.training.snapshots.memory_plan import on_disk as plan_on_disk
@@ -39,7 +39,7 @@ class SlotPool:
 
     Attributes:
         memory: Where the slots go. By default they are in memory if the agent finds room.
-        device: The accelerator for which they are pinned, if any.
+        device: The accelerator that the snapshots come from, if any.
         frozen: The slot of the frozen tensors.
     """
 
@@ -85,16 +85,13 @@ class SlotPool:
         self.reserve(size_bytes, wait=False)
         Slot.map_ahead([])  # those of a standby that are still needed are ours now
 
-    def pin_for(self, items: Sequence[Item]) -> None:
-        """Pin the slots, now and when they are replaced, if any of these items is on an
-        accelerator.
-        """
+    def find_device(self, items: Sequence[Item]) -> None:
+        """Set `device` if any of these items is on an accelerator."""
         if self.device is not None:
             return
         live: list[Any] = [item.data for item in items if type(item.data) is not bytes]
         if on_devices := [tensor for tensor in live if not tensor.is_cpu]:
             self.device = on_devices[0].device
-            self._prepare_pages()
 
     def reserve(self, size_bytes: int, *, shrink: bool = False, wait: bool = True) -> None:
         """Get slots of at least this size, reusing those of an earlier process.
@@ -122,7 +119,7 @@ class SlotPool:
         self._slots = self._request(request, wait=wait)
         self._agent_cpu_ms = self._slots[0].agent_cpu_ms
         self._slot_bytes = min(slot.size_bytes for slot in self._slots)
-        self._prepare_pages()
+        self.pages = {slot: SlotPages(slot) for slot in self._slots}
 
     def must_give_back(self, *, is_copying: bool) -> bool:
         """Return True if the job is about to run out of host memory, and the slots can go (I23)."""
@@ -167,14 +164,6 @@ class SlotPool:
     def has_spare(self) -> bool:
         """Return True if a memory-only snapshot could start now."""
         return not self._is_newest_on_its_way() and self._has_slot(self._is_needed)
-
-    def is_pinning(self) -> bool:
-        """Return True if a memory-only snapshot would wait for its slot to be pinned."""
-        if not any(pages.is_queued for pages in self.pages.values()):
-            return False
-        return any(
-            self.pages[slot].is_queued for slot in writable(self._slots, self._is_needed)[:1]
-        )
 
     def is_writing(self) -> bool:
         """Return True while the agent persists one of this rank's snapshots, or is about to."""
@@ -245,17 +234,10 @@ class SlotPool:
         """Some rank has no part of this step's memory snapshot, so ours need not be kept."""
         self._incomplete_step = step
 
-    def _prepare_pages(self) -> None:
-        self.pages = {slot: SlotPages(slot, self.device) for slot in self._slots}
-        if self.device is not None and self._slots:
-            # The order in which snapshots will use them.
-            free_first = sorted(self._slots, key=lambda slot: (slot.is_ready, slot.held))
-            pin_in_background([self.pages[slot] for slot in free_first], self.device)
-
     def _close_slots(self) -> None:
         for slot in self._slots:
-            self.pages.pop(slot).close()
             slot.close()
+        self.pages = {}
         self._slots = []
         self._newest = None
         self._awaited_until = {}

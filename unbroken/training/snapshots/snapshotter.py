@@ -96,7 +96,7 @@ class Snapshotter:
         """Get the slots for a state like `items` ahead of its first snapshot."""
         self.replicas = plan.replicas
         self.slots.follow_plan(plan.memory, plan.slot_bytes)
-        self.slots.pin_for(items)
+        self.slots.find_device(items)
 
     # Taking snapshots
 
@@ -149,18 +149,18 @@ class Snapshotter:
 
             planned_s = self._clock.monotonic()
             slots.reserve(size_bytes, shrink=step > 0)
-            slots.pin_for(items)
+            slots.find_device(items)
             slot = slots.claim(wait_s, memory_only=memory_only)
             if slot is None:
                 if not memory_only:
                     _warn(f"no snapshot at step {step}: the one before is still being written")
                 return None
             claimed_s = self._clock.monotonic()
-            is_pinned = slots.pages[slot].prepare(0 if step else size_bytes)
+            slots.pages[slot].prepare(0 if step else size_bytes)
             setup_s = self._clock.monotonic() - planned_s
 
             writer = SlotWriter(slot, index, slots.frozen.id)
-            overlap = is_pinned and overlap and self._may_overlap
+            overlap = overlap and self._may_overlap
             self._fill(writer, items, staged, overlap=overlap, memory_only=memory_only)
             capture_s = self._clock.monotonic() - claimed_s
         except (UnbrokenError, OSError, DeviceOutOfMemory) as error:

@@ -137,8 +137,7 @@ class TrailingSnapshot:
         index = structs.replace(
             index, generation=self._generation, step=self.step, milestone=False, early=self.early
         )
-        if not self._pages.prepare() and self._device is not None:
-            raise Discarded("the slot is not pinned")
+        self._pages.prepare()
 
         writer = SlotWriter(self._slot, index, self._frozen.id)
         reading = Reading(
@@ -171,7 +170,8 @@ class TrailingSnapshot:
         self.capture_s = time.monotonic() - self._began_s
         if not self.early:  # the ranks compare one snapshot of each step
             self._digest(complete)
-        self._pages.enlarge()
+        if self._device is None:
+            self._pages.enlarge()
 
     def _confirm(self, copied: Mapping[str, bytes], constant: Mapping[str, bytes]) -> Work:
         """Raise unless these fingerprints are those of the boundary.

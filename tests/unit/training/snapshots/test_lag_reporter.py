@@ -72,7 +72,8 @@ def test_paused_step_records_are_reported_while_snapshots_go_on():
 def test_the_gaps_that_the_user_has_asked_for_are_no_lag(directory, monkeypatch, capsys):
     monkeypatch.setattr(lag_reporter, "LAG_S", 0)
     monkeypatch.setattr(
-        "unbroken.training.snapshots.slot_pool.SlotPool.is_pinning", lambda self: True
+        "unbroken.training.snapshots.memory_policy.MemoryPolicy._find_obstacle",
+        lambda self: ("no_slot", "all are in use"),
     )
     train(directory, snapshot_every="100 steps")
     assert "are behind" not in capsys.readouterr().err
