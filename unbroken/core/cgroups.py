@@ -2,6 +2,9 @@
 
 The effective limit is the lowest among this group and its visible ancestors. Reclaimable page cache
 counts as free; otherwise a container that has just written a checkpoint would look full.
+
+enroot shows only the task's own group, and Slurm's limit is on one above it. That limit is
+therefore read from Slurm's variables.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import functools
 import io
 import os
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
@@ -46,8 +50,10 @@ def limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
 
 def memory_limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
     """Like `limits`, for the memory alone, which a training process reads again and again."""
-    folders = _upwards(*_groups(root, membership)["memory"])
+    folders = list(_upwards(*_groups(root, membership)["memory"]))
     memory = [found for found in map(_memory, folders) if found is not None]
+    if len(folders) == 1 and (granted := _granted_memory(folders[0])):
+        memory.append(granted)
     return Limits(
         memory_bytes=min((limit for limit, _ in memory), default=None),
         memory_free_bytes=min((free for _, free in memory), default=None),
@@ -121,20 +127,49 @@ def _upwards(mount: str, group: str) -> Iterator[str]:
 
 def _memory(folder: str) -> tuple[int, int] | None:
     """Return the memory limit and the unused part of it, in bytes."""
-    for limit_name, used_name, prefix in (
-        ("memory.max", "memory.current", ""),
-        ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
-    ):
-        limit = _number(os.path.join(folder, limit_name))
-        used = None if limit is None else _number(os.path.join(folder, used_name))
-        if limit is not None and used is not None:
+    limit = _number(os.path.join(folder, "memory.max"))
+    if limit is None:
+        limit = _number(os.path.join(folder, "memory.limit_in_bytes"))
+    if limit is None or (used := _used_bytes(folder)) is None:
+        return None
+    return limit, max(0, limit - used)
+
+
+def _granted_memory(folder: str) -> tuple[int, int] | None:
+    """Like `_memory`, for what Slurm has granted on this node. `folder` is the only visible group.
+
+    The step's other tasks are taken to use as much as this one.
+    """
+    megabytes = (
+        _slurm("MEM_PER_NODE")
+        or _slurm("MEM_PER_CPU") * _slurm("CPUS_ON_NODE")
+        or _slurm("MEM_PER_GPU") * _slurm("GPUS_ON_NODE")
+    )
+    # Only the root of version 1 has that file, and its usage is the host's.
+    if not megabytes or os.path.exists(os.path.join(folder, "release_agent")):
+        return None
+    limit, used = megabytes << 20, _used_bytes(folder)
+    if used is None or used > limit:  # this cluster does not enforce it
+        return None
+    return limit, max(0, limit - used * max(1, _slurm("STEP_TASKS_PER_NODE")))
+
+
+def _slurm(name: str) -> int:
+    """Return the number with which one of Slurm's variables begins, or 0."""
+    # Unlike `os.environ`, this is not observed by the fork server and the standbys.
+    digits = re.match(rb"\d+", os.environb.get(f"SLURM_{name}".encode(), b""))
+    return int(digits[0]) if digits else 0
+
+
+def _used_bytes(folder: str) -> int | None:
+    """Return a group's memory, without the page cache that it can drop."""
+    for name, prefix in (("memory.current", ""), ("memory.usage_in_bytes", "total_")):
+        if (used := _number(os.path.join(folder, name))) is not None:
             # A file that was read twice is on the active list. Shared memory, such as a slot, is on
             # neither.
             stat = os.path.join(folder, "memory.stat")
-            droppable = _field(stat, f"{prefix}inactive_file") + _field(
-                stat, f"{prefix}active_file"
-            )
-            return limit, max(0, min(limit, limit - used + min(droppable, used)))
+            lists = (_field(stat, f"{prefix}{kind}_file") for kind in ("inactive", "active"))
+            return max(0, used - sum(lists))
     return None
 
 

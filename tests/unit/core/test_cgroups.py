@@ -116,3 +116,30 @@ def test_what_makes_no_sense_is_no_limit(tmp_path: Path, text: str) -> None:
 def test_what_is_available_here_is_no_more_than_the_host_has() -> None:
     total, available = host_memory_bytes()
     assert 0 < available_memory_bytes() <= available + (256 << 20) <= total + (256 << 20)
+
+
+UNDER_ENROOT = "0::/system.slice/slurmstepd.scope/job_1/step_0/user/task_0\n"
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected_mib"),
+    [
+        ({"MEM_PER_NODE": "1200"}, (1200, 900)),
+        ({"MEM_PER_CPU": "100", "CPUS_ON_NODE": "12"}, (1200, 900)),
+        ({"MEM_PER_GPU": "150", "GPUS_ON_NODE": "8"}, (1200, 900)),
+        ({"MEM_PER_NODE": "1200", "STEP_TASKS_PER_NODE": "3(x2)"}, (1200, 300)),
+        ({"MEM_PER_NODE": "0"}, None),
+        ({"MEM_PER_NODE": "200"}, None),
+    ],
+)
+def test_slurms_limit_counts_if_it_is_hidden(tmp_path, monkeypatch, variables, expected_mib):
+    for name, value in variables.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    found = tree(tmp_path, UNDER_ENROOT, {"memory.max": "max", "memory.current": str(300 * MIB)})
+    expected = (None, None) if expected_mib is None else tuple(MIB * one for one in expected_mib)
+    assert (found.memory_bytes, found.memory_free_bytes) == expected
+
+
+def test_slurms_variables_do_not_count_where_all_groups_are_visible(tmp_path, monkeypatch):
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "1200")
+    assert tree(tmp_path, "0::/slurmd\n", {"slurmd/memory.current": str(MIB)}) == Limits()
