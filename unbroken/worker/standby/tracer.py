@@ -71,10 +71,13 @@ _CALLS = {
 }
 
 _SHARED = re.compile(
-    r"^/(proc|sys|dev/fd)/|^/dev/std|^/dev/shm/(nccl|cuda|torch_|sem\.|__KMP)|/\.git/index(\.lock)?$"
+    r"^/(proc/|sys/|dev/(?!shm))|^/dev/shm/(nccl|cuda|torch_|sem\.|__KMP)|/\.git/index(\.lock)?$"
     r"|/(__pycache__|\.nv|\.triton|miopen|xet|torchinductor_[^/]*)(/|$)"
 )
-"""What is no file, or is made for several processes to write at once."""
+"""What is no file, or is made for several processes to write at once.
+
+A driver's library creates nodes and links in /dev whenever it opens a device.
+"""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.ptrace.argtypes = [ctypes.c_long] * 4
