@@ -80,3 +80,12 @@ def ddp_start_collectives() -> tuple[str, ...]:
     ):
         return ()
     return "_verify_param_shape_across_processes", "_sync_module_states"
+
+
+def all_gather(group: Any, out: torch.Tensor, part: torch.Tensor) -> Any:
+    """Start a gather into one tensor on a group or backend, and return its work.
+
+    It uses the method that torch's own function calls, which has a public name from torch 2.13.
+    """
+    method = getattr(group, "all_gather_single", None) or group._allgather_base
+    return method(out, part)

@@ -11,8 +11,8 @@ differently:
       and raises nothing
     An abort may wait for peers, or for    Each abort runs in its own thread
       another group's abort
-    Only a non-blocking communicator can   Ours are created that way
-      be aborted safely
+    Only a non-blocking communicator can   Those of `Run` are created that way, because its ranks
+      be aborted while it connects           outlive a peer. Other loops restart all ranks.
     Errors go to torch's watchdog, which   That is switched off for these groups, and `get_error` is
       ends the process                       polled
 """
@@ -31,7 +31,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.limits import VERDICT_TIMEOUT_S
-from unbroken.core.ports import temporary_environment
+from unbroken.core.ports import environment, temporary_environment
 from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.05
@@ -166,13 +166,13 @@ def new_group(
     world_size: int,
     timeout_s: float,
     *,
-    is_small: bool = False,
+    is_light: bool = False,
 ) -> Any:
     """Create a process group outside torch.distributed's world, with the backend that is registered
     for the device.
 
-    With `is_small`, NCCL allocates buffers for one channel instead of dozens. That limits the
-    bandwidth, but not the latency.
+    With `is_light`, NCCL allocates buffers for one channel instead of dozens. That limits the
+    bandwidth, but not the latency. It then also keeps the mode of the script's own groups.
     """
     timeout = datetime.timedelta(seconds=timeout_s)
     name = dist.get_default_backend_for_device(device).upper()
@@ -182,7 +182,7 @@ def new_group(
     with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"), binding_groups_to(device):
         if name not in dist.Backend._plugins:  # torch's own, before 2.14: NCCL, XCCL
             return getattr(c10d, f"ProcessGroup{name}")(
-                store, rank, world_size, _options(name, timeout, is_small)
+                store, rank, world_size, _options(name, timeout, is_light)
             )
         make, is_extended = dist.Backend._plugins[name]
         if not is_extended:
@@ -192,7 +192,7 @@ def new_group(
         given.group_rank = rank
         given.group_size = world_size
         given.timeout = timeout
-        return make(given, _options(name, timeout, is_small) if name == "NCCL" else None)
+        return make(given, _options(name, timeout, is_light) if name == "NCCL" else None)
 
 
 def new_host_group(interface: str, store: Any, rank: int, world_size: int, timeout_s: float) -> Any:
@@ -246,14 +246,15 @@ def release_cache(device: torch.device) -> None:
         module.empty_cache()
 
 
-def _options(name: str, timeout: datetime.timedelta, is_small: bool) -> Any:
+def _options(name: str, timeout: datetime.timedelta, is_light: bool) -> Any:
     options = getattr(c10d, f"ProcessGroup{name}").Options()
     options._timeout = timeout
-    if name == "NCCL":
-        # Or an abort may wait forever for a peer that died while connecting.
+    if name == "NCCL" and is_light:
+        options.config.min_ctas = options.config.max_ctas = 1
+    elif name == "NCCL" and not environment("TORCH_NCCL_USE_COMM_NONBLOCKING"):
+        # Or an abort may wait forever for a peer that died while connecting. Torch no longer
+        # chooses this mode by itself, after random hangs with NCCL 2.26.
         options.config.blocking = 0
-        if is_small:
-            options.config.min_ctas = options.config.max_ctas = 1
     return options
 
 

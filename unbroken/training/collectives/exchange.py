@@ -30,6 +30,7 @@ from numpy.typing import NDArray
 from torch.distributed import distributed_c10d as c10d
 from torch.distributed.rendezvous import rendezvous
 
+from unbroken.compat.pytorch import all_gather
 from unbroken.core.codec.digest import digest
 from unbroken.core.hosts import interface_between_hosts, node_timeout_s, own_ipv4
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
@@ -270,7 +271,7 @@ class Exchange:
                 self._interface, store, self.rank, self.world_size, self.timeout_s
             )
         return new_group(
-            self.device, store, self.rank, self.world_size, self.timeout_s, is_small=self._is_light
+            self.device, store, self.rank, self.world_size, self.timeout_s, is_light=self._is_light
         )
 
     def prepare_all_to_all(self) -> None:
@@ -299,7 +300,7 @@ class Exchange:
         many = one.new_zeros(self.world_size)
         for aside in (False, True):
             self._wait(
-                "exchange.connect", lambda group: [group._allgather_base(many, one)], aside=aside
+                "exchange.connect", lambda group: [all_gather(group, many, one)], aside=aside
             )
         self._wait(
             "exchange.connect", lambda group: [group.allreduce([one], dist.AllreduceOptions())]
@@ -418,9 +419,7 @@ class Exchange:
                 lambda group: self._send_directly(group, sources, targets, 1 + aside, is_in_place),
             )
         else:
-            self._wait(
-                "exchange.gather", lambda group: [group._allgather_base(out, part)], aside=aside
-            )
+            self._wait("exchange.gather", lambda group: [all_gather(group, out, part)], aside=aside)
         return out
 
     def gather_rows(self, row: NDArray[Any], *, aside: bool = False) -> NDArray[Any]:
