@@ -30,9 +30,15 @@ def test_each_response_is_progress():
     assert not standstill.is_overdue_after(IDLE_FLOOR_S, is_busy=False)
 
 
-def test_an_engine_that_computes_outlasts_the_users_limit_but_not_for_ever():
-    standstill = in_second_rollout(1, timeout_s=20.0)
+def test_an_actor_that_computes_gets_longer_but_not_for_ever():
+    standstill = in_second_rollout(1)
     assert not standstill.is_overdue_after(BUSY_FLOOR_S, is_busy=True)
+    assert standstill.is_overdue_after(1, is_busy=True)
+
+
+def test_the_users_limit_holds_for_an_actor_that_spins():
+    standstill = in_second_rollout(1, timeout_s=20.0)
+    assert not standstill.is_overdue_after(20, is_busy=True)
     assert standstill.is_overdue_after(1, is_busy=True)
 
 

@@ -1,8 +1,8 @@
 """Decide whether a controller's phase hangs.
 
 The phases of a step differ too much for one limit, so each learns its own from the longest time
-that it has gone without progress. An actor that computes may be generating tokens, and gets far
-longer. It may also be spinning in a collective, so it does not get for ever.
+that it has gone without progress. An actor that computes gets far longer. It may also be spinning
+in a collective, so it does not get for ever.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Standstill:
     """It reads no clock.
 
     Args:
-        timeout_s: The user's limit for the time in which no actor computes, or None to learn it.
+        timeout_s: The user's limit for the time without progress, or None to learn it.
 
     Attributes:
         lasted_s: The time since the last progress.
@@ -41,19 +41,24 @@ class Standstill:
         """Note where the controller is. A change of either argument is progress."""
         if (phase, progress) == (self._phase, self._progress):
             return
-        self._longest_s[self._phase] = max(self.lasted_s, self._longest_s.get(self._phase, 0.0))
+        self.progressed()
         if phase != self._phase:
             self._has_ended.add(self._phase)
         self._phase = phase
         self._progress = progress
+
+    def progressed(self) -> None:
+        """Note progress within the phase, such as a generated token."""
+        self._longest_s[self._phase] = max(self.lasted_s, self._longest_s.get(self._phase, 0.0))
         self.lasted_s = self._idle_s = 0.0
 
     def is_overdue_after(self, seconds: float, *, is_busy: bool) -> bool:
         """Let time pass, in which some actor was busy or none."""
         self.lasted_s += seconds
         self._idle_s = 0.0 if is_busy else self._idle_s + seconds
+        if self._timeout_s:
+            return self.lasted_s > self._timeout_s
         learned_s = FACTOR * self._longest_s.get(self._phase, 0.0)
         floor_s = IDLE_FLOOR_S if self._phase in self._has_ended else STEP_TIMEOUT_S
-        idle_limit_s = self._timeout_s or max(floor_s, learned_s)
-        busy_limit_s = max(BUSY_FLOOR_S, learned_s, idle_limit_s)
-        return self._idle_s > idle_limit_s or self.lasted_s > busy_limit_s
+        is_idle_too_long = self._idle_s > max(floor_s, learned_s)
+        return is_idle_too_long or self.lasted_s > max(BUSY_FLOOR_S, learned_s)

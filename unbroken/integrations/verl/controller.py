@@ -1,7 +1,7 @@
 """Drive the workers' adapters from verl's loop.
 
     step begins    snapshot of the last step, with its save, validation and log done
-    rollout        the batch is kept
+    rollout        the batch is kept, once the engine has gone to sleep
     updates        the batch is kept again, and an early snapshot is taken
     save, transfer of the weights, validation, log
 
@@ -61,6 +61,7 @@ class Controller:
         # The step in progress.
         self._rollout: dict[str, Any] | None = None
         self._first_prompts = ""
+        self._keep_rollout: Callable[[], object] | None = None
 
     def open(self, load_own: Callable[[], None]) -> None:
         """Restore the run. Only a new one starts from what verl would load."""
@@ -117,6 +118,7 @@ class Controller:
                     trainer,
                     step=partial(self._step, trainer.step),
                     prepare_step=partial(self._prepare_step, trainer.prepare_step),
+                    on_sample_end=partial(self._sample_ended, trainer.on_sample_end),
                     _next_train_batch=partial(self._next_prompts, trainer._next_train_batch),
                 )
             )
@@ -179,7 +181,8 @@ class Controller:
             self._position_loader(kept["loader"])
             return queue.put_back(kept), kept["metrics"]
         batch, metrics = sample(partition_id=partition_id, **kwargs)
-        self._keep(
+        self._keep_rollout = partial(
+            self._keep,
             "generated",
             batch,
             metrics=_plain(metrics),
@@ -188,6 +191,13 @@ class Controller:
             launch=launch_id(),
         )
         return batch, metrics
+
+    def _sample_ended(self, sleep: Callable[[], None]) -> None:
+        """If an engine has died, this is where verl notices that the batch is only a remainder."""
+        keep, self._keep_rollout = self._keep_rollout, None
+        sleep()
+        if keep is not None:
+            keep()
 
     def _keep(self, stage: Stage, batch: Any, **more: Any) -> bool:
         def store() -> bool:

@@ -16,6 +16,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.integrations.ray.actors import Actors
 from unbroken.integrations.ray.standstill import Standstill
+from unbroken.integrations.verl.engines import Engines
 from unbroken.worker.exits import write_error_file
 from unbroken.worker.restarting import exit_without_unwinding
 
@@ -24,6 +25,7 @@ BUSY_SHARE = 0.1
 """An actor that uses this share of a core computes. An idle one's threads use less."""
 
 MAX_PROMPT_CHARS = 80
+_SERVER = "rollout server"
 
 PHASES = {
     "_compute_reward_colocate": "the reward model's pass",
@@ -49,7 +51,9 @@ class Watch:
     def __init__(self, trainer: Any, manager: Any, timeout: float | str | None) -> None:
         self._trainer = trainer
         self._manager = manager
-        self._actors = Actors(_handles(trainer, manager))
+        handles = _handles(trainer, manager)
+        self._actors = Actors(handles)
+        self._engines = Engines({name: one for name, one in handles.items() if _SERVER in name})
         self._detects_hangs = timeout is not None
         self._standstill = Standstill(timeout if isinstance(timeout, float) else None)
         self._phase = ""
@@ -125,21 +129,31 @@ class Watch:
     # The watching thread
 
     def _keep_looking(self) -> None:
-        before_s = self._actors.cpu_seconds()
+        before_s, tokens = self._actors.cpu_seconds(), None
         while not self._has_ended.wait(LOOK_S):
             self._require_actors()
             now_s = self._actors.cpu_seconds()
+            if (generated := self._engines.progress) is not None:
+                now_s = {name: now_s[name] for name in now_s.keys() - self._engines.states.keys()}
             used_s = [abs(now_s[name] - before_s.get(name, 0.0)) for name in now_s]
             is_busy = max(used_s, default=0.0) > BUSY_SHARE * LOOK_S
             before_s |= now_s
+            if generated != tokens:
+                tokens = generated
+                self._standstill.progressed()
             # Looks are counted, and not the clock, so a suspended job does not hang.
             is_overdue = self._standstill.is_overdue_after(LOOK_S, is_busy=is_busy)
             if is_overdue and self._phase and self._detects_hangs:
                 _fail(RuntimeError(self._diagnosis()))
 
     def _require_actors(self) -> None:
-        if death := self._actors.death(f"in step {self._trainer.global_steps}"):
+        when = f"in step {self._trainer.global_steps}"
+        if death := self._actors.death(when):
             _fail(death)
+        self._engines.refresh()
+        for name, state in self._engines.states.items():
+            if state.has_died:
+                _fail(RuntimeError(f"the engine of {name} has died {when}"))
 
     def _diagnosis(self) -> str:
         sentences = [
@@ -160,7 +174,7 @@ def _handles(trainer: Any, manager: Any) -> dict[str, Any]:
     replicas = trainer.llm_server_manager.get_replicas()
     groups = {
         "training worker": trainer.actor_rollout_wg.workers,
-        "rollout server": [server for replica in replicas for server in replica.servers],
+        _SERVER: [server for replica in replicas for server in replica.servers],
         "agent loop worker": getattr(manager, "agent_loop_workers", []),
         "reward worker": trainer.reward_loop_manager.reward_loop_workers,
     }

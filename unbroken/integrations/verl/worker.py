@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from unbroken.compat.pytorch import current_accelerator
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 from unbroken.worker.attach.trainings import training
 
@@ -50,7 +51,7 @@ def open_run(actor: Any, job: Job) -> Start | None:
         return None
     if not adapter.is_resumed:
         return Start(None, is_early=False)
-    adapter.offload()
+    adapter.place_optimizers()
     return Start(adapter.controller, adapter.own_loop.resumes_early)
 
 
@@ -103,11 +104,17 @@ class WorkerAdapter(Adapter):
         for name, engine in self._engines.items():
             engine.checkpoint_manager.previous_saved_paths = list(saved["saves"][name])
 
-    def offload(self) -> None:
-        """A restore puts the optimizer's state beside the parameters."""
+    def place_optimizers(self) -> None:
+        """Move the optimizers' state to where verl expects it between steps.
+
+        A restore puts it beside the parameters, which verl offloads separately.
+        """
+        accelerator = current_accelerator(check_available=True)
         for engine in self._engines.values():
             if engine.is_optimizer_offload_enabled:
                 engine.to("cpu", model=False, optimizer=True, grad=False)
+            elif engine.is_param_offload_enabled and accelerator is not None:
+                engine.to(accelerator.type, model=False, optimizer=True, grad=False)
 
     # The controller's events
 
