@@ -12,6 +12,7 @@ from tests.rigs.simulated_job import simulated, ticks
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.core.errors import Refused
 from unbroken.core.limits import STAY_S
+from unbroken.core.restart_policy import RELEASE_S
 from unbroken.worker.link import Opened, tell
 
 pytestmark = pytest.mark.usefixtures("runtime")
@@ -436,8 +437,8 @@ def test_a_node_whose_workers_outlive_the_watchdog_and_sigkill_is_evicted(tmp_pa
         node.monitor.progress = lambda: Progress(
             generation=0, applied=7, hang="Rank 1 is stuck.", hanging=1
         )
-        node.pool.wait_until_dead = lambda workers: False
-        assert job.finish().exit_code == 0
+        node.pool.leftovers.processes = lambda: [1]
+        assert job.finish(RELEASE_S + 120).exit_code == 0
     assert [worker.node.name for worker in job.started(1)] == [
         "a",
         "c",

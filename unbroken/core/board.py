@@ -10,6 +10,7 @@ _AWAITED: dict[CauseKind, str] = {
     "storage": "storage",
     "service": "a service",
     "node": "a node's driver",
+    "device_memory": "the stopped workers to release their devices",
 }
 
 

@@ -20,7 +20,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from unbroken.compat.python import module_flags
@@ -50,6 +50,8 @@ NETWORK_FILE_SYSTEMS = (
 )
 """How the names of their types begin."""
 
+_STAT_FLAGS, _STAT_EXIT_STATUS = 6, 49
+_PF_EXITING = 4
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
@@ -126,11 +128,17 @@ def process_table() -> str:
 
 def is_alive(pid: int) -> bool:
     """Return True if the process exists and is not a zombie."""
+    fields = _stat_fields(pid)
+    return bool(fields) and fields[0] not in ("Z", "X")
+
+
+def _stat_fields(pid: int) -> list[str]:
+    """Return the fields of a process's `stat` file that follow its name, or none if it is gone."""
     try:
         with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as f:
-            return f.read().rsplit(")", 1)[1].split()[0] not in ("Z", "X")
-    except (OSError, IndexError):
-        return False
+            return f.read().rpartition(")")[2].split()
+    except OSError:
+        return []
 
 
 def orphans(name: str) -> list[int]:
@@ -290,6 +298,28 @@ def peek_exit(pid: int) -> int | None:
     if info is None:
         return None
     return info.si_status if info.si_code == os.CLD_EXITED else -info.si_status
+
+
+def exiting_code(pid: int) -> int | None:
+    """Return the exit code of a process that has begun to exit, or else None.
+
+    Its parent learns that code only once the kernel has closed all its files.
+    """
+    fields = _stat_fields(pid)
+    if len(fields) <= _STAT_EXIT_STATUS or not int(fields[_STAT_FLAGS]) & _PF_EXITING:
+        return None
+    status = int(fields[_STAT_EXIT_STATUS])
+    return -(status & 0x7F) or status >> 8
+
+
+def group_members(groups: Collection[int]) -> list[int]:
+    """Return the processes of these process groups, including those that are exiting."""
+    found = []
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError):
+            if os.getpgid(pid) in groups:
+                found.append(pid)
+    return found
 
 
 def kill_group(leader: int) -> None:

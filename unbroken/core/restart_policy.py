@@ -21,7 +21,11 @@ NODE_START_S = 300.0
 One that is not up after this long will not come.
 """
 
+RELEASE_S = 300.0
+"""How long killed workers may take to release their devices."""
+
 MAX_PAUSE_S = 60.0
+MIN_DEVICE_PAUSE_S = 5.0
 PAUSE_SHARE = 0.25
 """Each pause is this share of the outage so far, which is then the most that the job loses after
 the outage's end.
@@ -82,8 +86,10 @@ class Verdict(Struct, frozen=True):
     def applied_to(self, failure: Failure) -> Failure:
         """Return the failure as the history must have it."""
         is_eviction = self.move is not None and self.move.kind != "exchange"
+        is_blameless = self.outage is not None and failure.kind == "device_memory"
         return replace(
             failure,
+            place=None if is_blameless else failure.place,
             move=self.move,
             evicted=is_eviction,
             culprit=self.culprit,
@@ -108,6 +114,9 @@ def decide(
     last, what = history[-1], history[-1].what
     if reason := _final_reason(last, options):
         return Verdict("stop", reason)
+
+    if waiting := _wait_for_devices(history):
+        return waiting
 
     used, _ = _spent(history, room.moves)
     found = investigate(history, room, may_exchange=used <= options.max_restarts)
@@ -160,6 +169,43 @@ def _final_reason(last: Failure, options: Options) -> str:
         return ""
     known = "no step was done yet" if last.run else "no run was opened"
     return f"{last.what}; {known}, and a restart cannot fix that"
+
+
+def _wait_for_devices(history: Sequence[Failure]) -> Verdict | None:
+    """Pause if the workers of an earlier attempt may still hold the memory that these have lacked.
+
+    The launcher waits for that before a restart, but not every driver shows it.
+    """
+    last = history[-1]
+    lacked_s = _lacks_of_held_memory(streaks(history)[-1]).get(id(last))
+    if lacked_s is None:
+        return None
+    pause_s = min(max(MIN_DEVICE_PAUSE_S, PAUSE_SHARE * lacked_s), MAX_PAUSE_S)
+    reason = (
+        f"{last.what}; the stopped workers may still hold that memory, so it is tried again in "
+        f"{pause_s:.0f} s, and for up to {RELEASE_S - lacked_s:.0f} s"
+    )
+    return Verdict("restart", reason, outage=Outage(lacked_s, RELEASE_S, pause_s))
+
+
+def _lacks_of_held_memory(streak: Sequence[Failure]) -> dict[int, float]:
+    """Find the restarts that have run out of device memory where the job had got further before.
+
+    Returns the time since the failure that they follow, by their `id`.
+    """
+    found = {}
+    cause = streak[0]
+    for failure in streak[1:]:
+        if cause.kind == "device_memory":
+            has_fitted = cause.step is not None and failure.step is None
+        else:
+            has_fitted = cause.step is not None or cause.is_from_outside
+        lacked_s = failure.at_s - cause.at_s
+        if failure.kind == "device_memory" and has_fitted and lacked_s < RELEASE_S:
+            found[id(failure)] = lacked_s
+        else:
+            cause = failure
+    return found
 
 
 def _wait(history: Sequence[Failure], options: Options) -> Verdict | None:
@@ -307,6 +353,7 @@ def _spent(history: Sequence[Failure], moves: Sequence[Move]) -> tuple[int, floa
     since.
     """
     retries = {id(failure) for streak in streaks(history) for failure in _outage(streak)[1:]}
+    retries.update(*map(_lacks_of_held_memory, streaks(history)))
     counted = {id(failure) for failure in _on_present_parts(history, moves)} - retries
     best: dict[str, int] = {}
     used, since = 0, history[0].at_s

@@ -152,10 +152,17 @@ class Fits(Struct, frozen=True, tag=True):
 
 
 class Occupied(Struct, frozen=True, tag=True):
-    """How much of a worker's accelerator is free, or None until it has made a step."""
+    """How much of a worker's accelerator is free, or None until it has made a step.
+
+    Attributes:
+        device: The accelerator's UUID, if torch knows it.
+        reserved_bytes: What torch's allocator has on it.
+    """
 
     rank: int
     free_share: float | None
+    device: str = ""
+    reserved_bytes: int = 0
 
 
 class Parked(Struct, frozen=True, tag=True):

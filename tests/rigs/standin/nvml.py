@@ -21,6 +21,12 @@ if "STANDIN_DRIVER" in os.environ:
     def nvmlShutdown():
         pass
 
+    def nvmlSystemGetDriverVersion():
+        return "stand-in"
+
+    def nvmlDeviceGetCount():
+        return 0  # the health monitor has nothing to read
+
     def nvmlDeviceGetHandleByUUID(uuid):
         return uuid.removeprefix("GPU-standin-")
 

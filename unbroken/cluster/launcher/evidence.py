@@ -180,13 +180,6 @@ class Evidence:
                 error=_STORE_ERROR.sub("", failure.error),
                 summary=_STORE_ERROR.sub("", failure.summary),
             )
-        # It keeps its device's memory until the node is rebooted.
-        if pool.has_unkillable and failure.kind != "storage":
-            failure = replace(
-                failure,
-                broken="node",
-                summary=f"{failure.summary or failure.error} (a worker cannot be killed)",
-            )
         return self._with_workers_reports(replace(failure, is_shared=is_shared(failure, failed)))
 
     def _with_early_exit(self, failure: Failure) -> Failure:

@@ -4,8 +4,8 @@ It runs its workers round by round, reports how they ended, and does what the le
 
 A single node is a job of one, whose leader is called in process. When the kernel reports a worker's
 death, the other workers and their descendants get SIGKILL. They hold nothing that is needed,
-because the node agent owns the memory snapshots. On one node, the next workers start about 50 ms
-after detection.
+because the node agent owns the memory snapshots. The next workers start as soon as the devices are
+free, which on CPUs and one node is about 50 ms after detection.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from unbroken.cluster.launcher.evidence import Evidence
 from unbroken.cluster.launcher.idle import Idle, ended
 from unbroken.cluster.launcher.idle_workers import IdleWorkers
 from unbroken.cluster.launcher.leader_contact import LeaderContact
+from unbroken.cluster.launcher.release import POLL_S, Release
 from unbroken.cluster.launcher.rounds import Rounds
 from unbroken.cluster.launcher.shortages import Shortages
 from unbroken.cluster.launcher.stop_request import StopRequest
@@ -94,6 +95,7 @@ class Launcher:
         self._idle_workers = IdleWorkers(meeting, pool, around)
         self._shortages = Shortages(pool, around)
         self._recovery_alerts = RecoveryAlerts(around.events_to, around.clock)
+        self._release: Release | None = None
         self._detected_s: float | None = None
         self._pause_until_s = math.inf
 
@@ -146,20 +148,26 @@ class Launcher:
                 if self._pool.is_started:
                     self._pool.stop()
                     self._pool.end_strays()
+                self._pool.leftovers.clear()
 
     def step(self) -> JobState | None:
         """Act on what has happened since the last call.
 
         Returns the job's last state once this launcher must exit.
         """
-        if not self._pool.is_started:
+        if self._release is None and not self._pool.is_started:
             return self._await_round()
-        if not self._may_keep_running():
+        if self._release is None and not self._may_keep_running():
             self._stop_workers()
+        if self._release is not None and not self._must_wait_for(self._release):
+            self._report_stop(self._release.failure)
         return None
 
     def _wait(self) -> None:
         around, pool = self._around, self._pool
+        if self._release is not None:
+            wait_any([around.inbox.fd, *pool.leftovers.fds], POLL_S)
+            return
         if not pool.is_started:
             with around.inbox.interrupting():
                 wait_any(
@@ -318,27 +326,54 @@ class Launcher:
         return True
 
     def _stop_workers(self) -> None:
-        """End this node's part in the round, and report how it went.
+        """End this node's part in the round.
 
         Every node comes here after a failure anywhere in the job.
         """
         pool = self._pool
-        meeting = self.meeting
-        was_pausing = self._is_pausing
         self._detected_s = self._detected_s or self._now()
         if self._replacer.why_not:
             self._say(self._replacer.why_not)
         # The survivors are still alive here. Exit codes that arrive from now on are not taken for
         # causes.
-        if pool.living and not was_pausing:
+        if pool.living and not self._is_pausing:
             self._around.monitor.rescue(self._leader.gone_ranks())
         pool.stop()
-        is_finished = pool.has_ended and not pool.has_failed
         self._stop.take_late()
         failure = self._failure()
-        if will_restart := was_pausing or not is_finished:
+        if self._will_restart:
             pool.end_strays()
-        if was_pausing:
+            pool.leftovers.expect(list(pool.links.attempt.occupied.values()))
+        self._release = Release(pool.leftovers, failure, self._around)
+
+    @property
+    def _will_restart(self) -> bool:
+        return self._is_pausing or not self._pool.has_ended or self._pool.has_failed
+
+    def _must_wait_for(self, release: Release) -> bool:
+        """The leader decides nothing until all nodes have reported, so no timeout runs."""
+        self._stop.take_late()
+        if self.end_signal is not None or not self._will_restart or release.is_over():
+            return False
+        self._around.launches.running()
+        if release.waiting is None:
+            return True
+        # The other nodes stop their workers now, and wait at the same time.
+        self.meeting.publish(failure=release.failure, awaits=release.waiting, stays=False)
+        job = self._leader.hear()
+        if job is not None:
+            self.announcer.show(job, self.meeting.node, is_training=False)
+        return job is None or job.phase != "ended"
+
+    def _report_stop(self, failure: Failure) -> None:
+        """Tell the leader how the round has ended, and that this node is ready for the next."""
+        pool = self._pool
+        meeting = self.meeting
+        self._release = None
+        pool.leftovers.clear()
+        is_finished = pool.has_ended and not pool.has_failed
+        will_restart = self._will_restart
+        if self._is_pausing:
             if meeting.node.drain and meeting.node.index == 0:
                 # This launcher stays, and its coordinator would keep the lease from the next one.
                 self._around.monitor.release(wait=True)
@@ -348,7 +383,7 @@ class Launcher:
         self._leader.publish_progress(self.end_signal)
         if meeting.node.index == 0 and will_restart:
             self._rounds.open_store()
-        idle = {"stays": self._keeps_survivors, "lost": (), "is_joining": False}
+        idle = {"stays": self._keeps_survivors, "lost": (), "is_joining": False, "awaits": None}
         meeting.publish(status="finished" if is_finished else "waiting", failure=failure, **idle)
 
     def _obey_leader(self) -> bool:

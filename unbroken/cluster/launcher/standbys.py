@@ -152,8 +152,8 @@ class StandbyKeeper:
         pool, standbys = self._pool, self._standbys
         if not standbys.fits_job:
             return True
-        for share in list(pool.links.attempt.free_shares.values()) if pool.is_started else ():
-            if share is None:
+        for device in list(pool.links.attempt.occupied.values()) if pool.is_started else ():
+            if (share := device.free_share) is None:
                 return False
             if share < MIN_FREE_DEVICE_SHARE:
                 standbys.report_no_room(f"{MIN_FREE_DEVICE_SHARE:.0%} of each device's memory")

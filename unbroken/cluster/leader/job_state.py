@@ -152,6 +152,8 @@ class NodeState(Struct, frozen=True, kw_only=True):
         failure: Why its workers failed. `codes` is empty if they were only stopped; the step is
             then still known. While its status is "running", a failure means that its workers wait
             for a lost peer.
+        awaits: Its workers are stopped, but have not released their devices. Its status stays
+            "running" until then.
         stays: Its running workers, if it has any, can be kept while others are replaced.
         lost: The ranks of its workers that have failed and wait for a replacement.
         is_joining: Its workers have not yet completed the replacement that began `round`.
@@ -191,6 +193,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     round: int = -1
     status: Literal["waiting", "running", "finished", "left"] = "waiting"
     failure: Failure | None = None
+    awaits: Waiting | None = None
     stays: bool = False
     lost: tuple[int, ...] = ()
     is_joining: bool = False

@@ -178,7 +178,7 @@ class Membership:
             )
             roster.end(0, f"{because}all workers ended by themselves")
         elif not busy or any(
-            roster.status(node) == "waiting" or (node.state.is_joining and len(busy) < len(members))
+            self._has_stopped(node) or (node.state.is_joining and len(busy) < len(members))
             for node in busy
         ):
             roster.job = replace(roster.job, phase="stopping")
@@ -189,6 +189,12 @@ class Membership:
                 lost=(),
             )
             self._since_s = roster.now_s
+
+    def _has_stopped(self, node: Node) -> bool:
+        """Return True once a node's workers have been stopped before their end."""
+        state = node.state
+        has_failed = state.awaits is not None and bool(state.failure and state.failure.codes)
+        return has_failed or self._roster.status(node) == "waiting"
 
     def _has_losses(self, members: list[Node], waiting: list[Node]) -> bool:
         roster = self._roster
@@ -292,7 +298,10 @@ class Membership:
             for index, node in roster.members.items()
             if roster.status(node) not in ("waiting", "finished")
         ]
-        if not all(roster.is_suspect(roster.members[index]) for index in lost):
+        busy = [node for index in lost if not roster.is_suspect(node := roster.members[index])]
+        if awaited := next((node.state.awaits for node in busy if node.state.awaits), None):
+            roster.job = replace(roster.job, waiting=awaited)
+        if busy:
             return
         if self._stopped_s is None:
             self._stopped_s = roster.now_s
@@ -388,7 +397,8 @@ class Membership:
                 lasted_s=outage.lasted_s,
                 limit_s=outage.limit_s,
             )
-            awaited = replace(awaited, remedy=Cause.of(failure, "").remedy)
+            if failure.kind != "device_memory":  # smaller batches are not what it waits for
+                awaited = replace(awaited, remedy=Cause.of(failure, "").remedy)
         self._history = remembered(self._history, failure)
         self._roster.job = replace(
             moved(self._roster.job, verdict.move, verdict.undone),

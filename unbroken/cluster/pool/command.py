@@ -28,6 +28,8 @@ from unbroken.core.errors import Refused
 from unbroken.core.failures import Failure
 from unbroken.core.os import (
     PROCESS_POLL_S,
+    exiting_code,
+    group_members,
     is_alive,
     pidfd,
     processes_with,
@@ -368,12 +370,15 @@ class CommandPool(WorkerPool):
         """Kill what is left of the held programs, and wait until their placeholders have asked."""
         mark = f"{LAUNCH_FILE}={self.links.path}"
         for pid, placeholder in self._held.items():
-            self.has_unkillable |= bool(end_strays(mark, (), self._clock, below=pid))
+            self.leftovers.add(end_strays(mark, (), self._clock, below=pid))
             deadline_s = self._clock.monotonic() + GONE_WITHIN_S
             while placeholder.exited is None and is_alive(pid) and not self._is_killed:
                 self._clock.sleep(PROCESS_POLL_S)
                 if self._clock.monotonic() > deadline_s:
                     self.kill()
+        # The children of a dead program are no longer below its placeholder.
+        members = group_members({self.processes[0].pid})
+        self.leftovers.add(pid for pid in members if exiting_code(pid))
 
     def end_strays(self) -> None:
         """Let the workers of a dead launcher commit their step, and then remove what it
@@ -387,7 +392,7 @@ class CommandPool(WorkerPool):
             wait_for_exits(fds, self._grace_s, self._clock)
             for fd in fds:
                 os.close(fd)
-            end_strays(mark, (), self._clock)
+            self.leftovers.add(end_strays(mark, (), self._clock))
             if os.path.basename(folder := os.path.dirname(path)).startswith(SCRATCH_PREFIX):
                 shutil.rmtree(folder, ignore_errors=True)
         if not self._held:

@@ -32,7 +32,7 @@ class Attempt:
         blamed: The step in which one has failed, if the journal does not end there.
         doubted: The report of one whose restore may have caused its error.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
-        paces, free_shares: By rank.
+        paces, occupied: By rank.
         fits: What rank 0 has reported, if anything.
         has_driver: A framework has started the ranks, so the worker that exits is not one of them.
     """
@@ -43,7 +43,7 @@ class Attempt:
     corrupt: dict[int, str] = field(default_factory=dict)
     has_stepped: bool = False
     paces: dict[int, Pace] = field(default_factory=dict)
-    free_shares: dict[int, float | None] = field(default_factory=dict)
+    occupied: dict[int, link.Occupied] = field(default_factory=dict)
     fits: link.Fits | None = None
     has_driver: bool = False
     has_trainer: bool = False
@@ -202,8 +202,8 @@ class WorkerLinks:
                 self.attempt.has_stepped = True
             case link.Paced(rank, pace):
                 self.attempt.paces[rank] = pace
-            case link.Occupied(rank, share):
-                self.attempt.free_shares[rank] = share
+            case link.Occupied(rank):
+                self.attempt.occupied[rank] = request
             case link.Fits():
                 self.attempt.fits = request
             case link.Parked():

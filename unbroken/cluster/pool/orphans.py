@@ -15,9 +15,7 @@ from unbroken.core.os import descendants, processes_with, signal_process, wait_a
 from unbroken.core.ports import Clock
 
 GONE_WITHIN_S = 5.0
-"""A killed process that survives this long is blocked in the kernel, and must not hold up
-the job.
-"""
+"""A killed process that survives this long is left to the caller."""
 
 
 def end_strays(mark: str, spared: Collection[int], clock: Clock, below: int = 0) -> list[int]:

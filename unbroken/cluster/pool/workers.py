@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from unbroken.cluster.pool.events import Events
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.hot_standby import HotStandbys
+from unbroken.cluster.pool.leftovers import Leftovers
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.no_run import NoRunWarning
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
@@ -25,7 +26,7 @@ from unbroken.cluster.without_torchrun import ERROR_FILE
 from unbroken.compat.torchrun import newer_option, start_process
 from unbroken.core.devices import VARIABLES, Devices
 from unbroken.core.errors import Refused
-from unbroken.core.os import kill_group, peek_exit, pidfd, wait_any
+from unbroken.core.os import exiting_code, group_members, kill_group, peek_exit, pidfd, wait_any
 from unbroken.core.ports import Clock, whole_environment
 from unbroken.worker.forkserver.server import Order
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
@@ -34,9 +35,10 @@ if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig
 
 REAP_TIMEOUT_S = 30
-"""A killed worker that survives this long is blocked in the kernel by a dead disk or device, and is
-abandoned with a message.
-"""
+"""How long the surviving workers wait for a killed one to exit. After that, all are restarted."""
+
+STOP_WAIT_S = 1.0
+"""Killed workers that take longer to exit are left to `Leftovers`, which blocks nothing."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +92,9 @@ class Process:
         self._child = child
 
     def exit_code(self) -> int | None:
-        return peek_exit(self.pid)
+        """A failure shows as soon as the process begins to exit, which may take minutes."""
+        code = peek_exit(self.pid)
+        return (exiting_code(self.pid) or None) if code is None else code
 
     def send(self, sig: signal.Signals) -> None:
         os.kill(self.pid, sig)
@@ -112,7 +116,7 @@ class WorkerPool:
         codes: The exit codes of the workers that `poll` has seen exit.
         vacant: Failed workers that wait for a replacement. They count as neither failed nor ended.
         left_early: The workers that have exited with 0 while the run was unfinished, in that order.
-        has_unkillable: A worker has outlived `stop`.
+        leftovers: What has outlived `stop` and `end_strays`.
     """
 
     assignment: Assignment
@@ -127,7 +131,8 @@ class WorkerPool:
         self.codes: dict[int, int] = {}
         self.vacant: set[int] = set()
         self.left_early: list[int] = []
-        self.is_started = self.is_forked = self.has_unkillable = False
+        self.is_started = self.is_forked = False
+        self.leftovers = Leftovers()
         self._clock = clock
         self._say = say
         self._slow_imports: list[str] = []
@@ -188,7 +193,6 @@ class WorkerPool:
         self.logs.callback(self._output.close)
         self.is_forked = self.can_fork
         self.is_started = True
-        self.has_unkillable = False
         try:
             if assignment.standby_group and self.setup.hot_standbys is not None:
                 self._promote_group(self.setup.hot_standbys)
@@ -316,10 +320,7 @@ class WorkerPool:
             if owner is not None
             for pid in owner.pids
         ]
-        for pid in end_strays(f"{LAUNCH_FILE}={self.links.path}", spared, self._clock):
-            self._say(
-                f"process {pid} of the failed attempt cannot be killed: it is blocked in the kernel"
-            )
+        self.leftovers.add(end_strays(f"{LAUNCH_FILE}={self.links.path}", spared, self._clock))
 
     def use(self, devices: Devices) -> None:
         """Give all later workers these devices, in this order."""
@@ -429,9 +430,12 @@ class WorkerPool:
     def _reap_all(self) -> None:
         for process in self.processes.values():
             process.kill()
-        self.has_unkillable = not self.wait_until_dead(self.processes)
+        # A dying process has no environment any more, so `end_strays` would not find it.
+        members = group_members({process.pid for process in self.processes.values()})
+        wait_for_exits((one.fd for one in self.processes.values()), STOP_WAIT_S, self._clock)
         for process in self.processes.values():
             process.reap()
+        self.leftovers.add(members)
 
 
 def as_stop_signal(sig: signal.Signals) -> signal.Signals:

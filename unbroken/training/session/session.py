@@ -56,7 +56,7 @@ from unbroken.training.snapshots.trailing import BoundaryRecord
 from unbroken.training.timing import total_steps
 from unbroken.worker.link import Occupied, tell
 from unbroken.worker.preempt import Signalled, StopRequest
-from unbroken.worker.standby.allocations import free_share
+from unbroken.worker.standby.allocations import free_share, reservation
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
 
@@ -483,12 +483,14 @@ class Session:
             self._release()
 
     def _report_device(self, *, has_stepped: bool) -> None:
-        """Keep hot standbys off an accelerator until a step has shown that they fit."""
+        """Keep hot standbys off an accelerator until a step has shown that they fit, and say how
+        much of it a restart must wait for.
+        """
         device = self.context.settings.device
         self._owes_device_report = not has_stepped
         if device.type != "cpu":
             share = free_share(device, if_unknown=1.0) if has_stepped else None
-            tell(Occupied(self.exchange.rank, share))
+            tell(Occupied(self.exchange.rank, share, *reservation(device)))
 
     def _journal_pause(self) -> None:
         self.checkpointer.journal.note(

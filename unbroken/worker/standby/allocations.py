@@ -154,3 +154,11 @@ def free_share(device: torch.device, if_unknown: float = 0.0) -> float:
         free_bytes, total_bytes = torch.get_device_module(device).mem_get_info(device)
         return float(free_bytes / total_bytes)
     return if_unknown
+
+
+def reservation(device: torch.device) -> tuple[str, int]:
+    """Return the device's UUID and the bytes that torch's allocator has on it, if known."""
+    with contextlib.suppress(AttributeError, RuntimeError):
+        module = torch.get_device_module(device)
+        return str(module.get_device_properties(device).uuid), module.memory_reserved(device)
+    return "", 0

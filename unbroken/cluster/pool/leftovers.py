@@ -1,0 +1,98 @@
+"""What killed workers still hold, and the next ones need.
+
+A process with a GPU may take minutes to exit, while the driver unpins its host memory. Its forked
+children share its device files, and the driver may keep the memory even after all are gone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections import Counter
+from collections.abc import Iterable
+
+from unbroken.core.amounts import size
+from unbroken.core.os import pidfd, wait_any
+from unbroken.worker.link import Occupied
+
+ANSWER_S = 5.0
+"""A driver that does not report its memory within this time is not asked again."""
+
+
+class Leftovers:
+    """The killed processes that have not exited, and the devices that lack room for their rank."""
+
+    def __init__(self) -> None:
+        self._processes: dict[int, int] = {}
+        """A pidfd for each, by pid."""
+        self._needs: Counter[str] = Counter()
+
+    @property
+    def fds(self) -> list[int]:
+        """Each becomes readable when a process exits."""
+        return list(self._processes.values())
+
+    def add(self, pids: Iterable[int]) -> None:
+        """Watch these killed processes."""
+        for pid in set(pids) - self._processes.keys():
+            with contextlib.suppress(ProcessLookupError):
+                self._processes[pid] = pidfd(pid)
+
+    def expect(self, devices: Iterable[Occupied]) -> None:
+        """Watch the devices until they have room for what these ranks had.
+
+        Other programs and standbys may keep the rest.
+        """
+        for one in devices:
+            if one.device:
+                self._needs[one.device] += one.reserved_bytes
+
+    def processes(self) -> list[int]:
+        """Return the processes that have not exited."""
+        exited = wait_any(self.fds, 0)
+        for pid in [pid for pid, fd in self._processes.items() if fd in exited]:
+            os.close(self._processes.pop(pid))
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, os.WNOHANG)
+        return sorted(self._processes)
+
+    def describe(self) -> str:
+        """Name one thing that is still held, or return "" if there is none."""
+        if pids := self.processes():
+            return f"process {pids[0]} was killed, and has not exited yet"
+        free = free_device_bytes(list(self._needs)) if self._needs else {}
+        self._needs = Counter(
+            {name: need for name, need in self._needs.items() if free.get(name, need) < need}
+        )
+        for name, need in self._needs.items():
+            return f"GPU-{name} has {size(free[name])} free, and its rank had {size(need)}"
+        return ""
+
+    def clear(self) -> None:
+        """Stop watching."""
+        while self._processes:
+            os.close(self._processes.popitem()[1])
+        self._needs.clear()
+
+
+def free_device_bytes(uuids: list[str]) -> dict[str, int]:
+    """Return the free memory of those devices that NVML knows."""
+    found: dict[str, int] = {}
+
+    def ask() -> None:
+        import pynvml
+
+        with contextlib.suppress(pynvml.NVMLError), contextlib.ExitStack() as stack:
+            pynvml.nvmlInit()
+            stack.callback(pynvml.nvmlShutdown)
+            for uuid in uuids:
+                with contextlib.suppress(pynvml.NVMLError):  # as for a MIG instance, or a lost GPU
+                    handle = pynvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid}")
+                    found[uuid] = pynvml.nvmlDeviceGetMemoryInfo(handle).free
+
+    # The calls may hang on a broken GPU.
+    thread = threading.Thread(target=ask, name="unbroken-nvml", daemon=True)
+    thread.start()
+    thread.join(ANSWER_S)
+    return dict(found)
