@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec import structs
@@ -19,6 +19,14 @@ from unbroken.cli.progress import showing_progress
 from unbroken.core.amounts import size
 from unbroken.core.errors import Fenced, NoCheckpoint
 from unbroken.core.records import MAIN_LINEAGE
+
+if TYPE_CHECKING:
+    from unbroken.checkpoint.branch import Branch
+
+_USAGE = (
+    "give STEP and NAME to create a branch, or --remove NAME to remove one; --dry-run requires "
+    "--remove"
+)
 
 
 def command(  # noqa: PLR0917  (typer reads the signature)
@@ -77,37 +85,53 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     has branches of its own.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.reference import chosen_lineage, parse_place
-
-        root = parse_place(directory).directory
-        directory, lineage = chosen_lineage(directory, lineage)
         if remove is not None:
             if step is not None or settings or switch:
                 raise ValueError("--remove NAME takes no STEP, NAME or --set, and no --switch")
-            _remove(directory, remove, dry_run=dry_run, as_json=as_json)
-            return
-        if switch:
-            step, name = _step_and_name(root, directory, lineage, step, name)
-        if step is None or name is None or dry_run:
-            raise ValueError(
-                "give STEP and NAME to create a branch, or --remove NAME to remove one; --dry-run "
-                "requires --remove"
-            )
-        from unbroken.checkpoint.archive import open_lineage as open_run
+            _remove(directory, lineage, remove, dry_run=dry_run, as_json=as_json)
+        elif dry_run:
+            raise ValueError(_USAGE)
+        else:
+            with showing_progress("Branching", as_json):
+                made = _create(directory, lineage, step, name, settings or [], switch=switch)
+            _print_branch(made, has_switched=switch, as_json=as_json)
 
-        with showing_progress("Branching", as_json):
-            made = open_run(directory, lineage).branch(step, name, _pairs(settings or []))
-        if switch:
-            _switch(root, directory, name)
-        if as_json:
-            print_json(made)
-            return
-        for change in made.changes:
-            console().print(f"changed: {change.pointer}: {change.before} -> {change.after}")
-        how = "the run continues on it" if switch else f'train it with lineage="{made.lineage}"'
-        console().print(
-            f"lineage {made.lineage} begins at step {made.step} of {made.parent}: {how}"
-        )
+
+def _create(
+    directory: str,
+    lineage: str,
+    step: int | None,
+    name: str | None,
+    settings: list[str],
+    *,
+    switch: bool,
+) -> Branch:
+    from unbroken.checkpoint.archive import open_lineage
+    from unbroken.checkpoint.reference import chosen_lineage, parse_place
+
+    root = parse_place(directory).directory
+    folder, lineage = chosen_lineage(directory, lineage)
+    if switch:
+        step, name = _step_and_name(root, folder, lineage, step, name)
+    if step is None or name is None:
+        raise ValueError(_USAGE)
+    made = open_lineage(folder, lineage).branch(step, name, _pairs(settings))
+    if switch:
+        _switch(root, folder, name)
+    return made
+
+
+def _print_branch(made: Branch, *, has_switched: bool, as_json: bool) -> None:
+    if as_json:
+        print_json(made)
+        return
+    for change in made.changes:
+        console().print(f"changed: {change.pointer}: {change.before} -> {change.after}")
+    name = made.lineage
+    how = f'train it with lineage="{name}", or with UNBROKEN_LINEAGE={name}'
+    if has_switched:
+        how = "the run continues on it"
+    console().print(f"lineage {name} begins at step {made.step} of {made.parent}: {how}")
 
 
 def _step_and_name(
@@ -137,10 +161,12 @@ def _switch(root: str, folder: str, name: str) -> None:
     write_heads(root, structs.replace(heads, branches=branches))
 
 
-def _remove(directory: str, name: str, *, dry_run: bool, as_json: bool) -> None:
+def _remove(directory: str, lineage: str, name: str, *, dry_run: bool, as_json: bool) -> None:
+    from unbroken.checkpoint.reference import chosen_lineage
     from unbroken.checkpoint.remove import remove_branch
 
-    gone = remove_branch(directory, name, dry_run=dry_run)
+    folder, _ = chosen_lineage(directory, lineage)
+    gone = remove_branch(folder, name, dry_run=dry_run)
     if as_json:
         print_json(gone)
         return

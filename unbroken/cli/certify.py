@@ -60,20 +60,25 @@ def command(
     Exits with 1 if that cannot be shown.
     """
     with errors_as_exit_codes(as_json):
-        from unbroken.checkpoint.archive import open_lineage as open_run
-        from unbroken.checkpoint.reference import chosen_lineage
-
-        if against is not None:
-            against, against_lineage = chosen_lineage(against, against_lineage)
         with showing_progress("Certifying", as_json):
-            certificate = open_run(*chosen_lineage(directory, lineage)).certify(
-                against, against_lineage
-            )
+            certificate = _certify(directory, lineage, against, against_lineage)
         if as_json:
             print_json(certificate)
         else:
             _print(certificate, details=details)
     raise typer.Exit(0 if certificate.certified else 1)
+
+
+def _certify(
+    directory: str, lineage: str, against: str | None, against_lineage: str
+) -> Certificate:
+    from unbroken.checkpoint.archive import open_lineage
+    from unbroken.checkpoint.reference import chosen_lineage
+
+    if against is not None:
+        against, against_lineage = chosen_lineage(against, against_lineage)
+    run = open_lineage(*chosen_lineage(directory, lineage))
+    return run.certify(against, against_lineage)
 
 
 def _facts(certificate: Certificate) -> Table:
@@ -120,10 +125,7 @@ def _print(certificate: Certificate, *, details: bool) -> None:
     if details:
         console().print(_facts(certificate))
     _print_departures(certificate)
-    is_plain = certificate.certified and certificate.grade in ("sequence", "exact")
-    if details or not is_plain:
-        for difference in certificate.differences:
-            console().print(styled("limit", "yellow", f": {difference}"))
+    _print_limits(certificate, details=details)
     if details:
         _print_details(certificate)
     for problem in certificate.problems:
@@ -146,12 +148,20 @@ def _print_departures(certificate: Certificate) -> None:
     for corruption in certificate.corruptions:
         console().print(f"rolled back: {corruption}")
     for found in certificate.approximations:
-        samples = " ".join(map(str, found.samples[:MAX_SAMPLES_SHOWN])) + " ... (see --json)" * (
-            len(found.samples) > MAX_SAMPLES_SHOWN
-        )
+        samples = " ".join(map(str, found.samples[:MAX_SAMPLES_SHOWN]))
+        if len(found.samples) > MAX_SAMPLES_SHOWN:
+            samples += " ... (see --json)"
         console().print(
             f"approximated: step {found.step}: {found.compensation}, without samples {samples}"
         )
+
+
+def _print_limits(certificate: Certificate, *, details: bool) -> None:
+    """They explain a lower grade, and are only details beside a success."""
+    is_success = certificate.certified and certificate.grade in ("sequence", "exact")
+    if details or not is_success:
+        for difference in certificate.differences:
+            console().print(styled("limit", "yellow", f": {difference}"))
 
 
 def _print_details(certificate: Certificate) -> None:
@@ -173,22 +183,12 @@ def _print_details(certificate: Certificate) -> None:
 def _print_verdict(certificate: Certificate, *, details: bool) -> None:
     if certificate.finished is False:
         planned = f" of {certificate.total_steps:,}" if certificate.total_steps else ""
-        console().print(
-            styled(
-                "unfinished",
-                "yellow",
-                f": the certificate covers the run up to step {certificate.final_step:,}{planned}",
-            )
-        )
+        covered = f": the certificate covers the run up to step {certificate.final_step:,}{planned}"
+        console().print(styled("unfinished", "yellow", covered))
     if not certificate.certified:
         console().print(styled("not certified", "red"))
     elif certificate.grade in ("inexact", "approximate"):
-        console().print(
-            styled(
-                f"grade {certificate.grade}",
-                "yellow",
-                ": the stored history is intact, but differs from an uninterrupted run",
-            )
-        )
+        meaning = ": the stored history is intact, but differs from an uninterrupted run"
+        console().print(styled(f"grade {certificate.grade}", "yellow", meaning))
     elif details or certificate.grade != "sequence":  # the usual grade adds nothing to the answer
         console().print(styled("certified", "green", f", grade {certificate.grade}"))

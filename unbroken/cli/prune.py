@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 from rich.table import Table
@@ -25,6 +25,15 @@ from unbroken.core.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.prune import Pruning
+
+
+class _Rules(NamedTuple):
+    """The retention rules on the command line. None means that one is not given."""
+
+    keep: int | None = None
+    keep_every: str | None = None
+    keep_hours: int | None = None
+    keep_best: str | None = None
 
 
 def command(  # noqa: PLR0917  (typer reads the signature)
@@ -80,34 +89,29 @@ def command(  # noqa: PLR0917  (typer reads the signature)
         from unbroken.checkpoint.reference import chosen_lineage
 
         directory, lineage = chosen_lineage(directory, lineage)
-        if orphans:
-            if lineage != MAIN_LINEAGE or (keep, keep_every, keep_hours, keep_best) != (
-                None,
-                None,
-                None,
-                None,
-            ):
-                raise ValueError(
-                    "--orphans takes no rules and no --lineage: it removes files that belong to "
-                    "no lineage"
-                )
+        rules = _Rules(keep, keep_every, keep_hours, keep_best)
+        if not orphans:
+            _prune(directory, lineage, rules, dry_run=dry_run, as_json=as_json)
+        elif lineage == MAIN_LINEAGE and rules == _Rules():
             _remove_orphans(directory, dry_run=dry_run, as_json=as_json)
-            return
-        from unbroken.checkpoint.archive import open_lineage as open_run
-
-        with showing_progress("Pruning", as_json):
-            made = open_run(directory, lineage).prune(
-                keep=keep,
-                keep_every=keep_every,
-                keep_hours=keep_hours,
-                keep_best=keep_best,
-                dry_run=dry_run,
-            )
-        if as_json:
-            print_json(made)
         else:
-            _print(made, directory)
-            _hint(directory)
+            raise ValueError(
+                "--orphans takes no rules and no --lineage: it removes files that belong to "
+                "no lineage"
+            )
+
+
+def _prune(directory: str, lineage: str, rules: _Rules, *, dry_run: bool, as_json: bool) -> None:
+    from unbroken.checkpoint.archive import open_lineage
+
+    with showing_progress("Pruning", as_json):
+        made = open_lineage(directory, lineage).prune(**rules._asdict(), dry_run=dry_run)
+    if as_json:
+        print_json(made)
+        return
+    _print_checkpoints(made)
+    _print_space(made, directory)
+    _mention_orphans(directory)
 
 
 def _remove_orphans(directory: str, *, dry_run: bool, as_json: bool) -> None:
@@ -125,7 +129,7 @@ def _remove_orphans(directory: str, *, dry_run: bool, as_json: bool) -> None:
     )
 
 
-def _hint(directory: str) -> None:
+def _mention_orphans(directory: str) -> None:
     from unbroken.checkpoint.remove import remove_orphans
 
     with suppress(UnbrokenError):  # safe: it is only a hint
@@ -134,15 +138,17 @@ def _hint(directory: str) -> None:
             console().print(f"{told}: `unbroken prune DIR --orphans` removes them")
 
 
-def _print(made: Pruning, directory: str) -> None:
+def _print_checkpoints(made: Pruning) -> None:
     table = Table("step", "generation", "", "why", box=None)
-    rows = [(one, "kept") for one in made.stays] + [
-        (one, "would be removed" if made.dry_run else "removed") for one in made.goes
-    ]
+    removed = "would be removed" if made.dry_run else "removed"
+    rows = [(one, "kept") for one in made.stays] + [(one, removed) for one in made.goes]
     for one, fate in sorted(rows, key=lambda row: (row[0].step, row[0].generation)):
         table.add_row(str(one.step), str(one.generation), fate, "; ".join(one.reasons))
     console().print(table)
     console().print(f"kept: {made.rules}")
+
+
+def _print_space(made: Pruning, directory: str) -> None:
     would = "would be freed" if made.dry_run else "freed"
     console().print(
         f"{size(made.freed_bytes)} {would}: {made.num_files} files, {made.num_leftovers} of them "
