@@ -1,5 +1,6 @@
 """A trainer's own checkpoint from `unbroken leave` continues as the uninterrupted training does."""
 
+import functools
 import logging
 import os
 import signal
@@ -17,6 +18,7 @@ import unbroken
 from unbroken.core.leaving import LEAVE, LeaveRequest, OwnCheckpoint
 from unbroken.core.log import logger
 from unbroken.integrations import huggingface, leaving, lightning
+from unbroken.integrations.lightning.own_checkpoint import NO_RANDOM_STATE
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -78,11 +80,32 @@ def train_trainer(out, run=None, *, crash_after=None, resume=None, steps=10):
     return [one.tolist() for one in trainer.model.parameters()]
 
 
-def train_lightning(out, run=None, *, crash_after=None, resume=None, steps=10, kind=DataLoader):
-    class Module(L.LightningModule):
+class KeepsRandomState(L.LightningModule):
+    """The hooks that the manual suggests."""
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["rng"] = torch.get_rng_state()
+
+    def on_load_checkpoint(self, checkpoint):
+        torch.set_rng_state(checkpoint["rng"])
+
+
+def train_lightning(
+    out,
+    run=None,
+    *,
+    crash_after=None,
+    resume=None,
+    steps=10,
+    epochs=None,
+    kind=DataLoader,
+    is_random=False,
+    base=L.LightningModule,
+):
+    class Module(base):
         def __init__(self):
             super().__init__()
-            self.net = Regression(0.0)
+            self.net = Regression(0.2 if is_random else 0.0)
 
         def training_step(self, batch, index):
             if self.global_step == crash_after:
@@ -96,13 +119,19 @@ def train_lightning(out, run=None, *, crash_after=None, resume=None, steps=10, k
             optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
 
-    saver = L.pytorch.callbacks.ModelCheckpoint(out, "{step}", every_n_train_steps=5, save_top_k=-1)
+    savers = [
+        L.pytorch.callbacks.ModelCheckpoint(out, "{step}", save_top_k=-1, **when)
+        for when in ({"every_n_train_steps": 5}, {"every_n_epochs": 1})
+    ]
     ours = [lightning.UnbrokenCallback(run, lose_at_most="1 step")] if run else []
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-    trainer = L.Trainer(accelerator="cpu", max_steps=steps, callbacks=[saver, *ours], **quiet)
+    length = {"max_epochs": epochs} if epochs else {"max_steps": steps}
+    trainer = L.Trainer(accelerator="cpu", callbacks=[*savers, *ours], **length, **quiet)
     module = Module()
     # Lightning's resume would give a stateful loader the first epoch's order.
     loader = kind(ROWS, 2, sampler=DistributedSampler(ROWS, 1, 0, shuffle=kind is DataLoader))
+    if is_random:
+        loader = kind(ROWS, 2, shuffle=True)
     trainer.fit(module, loader, DataLoader(ROWS, 4), ckpt_path=resume)
     return [one.tolist() for one in module.parameters()]
 
@@ -175,3 +204,40 @@ def test_inside_an_epoch_lightning_does_as_from_its_own_checkpoint(directory, tm
     assert Path(saved.path) == tmp_path / "out/last-5.ckpt" and "inside an epoch" in saved.notes[1]
     own = train_lightning(tmp_path / "own", resume=tmp_path / "whole/step=5.ckpt")
     assert train_lightning(tmp_path / "out", resume="last") == own
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize(("step", "epochs"), [(4, 3), (5, 3), (5, None)])
+def test_with_dropout_and_shuffling_lightning_does_as_from_its_own_checkpoint(
+    directory, tmp_path, leave, step, epochs
+):
+    train = functools.partial(train_lightning, is_random=True, epochs=epochs)
+    whole = train(tmp_path / "whole")
+    own = train(tmp_path / "own", resume=tmp_path / f"whole/step={step}.ckpt")
+    assert own != whole, "Lightning now resumes exactly, so the note is outdated"
+    with pytest.raises(Crash):
+        train(tmp_path / "out", directory, crash_after=step)
+    saved = leave(train)
+    assert saved.step == step and NO_RANDOM_STATE in saved.notes
+    assert train(tmp_path / "rest", resume=saved.path) == own
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize(("step", "epochs"), [(4, 3), (8, None)])
+def test_hooks_that_are_added_before_leaving_carry_the_random_state(
+    directory, tmp_path, leave, step, epochs
+):
+    train = functools.partial(train_lightning, is_random=True, epochs=epochs)
+    whole = train(tmp_path / "whole")
+    with pytest.raises(Crash):
+        train(tmp_path / "out", directory, crash_after=step)
+    saved = leave(train, base=KeepsRandomState)
+    assert train(tmp_path / "rest", resume=saved.path, base=KeepsRandomState) == whole
+
+
+@pytest.mark.long
+def test_with_max_steps_lightnings_own_checkpoint_of_an_epochs_end_is_not_exact(tmp_path):
+    """Lightning takes the next epoch for finished too. `leave` avoids that, and so differs."""
+    train = functools.partial(train_lightning, is_random=True, base=KeepsRandomState)
+    whole = train(tmp_path / "whole")
+    assert train(tmp_path / "own", resume=tmp_path / "whole/step=8.ckpt") != whole

@@ -8,8 +8,9 @@ from typing import Any
 from unbroken.core.leaving import OwnCheckpoint
 
 NO_RANDOM_STATE = (
-    "Lightning's checkpoints hold no random state, so dropout and shuffling may differ from an "
-    "uninterrupted run."
+    "Lightning's checkpoints hold no random state, unless your module saves it. With dropout or "
+    "shuffling, the plain command then draws other numbers than an uninterrupted run, as it does "
+    "after any resume of Lightning."
 )
 NO_POSITION = (
     "This step is inside an epoch. Lightning will take the epoch's remaining batches from the "
