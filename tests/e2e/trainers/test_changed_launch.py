@@ -94,6 +94,26 @@ def test_three_ranks_begin_anew_and_a_finished_run_is_refused(tmp_path, runtime)
 
 
 @pytest.mark.warm
+def test_a_comment_is_no_edit_and_a_repaired_evaluation_gets_the_weights_on_request(
+    tmp_path, runtime
+):
+    def edit_and_launch(added, code=0, **env):
+        (tmp_path / "train.py").write_text((UNMODIFIED / "tuned.py").read_text() + added)
+        (tmp_path / "model-1.txt").unlink(missing_ok=True)
+        return Job(tmp_path, ["python", "train.py"], attach=["--loops"], env=env).finish(code)
+
+    trained = models(edit_and_launch("").folder)
+    assert "this launch differs" not in edit_and_launch("\n# to do: evaluate\n").errors
+    assert models(tmp_path) == trained != {}
+
+    said = edit_and_launch("print('evaluated')\n", 4).errors
+    assert "the file train.py has changed. If that does not affect the training" in said
+    assert not models(tmp_path)
+    job = edit_and_launch("print('evaluated')\n", UNBROKEN_IF_CHANGED="continue")
+    assert models(tmp_path) == trained and "evaluated" in job.output
+
+
+@pytest.mark.warm
 def test_the_printed_command_applies_the_rate_from_here_on(tmp_path, runtime):
     (tmp_path / "fail-1-6").touch()
     once = ["--loops", "--max-restarts", "0"]

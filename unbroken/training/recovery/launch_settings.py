@@ -14,7 +14,7 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.recovery.launch_rule import Difference, Kind
 from unbroken.worker.attach.trainings import current_training
-from unbroken.worker.record.command import DIGEST, arguments_by_name, inputs_by_name
+from unbroken.worker.record.command import DIGEST, arguments_by_name, inputs_by_name, is_same_code
 from unbroken.worker.record.current import record_of_program
 from unbroken.worker.record.storage import FOLDER, decoded, encoded
 
@@ -92,15 +92,27 @@ def trained_by(
     return next(reversed(own or inherited), None)
 
 
-def command_differences(before: LaunchSettings, now: LaunchSettings) -> list[Difference]:
-    """A file or a variable counts only if both launches have read it."""
-    texts = [
-        _describe(name, before.arguments.get(name), now.arguments.get(name))
+def command_differences(
+    before: LaunchSettings, now: LaunchSettings, *, may_evaluate: bool = False
+) -> list[Difference]:
+    """Compare the arguments, and the files and variables that both launches have read.
+
+    Args:
+        may_evaluate: The script may open its run for another purpose than training. A flag, a path
+            or an edit may select that, so only a number that has changed is certain.
+    """
+    changes = [
+        (name, before.arguments.get(name), now.arguments.get(name))
         for name in before.arguments | now.arguments
         if before.arguments.get(name) != now.arguments.get(name)
     ]
-    texts += [_describe(*change) for change in changed(before.inputs, now.inputs)]
-    return [Difference(Kind.COMMAND, text) for text in texts]
+    changes += [one for one in changed(before.inputs, now.inputs) if not _is_reformatted(*one)]
+    differences = []
+    for name, old, new in changes:
+        is_certain = not may_evaluate or (_is_number(old) and _is_number(new))
+        kind = Kind.COMMAND if is_certain else Kind.DOUBTFUL
+        differences.append(Difference(kind, _describe(name, old, new)))
+    return differences
 
 
 def changed(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
@@ -113,6 +125,17 @@ def changed(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[tuple
 def kind_of(setting: str) -> Kind:
     """A launch that only asks for more steps may change the schedule too."""
     return Kind.COMMAND if _FOLLOWS_LENGTH.search(setting) else Kind.HYPERPARAMETER
+
+
+def _is_reformatted(name: str, before: str, now: str) -> bool:
+    record = record_of_program()
+    if record is None or not name.endswith(".py"):
+        return False
+    return bool(record.call(is_same_code, record, before, now))
+
+
+def _is_number(value: str | None) -> bool:
+    return value is not None and not value.startswith(DIGEST) and any(map(str.isdigit, value))
 
 
 def _describe(name: str, before: str | None, now: str | None) -> str:

@@ -13,6 +13,7 @@ import contextlib
 import itertools
 import os
 import shlex
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -23,6 +24,7 @@ from msgspec import Struct, structs
 from unbroken.agent.client import ask_agent
 from unbroken.core.attachment import Attachment
 from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.installed import is_in_site_packages
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock, unix_time
@@ -49,6 +51,13 @@ from unbroken.worker.record.current import launch_record
 WAYS_ON = (
     "To train anew, use a new run folder. To continue from step {step} on purpose, set "
     "UNBROKEN_IF_CHANGED=continue"
+)
+
+_OTHER_JOB = "{directory} holds step {step} of another job: {differences}. " + WAYS_ON
+_OTHER_COMMAND = (
+    "{directory} has finished at step {step} with another command: {differences}. If that does not "
+    "affect the training, set UNBROKEN_IF_CHANGED=continue to use the stored weights. Otherwise "
+    "use a new run folder."
 )
 
 _MAX_CHOSEN_SEED = 1 << 32
@@ -272,14 +281,11 @@ class Relaunch:
             ]
             told = set(map(str, ignored))
             self._state.notes[:] = [note for note in self._state.notes if note not in told]
-        refused = _listed([one for one in differences if one.kind > Kind.DOUBTFUL])
-        refusal = f"{self._directory} holds step {plan.step} of another job: {refused}. "
-        refusal += WAYS_ON.format(step=plan.step) + _anew_advice("\nThis command trains anew:")
         return _Assessment(
             self._progress(folder, config.lineage) if differences else Progress.UNFINISHED,
             differences,
             is_restart or config.if_changed == "continue" or is_restarted_by_scheduler(),
-            refusal,
+            _refusal(self._directory, plan.step, differences),
         )
 
     def _ignored(self, before: LaunchSettings | None) -> list[Edit]:
@@ -335,21 +341,24 @@ def _is_same_launch(before: LaunchSettings | None) -> bool:
 
 
 def _command_differences(before: LaunchSettings | None, now: LaunchSettings) -> list[Difference]:
-    """A script that calls unbroken may open a finished run with other arguments to evaluate it.
-
-    Its command therefore counts only together with another seed.
-    """
     if before is None:
         record = launch_record()
         is_changed = _attachment() is not None and record is not None and record.differs
         return [Difference(Kind.COMMAND, "the arguments or the files differ")] if is_changed else []
-    differences = recorded.command_differences(before, now)
+    is_attached = _attachment() is not None
+    differences = recorded.command_differences(before, now, may_evaluate=not is_attached)
     # Alone, another seed may come from the clock.
     is_reseeded = now.seed is not None and max(now.seed, before.seed or 0) < _MAX_CHOSEN_SEED
     if differences and is_reseeded and now.seed != before.seed:
         text = f"the seed {now.seed} (was {before.seed})"
         return [*differences, Difference(Kind.HYPERPARAMETER, text, "ignored")]
-    return differences if _attachment() is not None else []
+    return differences if is_attached or _is_users_script() else []
+
+
+def _is_users_script() -> bool:
+    """A notebook's kernel or a Ray worker has other arguments at each start."""
+    path = getattr(sys.modules.get("__main__"), "__file__", None)
+    return path is not None and not is_in_site_packages(path)
 
 
 def _setting_differences(
@@ -390,6 +399,15 @@ def _is_untrained_and_idle(folder: str, *, takes_over: bool) -> bool:
         return False
     has_lost_steps = bool(state.condemned) or any(one.base_step for one in state.generations)
     return not has_lost_steps and not any(commit.step for commit in state.commits)
+
+
+def _refusal(directory: str, step: int, differences: Sequence[Difference]) -> str:
+    """A command may differ in what follows the training, such as a repaired evaluation."""
+    certain = [one for one in differences if one.kind > Kind.DOUBTFUL]
+    is_command = all(one.kind is Kind.COMMAND for one in certain)
+    template = _OTHER_COMMAND if is_command else _OTHER_JOB
+    text = template.format(directory=directory, step=step, differences=_listed(certain))
+    return text + _anew_advice("\nThis command trains anew:")
 
 
 def _listed(differences: Sequence[Difference]) -> str:

@@ -17,17 +17,13 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from unbroken.core.ports import environment, whole_environment
-from unbroken.worker.record.command import without_launch
+from unbroken.worker.record.command import LIBRARIES, without_launch
 from unbroken.worker.record.launch_record import short_digest
 
 MAX_DEPTH = 3
 MAX_ITEMS = 256
 
 _POOLS = ("multiprocessing.pool", "concurrent.futures.process", "joblib.externals.loky")
-_LIBRARIES = sys.stdlib_module_names | {
-    *("unbroken", "joblib", "torch", "accelerate", "transformers", "trl"),
-    *("lightning", "pytorch_lightning"),
-}
 _OF_THE_PROCESS = re.compile(r"^_|(?:^|_)(?:port|addr|gpu|device|pid|time|worker|resume)(?:$|_)")
 _RANDOM_NAME = re.compile(r"/tmp[\w]{8}\b|[0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8}")
 
@@ -52,7 +48,7 @@ def current_task() -> Task | None:
         module = _module(frame)
         if module == "torch.multiprocessing.spawn" and frame.f_locals.get("i") == 0:
             return None  # it continues its parent's count, and has its launch record
-        if module.partition(".")[0] not in _LIBRARIES:
+        if module.partition(".")[0] not in LIBRARIES:
             names, varargs, keywords, values = inspect.getargvalues(frame)
             names = [*names, *filter(None, (varargs, keywords)), *frame.f_code.co_freevars]
             words += _words({name: values.get(name) for name in names}, 0)
@@ -93,4 +89,4 @@ def _words(value: Any, depth: int) -> Iterator[str]:
 def _is_settings(value: Any) -> bool:
     """A library's object, such as a queue, belongs to the process."""
     package = type(value).__module__.partition(".")[0]
-    return package not in _LIBRARIES or package in ("argparse", "types")
+    return package not in LIBRARIES or package in ("argparse", "types")

@@ -6,9 +6,12 @@ secret, so it becomes a short digest.
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import os
 import re
+import sys
+import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -25,6 +28,12 @@ OF_THE_HOST = re.compile(
     r"_$|SHLVL|OLDPWD|(?:UNBROKEN|TORCH\w*|SLURM|CONDA)_|(?:\w+_)?(?:PORT|ADDR|DEVICES|\w*PATH)$"
 )
 """Matches the names of variables that say where a program runs."""
+
+LIBRARIES = sys.stdlib_module_names | {
+    *("unbroken", "joblib", "torch", "accelerate", "transformers", "trl", "deepspeed"),
+    *("lightning", "pytorch_lightning", "lightning_fabric"),
+}
+"""The packages on a training's stack that are no part of its program."""
 
 _ADDRESS_FLAG = re.compile(r"--(?:\w+[-_])*(?:port|addr|endpoint|rdzv[-_]id)[=\0][^\0]*")
 _OF_THE_LAUNCH = re.compile(r"JOB_?ID$|^HOSTNAME$|TMPDIR$")
@@ -80,11 +89,11 @@ def inputs_by_name(record: LaunchRecord) -> dict[str, str]:
     """Return the code and settings files that the set-up has read, and the variables in that code.
 
     Files that the job itself writes, or that its set-up waits for, are left out. So is the code
-    of libraries, which a traceback reads.
+    of libraries, which a traceback reads. The variables of an installed program count too.
     """
     awaited = {entry.path for entry in record.history.entries(Polled) if not entry.phase}
     inputs = {}
-    variables: set[bytes] = set()
+    sources = _installed_program()
     for entry in record.inputs.held():
         is_installed = entry.path.startswith(PACKAGE) or is_in_site_packages(entry.path)
         is_library = is_installed and entry.path.endswith(".py")
@@ -93,13 +102,54 @@ def inputs_by_name(record: LaunchRecord) -> dict[str, str]:
         path = os.path.relpath(entry.path)
         inputs[f"the file {entry.path if path.startswith('..') else path}"] = DIGEST + entry.version
         if path.endswith(".py"):
-            with contextlib.suppress(OSError):
-                variables.update(_READ_VARIABLE.findall(Path(path).read_bytes()))
-    for name in map(bytes.decode, sorted(variables)):
-        if not (OF_THE_HOST.match(name) or _OF_THE_MACHINE.search(name)):
-            value = os.fsdecode(os.environb.get(name.encode(), b""))
-            inputs[f"the variable {name}"] = _stored(name, value)
+            sources.append(path)
+    for name in _variables_in(sources):
+        value = os.fsdecode(os.environb.get(name.encode(), b""))
+        inputs[f"the variable {name}"] = _stored(name, value)
     return inputs
+
+
+def _installed_program() -> list[str]:
+    """Return the imported files of the package that has started this training, if pip has installed
+    it.
+    """
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = frame.f_globals.get("__package__") or frame.f_globals.get("__name__") or ""
+        package = module.partition(".")[0]
+        if package not in LIBRARIES:
+            break
+    if package in LIBRARIES or not is_in_site_packages(frame.f_code.co_filename):
+        return []
+    modules = [one for name, one in sys.modules.copy().items() if name.split(".")[0] == package]
+    # A lazy module would import something for a missing attribute.
+    paths = [getattr(one, "__dict__", {}).get("__file__") for one in modules]
+    return [frame.f_code.co_filename, *(path for path in paths if path and path.endswith(".py"))]
+
+
+def _variables_in(sources: Sequence[str]) -> list[str]:
+    """Return the variables that these files read by name, without those that describe the host."""
+    names: set[str] = set()
+    for path in set(sources):
+        with contextlib.suppress(OSError):
+            names.update(map(bytes.decode, _READ_VARIABLE.findall(Path(path).read_bytes())))
+    return sorted(
+        one for one in names if not (OF_THE_HOST.match(one) or _OF_THE_MACHINE.search(one))
+    )
+
+
+def is_same_code(record: LaunchRecord, before: str, now: str) -> bool:
+    """Return True if two versions of a Python file differ only in comments and formatting.
+
+    Both are values of `inputs_by_name`. Docstrings count, because some programs read their
+    defaults or prompts from them.
+    """
+    old, new = (record.storage.content(one.removeprefix(DIGEST)) for one in (before, now))
+    if old is None or new is None:
+        return False
+    try:
+        return ast.dump(ast.parse(old)) == ast.dump(ast.parse(new))
+    except (SyntaxError, ValueError, RecursionError):
+        return False
 
 
 def _stored(name: str, value: str) -> str:

@@ -1,7 +1,9 @@
 """A launch never saves another experiment's weights, and names what it does not apply (I29)."""
 
 import contextlib
+import importlib
 import shlex
+import sys
 
 import msgspec
 import pytest
@@ -10,12 +12,14 @@ import torch
 import unbroken
 from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
+from tests.rigs.recorded import RecordedJob
 from tests.rigs.tiny_run import end_agent
 from unbroken.training.recovery.launch_rule import Action, Difference, Kind, Progress, decide
 from unbroken.training.recovery.launch_settings import (
     PATH,
     LaunchSettings,
     command_differences,
+    own_command,
     read_launches,
     trained_by,
 )
@@ -64,6 +68,43 @@ def differences(before, now):
 )
 def test_arguments_are_named_unless_they_change_at_each_launch(before, now, named):
     assert differences(before, now) == named
+
+
+@pytest.mark.parametrize(
+    ("name", "edited", "is_named"),
+    [
+        ("train.py", '# the rate\n"""Usage"""\n\nrate = (\n    0.5\n)  # tuned\n', False),
+        ("train.py", '"""Usage"""\nrate = 0.25\n', True),
+        ("train.py", '"""Usage: --rate"""\nrate = 0.5\n', True),
+        ("train.py", "rate = (", True),
+        ("prompt.txt", '"""Usage"""\nrate = 0.5\n# heading\n', True),
+    ],
+)
+def test_comments_and_formatting_of_code_are_no_difference(tmp_path, name, edited, is_named):
+    job = RecordedJob(tmp_path)
+    (tmp_path / name).write_text('"""Usage"""\nrate = 0.5\n')
+    with job.start():
+        job.record.call(job.record.inputs.read_code, str(tmp_path / name))
+        before = own_command()
+        job.train()
+    (tmp_path / name).write_text(edited)
+    with job.start(launch="second"):
+        job.record.call(job.record.inputs.read_code, str(tmp_path / name))
+        assert own_command().inputs != before.inputs
+        assert len(command_differences(before, own_command())) == is_named
+
+
+def test_the_variables_of_an_installed_program_are_settings(tmp_path, monkeypatch):
+    package = tmp_path / "site-packages/recorded_program"
+    package.mkdir(parents=True)
+    (package / "__init__.py").write_text("import os\nscale = lambda: os.getenv('SCALE')\n")
+    (package / "cli.py").write_text("def main(train): return train()\n")
+    monkeypatch.syspath_prepend(package.parent)
+    monkeypatch.setenv("SCALE", "2")
+    with RecordedJob(tmp_path).start():
+        main = importlib.import_module("recorded_program.cli").main
+        assert main(own_command).inputs == {"the variable SCALE": "2"}
+        assert own_command().inputs == {}, "a library that is only imported is no program"
 
 
 def test_only_numbers_are_stored_as_text():
@@ -145,6 +186,33 @@ def test_I29_a_finished_run_is_refused_each_time(driver, tmp_path, monkeypatch):
     assert train(driver, tmp_path / "run") == finished
     monkeypatch.setenv("UNBROKEN_IF_CHANGED", "continue")
     assert train(driver, tmp_path / "run", lr=0.04) == finished
+
+
+@pytest.fixture
+def launch(driver, tmp_path, monkeypatch):
+    def launch(command, **given):
+        monkeypatch.setattr(sys, "argv", command.split())
+        monkeypatch.setattr(sys.modules["__main__"], "__file__", sys.argv[0], raising=False)
+        return train(driver, tmp_path / "run", **given)
+
+    return launch
+
+
+def test_I29_the_arguments_of_a_script_that_calls_unbroken_count(launch, capfd):
+    launch("train.py --noise 0.1", crashes_at=4)
+    finished = launch("train.py --noise 0.2")
+    assert "changed: --noise 0.2 (was 0.1)" in capfd.readouterr().err
+    with pytest.raises(unbroken.Refused, match=r"--noise 0\.3 \(was 0\.2\).*IF_CHANGED=continue"):
+        launch("train.py --noise 0.3")
+    assert launch("train.py --noise 0.2 --evaluate --top-k 5") == finished
+    assert "changed: --evaluate is new" in capfd.readouterr().err
+    assert launch("train.py --noise 0.2 --steps 12", steps=12) != finished
+
+
+def test_the_arguments_of_a_ray_worker_are_no_settings(launch, capfd):
+    finished = launch("site-packages/ray/default_worker.py --worker-index 1")
+    assert launch("site-packages/ray/default_worker.py --worker-index 2") == finished
+    assert "WARNING" not in capfd.readouterr().err
 
 
 def test_I29_the_command_that_has_finished_a_run_still_resumes_it(driver, tmp_path, capfd):
