@@ -152,8 +152,15 @@ class PersonTrial(Trial):
                 findings.append((Verdict.FAILED, f"exit code {self._job.code} after Ctrl-C"))
             if self._job.code != REFUSED:
                 warned += "".join(warnings_in(said))
+            elif self._only_extends(number):
+                findings.append((Verdict.FAILED, "more epochs are refused"))
         verdict = max((verdict for verdict, _ in findings), key=lambda one: one.severity)
         return verdict, [reason for _, reason in findings if reason]
+
+    def _only_extends(self, number):
+        """Whether the edits up to this launch ask for more epochs, which --loops cannot give."""
+        edits = {launch.edit for launch in self._launches[: number + 1]} - {""}
+        return edits == {"epochs"} and "--loops" not in self._program.attached_command
 
     def _stdin(self):
         self._terminal = self.enter_context(Terminal())
