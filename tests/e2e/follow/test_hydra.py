@@ -82,7 +82,7 @@ def test_I10_a_folder_that_changes_in_another_way_is_refused_with_the_remedy(
     job = Job(tmp_path, CHDIR, "hydra.run.dir=outputs/try${oc.env:TORCHELASTIC_RESTART_COUNT}")
     assert job.done.returncode == 3, job.done.stderr
     (first,) = job.opened
-    assert f"Starting a new run in {first['directory']}, with" in job.done.stderr, (
+    assert f"Starting a new run in {first['directory']}." in job.done.stderr, (
         "the absolute path is shown at the start"
     )
     said = next(line for line in job.done.stderr.splitlines() if "NoCheckpoint: " in line)
