@@ -42,7 +42,7 @@ mark("start")
 COLD = ("--preload", "")
 """Toys import nothing that is worth keeping warm; flags of a test come later and win."""
 
-WARM = ("--preload", PRELOAD)
+WARM = ("--preload", f"{PRELOAD},torch._dynamo")
 """For those that train, and so import torch in each process that a restart makes."""
 
 SHORT_TMPDIR = {"TMPDIR": tempfile.gettempdir()}

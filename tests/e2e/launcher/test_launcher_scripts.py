@@ -1,8 +1,11 @@
 """The launcher with scripts that know nothing of unbroken."""
 
+import subprocess
+import sys
+
 import pytest
 
-from tests.rigs.launch import start_job
+from tests.rigs.launch import TIMEOUT_S, start_job
 
 pytestmark = pytest.mark.long
 
@@ -30,6 +33,27 @@ def test_a_variable_set_before_a_preloaded_import_takes_effect(
 def test_restarting_a_script_without_a_run_warns_once(tmp_path):
     _, err = launch(tmp_path, "raise RuntimeError", "--max-restarts", "2")
     assert err.count("may overwrite that checkpoint. Pass --max-restarts 0") == 1
+
+
+@pytest.mark.parametrize("is_set", [True, False])
+def test_a_variable_that_is_set_after_import_torch_reaches_the_compiler(tmp_path, is_set):
+    code = f"""
+import os, sys, psutil, torch
+was_preloaded = "torch._dynamo" in sys.modules
+if {is_set}:
+    os.environ["TORCH_COMPILE_DISABLE"] = "1"
+import torch._dynamo
+print(was_preloaded, torch._dynamo.config.disable)
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    server = min(psutil.Process().parent().children(), key=psutil.Process.create_time)
+    server.wait(120)  # until its successor takes over
+    os.kill(os.getpid(), 9)
+"""
+    (tmp_path / "script.py").write_text(code)
+    # Cold, because the tests' warm server has imported the compiler.
+    command = [sys.executable, "-m", "unbroken", "run", tmp_path / "script.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=True)
+    assert done.stdout.splitlines() == [f"False {is_set}", f"{not is_set} {is_set}"], done.stderr
 
 
 def test_a_restart_skips_the_libraries_that_the_script_imported(tmp_path):

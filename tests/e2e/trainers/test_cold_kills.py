@@ -50,9 +50,6 @@ COMMAND = [
 
 def start(folder, stack, attach=None, **variables):
     env = {"ADAPTER_STACK": stack, "HF_HUB_OFFLINE": "1"}
-    if stack == "megatron":
-        # The script sets it after `import torch`, when the fork server has loaded torch._dynamo.
-        env["TORCH_COMPILE_DISABLE"] = "1"
     env |= dict.fromkeys(("UNBROKEN_LOSE_AT_MOST", "SABOTAGE_DIR"))  # which `Job` would set
     return Job(folder, COMMAND, attach=attach, env=env | variables, path=search_path_of(stack))
 

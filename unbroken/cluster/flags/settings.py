@@ -27,10 +27,11 @@ from unbroken.core.settings import (
 MAX_HOT_STANDBYS = 64
 
 
-PRELOAD = "torch,torch._dynamo,unbroken.training.run_loop.run"
-"""A worker's slowest imports, which a restart should not repeat.
+PRELOAD = "torch,unbroken.training.run_loop.run"
+"""What the fork server imports before the first worker starts.
 
-The first optimizer imports `torch._dynamo`.
+`torch._dynamo` is as slow, but reads variables that a script may set after `import torch`. It is
+therefore among the imports that the server learns and checks.
 """
 
 
