@@ -117,7 +117,8 @@ class AliasImporter:
     """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        current = current_name(name) if name.startswith("unbroken.") else None
+        is_ours = path is not None and name.startswith("unbroken.")
+        current = current_name(name) if is_ours else None
         if current is None or importlib.util.find_spec(current) is None:
             return None
         # importlib.abc.Loader is slow to import.

@@ -172,7 +172,7 @@ class LoopPhase(enum.Enum):
     IN_STEP = "from `before_fetch` to `end_step`"
     STEP_ENDED = "between steps, and `before_evaluation` may still keep the last one"
 
-    @property
+    @functools.cached_property
     def has_started(self) -> bool:
         """Whether training has started in this process."""
         return self not in (LoopPhase.UNOPENED, LoopPhase.RESTORED, LoopPhase.READY)

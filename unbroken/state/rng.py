@@ -9,6 +9,7 @@ CPU and the run's device. Other generators must be passed in `extras`.
 
 from __future__ import annotations
 
+import ctypes
 import random
 from array import array
 from collections.abc import Iterator
@@ -26,6 +27,28 @@ def _device_module(device: torch.device) -> Any:
     return None if device.type == "cpu" else torch.get_device_module(device)
 
 
+class _NumpyReader:
+    """Reads NumPy's global state, which takes 0.2 ms, only if it has changed."""
+
+    _TWISTER_BYTES = 4 * 625  # its key and its position
+
+    def __init__(self) -> None:
+        self._twister = b""
+        self._state: Any = None
+
+    def read(self) -> Any:
+        """Return `np.random.get_state()`. The caller must not change its array."""
+        generator = np.random.get_bit_generator()
+        if type(generator) is not np.random.MT19937:
+            return np.random.get_state(legacy=True)
+        twister = ctypes.string_at(generator.ctypes.state_address, self._TWISTER_BYTES)
+        # Normal numbers are drawn in pairs, and taking the second leaves the twister as it is.
+        if twister != self._twister or self._state[3]:
+            self._twister = twister
+            self._state = np.random.get_state(legacy=True)
+        return self._state
+
+
 class RngState:
     """The process's global random streams, switched between the rank's own and a unit's.
 
@@ -37,6 +60,7 @@ class RngState:
         self.device = device
         self._own: tuple[Any, Any, torch.Tensor, torch.Tensor | None] | None = None
         self._marked = self._raw()
+        self._numpy = _NumpyReader()
 
     def mark(self) -> None:
         """Record the rank's own RNG state at a step boundary. Costs about 30 us on the host."""
@@ -97,7 +121,7 @@ class RngState:
         for torch.
         """
         version, words, gauss = random.getstate()
-        name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
+        name, keys, position, has_gauss, cached = self._numpy.read()
         state: dict[str, Any] = {
             "python": {
                 "version": version,

@@ -143,3 +143,12 @@ def test_seeding_torch_touches_no_other_library() -> None:
     seed_torch(2**64 - 1, CPU)
     assert random.getstate() == python
     assert numpys() == numpy
+
+
+def test_each_read_has_the_present_state_of_numpy() -> None:
+    streams, choose = RngState(0, CPU), random.Random(0).choice
+    for _ in range(200):
+        choose([np.random.randn, np.random.rand, int, lambda: np.random.seed(1)])()
+        _, keys, *rest = np.random.get_state()
+        _, read_keys, *read_rest = streams.read()["numpy"].values()
+        assert (read_keys.tolist(), read_rest) == (keys.tolist(), rest)

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from unbroken.core.codec.losses import loss_bits
+from unbroken.core.codec.losses import all_loss_bits
 from unbroken.core.meter import unmetered
 from unbroken.core.ports import failpoint
 from unbroken.training.collectives.flags import Flags
@@ -190,7 +190,7 @@ class StepQueue:
                 units=total.units,
                 reason=self._bad_steps.reason(step) if total.skipped else "",
             )
-            for step, total, loss, bits in zip(count(first), totals, losses, map(loss_bits, losses))
+            for step, total, loss, bits in zip(count(first), totals, losses, all_loss_bits(losses))
         ]
 
 

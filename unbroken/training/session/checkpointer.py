@@ -208,9 +208,8 @@ class Checkpointer:
         self._memory.add_hidden(hidden.delay_s + terms_s, hidden.cpu_s)
 
         steering = self.tuner.steering
-        may_be_quiet = (
-            self._is_first_rank and self._memory.is_short and not outlook.is_checkpoint_due
-        )
+        is_short = self._memory.schedule.are_steps_short
+        may_be_quiet = self._is_first_rank and is_short and not outlook.is_checkpoint_due
         return Flags(
             stop=stop,
             snapshot_next=self._is_first_rank and outlook.is_checkpoint_due,
@@ -458,8 +457,13 @@ class Checkpointer:
         began_s = self._clock.monotonic()
         num_unsaved = self.num_unsaved
         is_cautious = not overlap and not self.integrity.is_compared
+        # A walk would take as long as several short steps.
+        follows_plan = overlap and self._memory.are_steps_short
         try:
-            pieces = self._context.live.stored_pieces(self._counters, cautious=is_cautious)
+            planned = self._outlined_pieces() if follows_plan else []
+            pieces = planned or self._context.live.stored_pieces(
+                self._counters, cautious=is_cautious
+            )
         except TypeError as error:
             if explicit:
                 raise

@@ -49,7 +49,6 @@ class MemoryPolicy:
         is_missing: This rank has no part of the newest memory snapshot.
         point: That snapshot's step, and whether it is early.
         are_steps_short: This rank's vote for `Flags.steps_short`.
-        is_short: The result of the last vote.
     """
 
     def __init__(
@@ -77,7 +76,6 @@ class MemoryPolicy:
         self.is_missing = False
         self.point = StepPoint(-1)
         self.are_steps_short = False
-        self.is_short = False
         self._snapshots = snapshots
         self._clock = settings.clock
         self._is_automatic = every is None
@@ -128,8 +126,7 @@ class MemoryPolicy:
     def reached_boundary(self, step: int, record: BoundaryRecord, *, is_short: bool) -> None:
         """Call at each boundary, before its snapshot. `is_short` is `Flags.steps_short`."""
         self.are_steps_short = record.is_short
-        self.is_short = is_short
-        self.schedule.note_short_steps(METER.steps_s if is_short else None)
+        self.schedule.are_steps_short = is_short
         if step > self._first_step:
             self._was_recorded = record.recorded is not None
         self._refusal = record.refusal

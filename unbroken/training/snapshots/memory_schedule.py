@@ -26,9 +26,9 @@ rank.
 """
 
 SHORT_STEPS_BUDGET = 0.02
-SHORT_STEPS_GAP_S = 3.5
-"""With short steps, snapshots get what the measured work at every step leaves of this share, and at
-least `RESERVED`. They are no more frequent than a restart is long.
+SHORT_STEPS_GAP_S = 3.8
+"""Short steps have no records, so their snapshots may take a larger share, but they are no more
+frequent than a restart is long. With the wait for the next meeting, under 5 s are at risk.
 """
 
 EARLY_BUDGET = 0.0025
@@ -85,6 +85,9 @@ class MemorySchedule:
         cores: The number of cores that share the background work.
         has_replicas: Other ranks hold this rank's state.
         on_accelerator: Trailing snapshots also take time on a device; see `Slowdown`.
+
+    Attributes:
+        are_steps_short: The ranks' last vote for `Flags.steps_short`.
     """
 
     def __init__(
@@ -114,26 +117,11 @@ class MemorySchedule:
         self._step_kind: Literal["plain", "trailed", "other"] = "other"
         self._spent_s = 0.0
         self._max_spent_share = BUDGET if has_replicas else BUDGET - RESERVED
-        self._short_since: tuple[float, float] | None = None
-        self._steps_share = 0.0
-
-    def note_short_steps(self, steps_s: float | None) -> None:
-        """Call at each boundary with `CostMeter.steps_s`, or with None if the steps are long."""
-        now_s = self._clock.monotonic()
-        if steps_s is None:
-            self._short_since = None
-        elif self._short_since is None:
-            self._short_since = now_s, steps_s
-        elif now_s - self._short_since[0] >= SHORT_STEPS_GAP_S:
-            began_s, before_s = self._short_since
-            self._steps_share = (steps_s - before_s) / (now_s - began_s)
-            self._short_since = now_s, steps_s
+        self.are_steps_short = False
 
     @property
     def _share(self) -> float:
-        if self._short_since is None:
-            return BUDGET
-        return max(RESERVED, SHORT_STEPS_BUDGET - self._steps_share)
+        return SHORT_STEPS_BUDGET if self.are_steps_short else BUDGET
 
     def charge(self, seconds: float) -> None:
         """Take other protection's time out of the budget.
@@ -164,9 +152,13 @@ class MemorySchedule:
         # be measured again.
         if trails and now_s - self._trailed_s >= COST_LIFETIME_S:
             trained_s = now_s - self._trailed_s
-        if self._short_since is not None and trained_s < SHORT_STEPS_GAP_S:
-            return False
-        return is_affordable(costs_s, trained_s, self._num_nodes, self._spent_s, self._share)
+        if not self.are_steps_short:
+            return is_affordable(costs_s, trained_s, self._num_nodes, self._spent_s)
+        if len(costs_s) == 1:  # the first snapshot has also laid out the state
+            costs_s = []
+        return trained_s >= SHORT_STEPS_GAP_S and is_affordable(
+            costs_s, trained_s, self._num_nodes, share=SHORT_STEPS_BUDGET
+        )
 
     def describe_cost(self, *, trails: bool) -> str:
         """Say why `can_afford` is False."""

@@ -2,7 +2,8 @@
 
 Walking a large model takes far more than a step record may cost, and is a large part of a memory
 snapshot's stall. The walk is therefore repeated only when a cheap marker has changed. A checkpoint
-makes its own, unless it promotes a memory snapshot or a rescue.
+makes its own, unless it is a periodic one between short steps, or promotes a memory snapshot or a
+rescue.
 """
 
 from __future__ import annotations

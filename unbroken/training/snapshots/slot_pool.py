@@ -286,11 +286,11 @@ class SlotPool:
 
     def _has_slot(self, is_kept: Callable[[Slot], bool]) -> bool:
         """Return True if `pick` would find a slot, or if there are none yet."""
-        num_ready = sum(slot.is_ready for slot in self._slots)
-        unheld = [slot for slot in self._slots if not slot.held]
-        return not self._slots or any(
-            not slot.is_ready or (num_ready > 1 and not is_kept(slot)) for slot in unheld
-        )
+        ready = [slot for slot in self._slots if slot.is_ready]
+        for slot in self._slots:
+            if not slot.held and (slot not in ready or (len(ready) > 1 and not is_kept(slot))):
+                return True
+        return not self._slots
 
     def _is_outstanding(self, slot: Slot) -> bool:
         """Return True for a snapshot that is meant for storage and has no outcome yet.

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tests.rigs.thread_exchange import all_ranks
-from unbroken.core.codec.losses import loss_bits
+from unbroken.core.codec.losses import all_loss_bits, loss_bits
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.training.anomalies import Watch
 from unbroken.training.collectives.flags import Flags
@@ -115,3 +115,9 @@ def test_steps_pass_together_only_if_none_is_high(seed):
         assert not is_usual or (together == watch and not any(was_high))
         num_passed += is_usual
     assert num_passed
+
+
+def test_losses_get_the_same_bits_together_as_one_by_one():
+    losses = [0.1, None, -0.0, float("inf"), float("nan"), -float("nan"), 5e-324]
+    assert all_loss_bits(losses) == list(map(loss_bits, losses))
+    assert all_loss_bits([]) == []

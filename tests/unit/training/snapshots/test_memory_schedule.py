@@ -39,6 +39,30 @@ def simulate(stalls_s, *, step_s, steps=2000, hidden_cpu_s=0.0, record_s=0.0, ev
     return taken, len(taken) * max(stalls_s) / (steps * step_s)
 
 
+def short_gaps_s(first_s, later_s):
+    """Return the training times between the snapshots of short steps that meet once a second."""
+    clock, gaps_s, trained_s = HandClock(), [], 0
+    schedule = MemorySchedule(None, clock)
+    schedule.are_steps_short = True
+    while len(gaps_s) < 8:
+        clock.sleep(1)
+        trained_s += 1
+        if schedule.can_afford():
+            schedule.took(1, later_s if gaps_s else first_s)
+            gaps_s.append(trained_s)
+            trained_s = 0
+    return gaps_s
+
+
+@pytest.mark.parametrize("stall_s", [0.001, 0.03, 0.095])
+def test_short_steps_have_at_most_5_s_at_risk_even_after_a_costly_first_snapshot(stall_s):
+    assert set(short_gaps_s(3 * stall_s, stall_s)) <= {4, 5}
+
+
+def test_costly_snapshots_of_short_steps_stay_within_their_share():
+    assert short_gaps_s(1.0, 1.0)[2:] == [50] * 6
+
+
 def gap(taken):
     return taken[-1] - taken[-2]
 
