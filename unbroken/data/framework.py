@@ -103,7 +103,8 @@ class FrameworkLoader(PositionedLoader):
             self._workers.tolerates_errors = True
 
     def mismatch(self) -> str:
-        return (self._fetches.mismatch if self._fetches is not None else "") or super().mismatch()
+        hook = self._fetches or self._workers
+        return (hook.mismatch if hook is not None else "") or super().mismatch()
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         super().restore(saved, is_resplit=is_resplit)

@@ -3,27 +3,24 @@ attributes.
 
 Every random number generator that they can reach is saved. For samplers, so is every attribute that
 has changed since the run was opened, such as an epoch counter or a list shuffled in place.
-Unchanged attributes come from the script. A dataset's other attributes are left alone, because they
-usually describe caches and open files. What an object returns from its own `state_dict` is saved in
-addition.
+Unchanged attributes come from the script. `DatasetState` has the attributes of the other objects.
+What an object returns from its own `state_dict` is saved in addition.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections import deque
 from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any
 
-import numpy as np
-import torch
 from torch.utils.data import Dataset, IterableDataset
 
 from unbroken.core.errors import SaveWarning
+from unbroken.data.dataset_state import DatasetState
 from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
 from unbroken.state.generators import BY_NAME, KINDS
-from unbroken.state.packing import SCALARS, decode, encode
+from unbroken.state.packing import SCALARS, decode, encode, fill
 
 Numbers = dict[str, float]
 """The samplers' numeric attributes, by the sampler's key and the attribute's name, such as
@@ -39,7 +36,9 @@ class OrderState:
     Keeps a copy of the samplers' lists and arrays, and compares them on each `read`.
     """
 
-    def __init__(self, loader: Any, previous: OrderState | None = None) -> None:
+    def __init__(
+        self, loader: Any, previous: OrderState | None = None, *, is_worker: bool = False
+    ) -> None:
         """Find the objects.
 
         `previous` belongs to a loader that this one replaces, and with which it may share samplers.
@@ -51,6 +50,9 @@ class OrderState:
         )
         sources = LoaderGraph([self._dataset, getattr(base, "collate_fn", None)])
         self.samplers = samplers.members
+        # Workers have a `DatasetState` of their own, and persistent ones never see this one's.
+        is_copied = is_worker or getattr(base, "persistent_workers", False)
+        self.dataset = DatasetState({} if is_copied else sources.members)
         self._objects = self.samplers | _of_data(sources.members)
         self._other_generators = samplers.other_generators() | _of_data(sources.other_generators())
         for path in samplers.lost + sources.lost:
@@ -100,7 +102,8 @@ class OrderState:
             for key in self._objects
             if self._has_attributes(key) and (changed := self._changed(key)) is not None
         }
-        return self._generators() | self._own_states(self._objects) | {"attributes": attributes}
+        state = self._generators() | self._own_states(self._objects) | {"attributes": attributes}
+        return state | ({"dataset": dataset} if (dataset := self.dataset.read()) else {})
 
     def read_generators(self) -> dict[str, Any]:
         """Return the part of the state that loading a batch may change.
@@ -152,14 +155,19 @@ class OrderState:
             found.setdefault(_NO_OWNER, {})[path] = kind.name, kind.take(generator)
         return {"generators": found}
 
-    def write(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
+    def write(
+        self, saved: Mapping[str, Any], *, is_resplit: bool = False, keeps_dataset: bool = False
+    ) -> None:
         """Restore what `read` or `read_generators` returned.
 
         Args:
             saved: The state. Objects that no longer exist are ignored.
             is_resplit: Restore only generators and scalars. Lists of indices belong to the old
                 batch size or rank.
+            keeps_dataset: Leave the attributes of `dataset` as they are.
         """
+        if "attributes" in saved and not keeps_dataset:  # it is a result of `read`
+            self.dataset.write(saved.get("dataset", b""), only_scalars=is_resplit)
         for key, owner in self._objects.items():
             if key in saved.get("attributes", {}):
                 self._write_attributes(
@@ -207,12 +215,12 @@ class OrderState:
             value = decode(data)
             if not is_resplit or type(value) in SCALARS:
                 live[name] = (
-                    _fill(initial[name][0], value) if in_place and name in initial else value
+                    fill(initial[name][0], value) if in_place and name in initial else value
                 )
 
     def _has_attributes(self, key: str) -> bool:
         """Samplers have attributes to save, and so has an iterable dataset that counts its own
-        epochs.
+        epochs, also where `DatasetState` cannot save the rest.
         """
         owner = self._objects[key]
         return key in self.samplers or (
@@ -250,20 +258,3 @@ class OrderState:
 
 def _of_data(found: Mapping[str, Any]) -> dict[str, Any]:
     return {f"data {key}": value for key, value in found.items()}
-
-
-def _fill(live: Any, value: Any) -> Any:
-    """Write into `live` if possible, because a running iterator or the script may hold a reference
-    to it.
-    """
-    if isinstance(live, list | deque):
-        live.clear()
-        live.extend(value)
-    elif isinstance(live, dict | set):
-        live.clear()
-        live.update(value)
-    elif isinstance(live, np.ndarray | torch.Tensor) and live.shape == value.shape:
-        live[...] = value
-    else:
-        return value
-    return live

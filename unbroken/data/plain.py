@@ -221,7 +221,8 @@ class PlainLoader:
 
     def mismatch(self) -> str:
         """See `PositionedLoader.mismatch`."""
-        return self._mismatch or self._position.mismatch()
+        of_workers = self._workers.mismatch if self._workers is not None else ""
+        return self._mismatch or of_workers or self._position.mismatch()
 
     def _begin_workers(self, epoch: int, position: int, *, is_resumed: bool) -> None:
         is_first = not self._has_begun

@@ -62,6 +62,7 @@ class PositionedLoader:
         self._at_pass: dict[str, Any] = {}
         """The generators at the start of the current epoch."""
         self._is_restored = False
+        self._restored_dataset = b""
         self._is_resplit = False
         self._keeps_order = False
 
@@ -111,7 +112,7 @@ class PositionedLoader:
         """
         if self._batches is not None and self._batches.mismatch:
             return self._batches.mismatch
-        return self._order.unsaved
+        return self._order.unsaved or self._order.dataset.mismatch
 
     def member_ids(self) -> set[int]:
         """See `OrderState.member_ids`."""
@@ -197,6 +198,7 @@ class PositionedLoader:
             self._batches.epoch_order = saved.get("epoch_order", {})
         self._write_generators(saved["generators"])
         self._write_order(saved.get("order"))
+        self._restored_dataset = (saved.get("order") or {}).get("dataset", b"")
 
     def begin(
         self, number: int, streams: RngState, saved: Mapping[str, Any] | None = None, skip: int = 0
@@ -207,6 +209,8 @@ class PositionedLoader:
         """
         if saved is not None and not self._is_restored:
             self.restore(saved)
+        self._order.dataset.compare(self._restored_dataset, has_gone_on=True)
+        self._restored_dataset = b""
         self._at_pass = {"streams": streams.read(), "generators": self._read_generators()}
         if self._batches is None:  # no trace records how a stream began
             self._at_pass["order"] = self._order.read()
@@ -222,6 +226,7 @@ class PositionedLoader:
         first batch has arrived.
         """
         trace = saved.get("trace") or {}
+        self._restored_dataset = b""
 
         # The replay ends by restoring the checkpoint's generators, so read them before they are
         # overwritten.
@@ -245,6 +250,9 @@ class PositionedLoader:
     ) -> None:
         """Finish `enter`: set the global generators to `now`, their state at the checkpoint."""
         is_replayed = saved is not None and self._is_replayed(saved)
+
+        if self._batches is not None:
+            self._batches.restore_dataset()
 
         # The replay has restored the host's generators, and they have advanced since.
         if is_replayed and self._batches is not None and self._batches.has_new_draws:

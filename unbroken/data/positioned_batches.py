@@ -7,6 +7,7 @@ The record, or *trace*, is stored in checkpoints. Its keys:
     start      the samplers and the global generators before iter()
     first      their generators before the first batch
     latest     the samplers' generators before the latest batch
+    dataset    the dataset's changed attributes before the latest batch, if it has any
     count      how often the sampler was advanced
     batch      a fingerprint of the latest batch
     draws      by batch number, the global generators before the sampler used them
@@ -19,6 +20,7 @@ The record, or *trace*, is stored in checkpoints. Its keys:
 from __future__ import annotations
 
 import random
+import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -34,6 +36,7 @@ from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.meter import metered
 from unbroken.core.order.streams import stream_seed
+from unbroken.data.dataset_state import Attributes
 from unbroken.data.epoch_order import Dealer, Record
 from unbroken.data.kept_batch import DealtBatchSampler
 from unbroken.data.order_state import Numbers, OrderState
@@ -121,6 +124,8 @@ class PositionedBatches(BatchSampler):
         self._expected: _Expected | None = None
         self._rng_before_fetch: Any = None
         self._is_disturbed = False
+        self._dataset_before: Attributes = {}
+        self._owed_dataset: bytes | None = None
         self._after_draw: Numbers = {}
         self.dealer = Dealer.of(inner)
         self.epoch_order: Record = {}
@@ -160,6 +165,7 @@ class PositionedBatches(BatchSampler):
         self._expected = _Expected(epoch, skip, replay)
         self._replayed = None
         self.trace = {}
+        self._dataset_before = {}
         self.has_new_draws = False
 
     def saved_trace(self) -> dict[str, Any]:
@@ -167,6 +173,8 @@ class PositionedBatches(BatchSampler):
         trace = dict(self.trace)
         if isinstance(trace.get("batch"), _Unhashed):
             trace["batch"] = fingerprint_of(trace["batch"].indices)
+        if self._dataset_before and (dataset := self._order.dataset.read(self._dataset_before)):
+            trace["dataset"] = dataset
         if "count" in trace:
             self._note_assignments(trace, trace["count"])
         return trace
@@ -180,6 +188,16 @@ class PositionedBatches(BatchSampler):
         random.setstate(python)
         np.random.set_state(numpy)
         torch.default_generator.set_state(cpu)
+
+    def restore_dataset(self) -> None:
+        """Give the dataset the snapshot's attributes, once the replay's last batch is loaded.
+
+        Only the first call counts, because the script may change them afterwards.
+        """
+        if self._owed_dataset is not None:
+            self._order.dataset.write(self._owed_dataset)
+            self._order.dataset.compare(self._owed_dataset)
+            self._owed_dataset = None
 
     def _iterate(self, batches: Iterator[Any], start: dict[str, Any]) -> Iterator[Any]:
         # This is decided at the first batch, because a DataLoader with workers makes an iterator
@@ -197,6 +215,8 @@ class PositionedBatches(BatchSampler):
         for number, batch in enumerate(self._draw_epoch(batches, expected)):
             if number < expected.skip:
                 continue
+            if number == expected.skip > 0:
+                _count_as_read(number)
             # The loader fetches the samples between this yield and the next request.
             self._before_fetch(expected.epoch, number)
             yield batch
@@ -270,6 +290,8 @@ class PositionedBatches(BatchSampler):
         """Returns the global generators, if the sampler may use them for this batch."""
         # This batch may be fetched ahead of training, and a replay then draws it again from here.
         trace["latest"] = self._order.read_generators()
+        if self._order.dataset.has_objects:
+            self._dataset_before = self._order.dataset.before_fetch(begins_epoch=not number)
 
         # Another iteration may have shuffled the very list that this one reads.
         if self._is_disturbed:
@@ -309,6 +331,9 @@ class PositionedBatches(BatchSampler):
         latest = None
         for number in range(trace["count"]):
             self._before_replay(trace, number)
+            if number == trace["count"] - 1 and "dataset" in saved["order"]:
+                self._order.dataset.write(trace.get("dataset", b""))
+                self._owed_dataset = saved["order"]["dataset"]
             batch = next(batches, _END)
             self._after_draw = self._numbers()
             self._order.write_numbers(trace.get("assigned", {}).get(number + 1, {}))
@@ -322,7 +347,9 @@ class PositionedBatches(BatchSampler):
         # This runs at the first new draw. If the last batch was fetched ahead, the script has gone
         # on since the checkpoint.
         assigned = self._assigned()
-        self._write(saved["order"] | {"streams": saved["streams"]})
+        self.restore_dataset()
+        self._order.write(saved["order"], keeps_dataset=True)
+        self._globals.write(saved["streams"])
         self._order.write_numbers(assigned)
         # The fetches that follow may draw.
         self.has_new_draws = self.records_fetches and self.seed is None
@@ -383,3 +410,17 @@ def _with_latest(entries: Mapping[int, Any], number: int, value: Any, limit: int
     The result is a copy, because a saved state may share the old dict.
     """
     return dict([*entries.items(), (number, value)][-limit:])
+
+
+def _count_as_read(num_skipped: int) -> None:
+    """Tell torchdata's iterator of skipped batches, because its `state_dict` has their number.
+
+    With workers, it asks for the first batch in its constructor, so only the stack leads to it.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_name == "_next_index":
+            iterator = frame.f_locals.get("self")
+            if iterator is not None and hasattr(iterator, "_sampler_iter_yielded"):
+                iterator._sampler_iter_yielded += num_skipped
+                iterator._num_yielded += num_skipped
+            return

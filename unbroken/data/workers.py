@@ -20,7 +20,9 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from unbroken.core.log import logger
+from unbroken.data.dataset_state import DatasetState, left_out_of, warn_of_lost
 from unbroken.data.failed import FailedBatch, tolerate_in_worker
+from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.order_state import OrderState
 from unbroken.data.source import WorkerStart, end_workers
 from unbroken.state.packing import decode, encode
@@ -45,11 +47,19 @@ class _InWorker:
         return (
             info.id,
             RngState(0, torch.device("cpu")),
-            OrderState(SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate)),
+            OrderState(
+                SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate), is_worker=True
+            ),
         )
+
+    @cached_property
+    def _dataset(self) -> DatasetState:
+        info: Any = get_worker_info()
+        return DatasetState(LoaderGraph([info.dataset, self.user_collate]).members, is_worker=True)
 
     def init(self, worker: int) -> None:
         self.user_init(worker)
+        self._dataset.before_fetch()
         if self.tolerates_errors:
             tolerate_in_worker()
         if isinstance(getattr(get_worker_info(), "dataset", None), IterableDataset):
@@ -58,6 +68,7 @@ class _InWorker:
             state, (_, streams, objects) = decode(self.saved[worker]), self._sources
             streams.write(state["streams"])
             objects.write(state)
+            self._dataset.write(state.get("dataset", b""))
             if "seed" in state:
                 # WorkerInfo forbids assignment.
                 object.__setattr__(get_worker_info(), "seed", state["seed"])
@@ -74,6 +85,10 @@ class _InWorker:
             else objects.read_generators()
         )
         state["streams"] = streams.read()
+        if not isinstance(info.dataset, IterableDataset):  # a restart compares a stream's samples
+            self._dataset.before_fetch()
+        if dataset := self._dataset.read():
+            state["dataset"] = dataset
         if self.is_persistent:
             state["seed"] = info.seed
         if self.is_persistent and not isinstance(info.dataset, IterableDataset):
@@ -195,6 +210,8 @@ class ResumableWorkers:
         self._is_expected = self._were_running = False
         self.tolerates_errors = False
         """Whether workers deliver a `FailedBatch` instead of an exception."""
+        self.mismatch = ""
+        """Names the attributes of the workers' datasets that a restart has not restored."""
 
     @property
     def are_running(self) -> bool:
@@ -292,6 +309,9 @@ class ResumableWorkers:
         hooks = _InWorker(
             *user_hooks, dict(self.states.latest), loader.persistent_workers, self.tolerates_errors
         )
+        datasets = [decode(state).get("dataset", b"") for state in hooks.saved.values() if state]
+        lost = [attribute for saved in datasets for attribute in left_out_of(saved)]
+        self.mismatch = self.mismatch or warn_of_lost(lost)
         overrides |= {"worker_init_fn": hooks.init, "collate_fn": hooks.collate}
         own = {name: getattr(loader, name) for name in overrides}
         vars(loader).update(overrides)  # DataLoader forbids assignment after construction

@@ -39,6 +39,23 @@ def decode(data: bytes) -> Any:
     return _unpack(msgspec.msgpack.decode(data))
 
 
+def fill(live: Any, value: Any) -> Any:
+    """Write into `live` if possible, because a running iterator or the script may hold a reference
+    to it.
+    """
+    if isinstance(live, list | deque):
+        live.clear()
+        live.extend(value)
+    elif isinstance(live, dict | set):
+        live.clear()
+        live.update(value)
+    elif isinstance(live, np.ndarray | torch.Tensor) and live.shape == value.shape:
+        live[...] = value
+    else:
+        return value
+    return live
+
+
 def _pack(value: Any) -> Any:
     kind = type(value)
     if kind is int and value.bit_length() > 63:  # the state of a NumPy generator

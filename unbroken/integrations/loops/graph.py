@@ -35,6 +35,7 @@ _LIBRARY_ATTRIBUTES = {
     "Accelerator": (
         "step",
         "gradient_state",
+        "project_configuration",
         "scaler",
         "_models",
         "_optimizers",
@@ -42,6 +43,7 @@ _LIBRARY_ATTRIBUTES = {
         "_dataloaders",
         "_custom_objects",
     ),
+    "ProjectConfiguration": ("iteration",),
     "GradientState": ("sync_gradients",),
     "DataLoaderAdapter": ("iteration", "base_dataloader"),
     "AcceleratedScheduler": ("scheduler",),

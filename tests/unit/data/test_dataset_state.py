@@ -1,0 +1,308 @@
+"""A dataset that changes its attributes is resumed with them, or they are named."""
+
+import io
+import time
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
+
+from tests.unit.data.test_order_state import one_ahead, stored
+from unbroken.data import dataset_state
+from unbroken.data.framework import FrameworkLoader
+from unbroken.state.rng import RngState
+from unbroken.training.own_loops.batch_digest import content_digest
+
+SIZE, BATCHES, EPOCHS = 8, 4, 3
+
+
+class Rows(Dataset):
+    def __len__(self):
+        return SIZE
+
+    def __getitem__(self, index):
+        return index
+
+    def after_step(self):
+        pass
+
+    def after_epoch(self):
+        pass
+
+    def collate(self, rows):
+        return torch.tensor(rows)
+
+
+class Dealer(Rows):
+    """Ignores the index, as FlagEmbedding's does."""
+
+    def __init__(self):
+        self.shuffler, self.plan, self.dealt = np.random.default_rng(0), np.arange(SIZE), 0
+
+    def __getitem__(self, index):
+        self.dealt += 1
+        return int(self.plan[self.dealt - 1])
+
+    def after_epoch(self):
+        self.shuffler.shuffle(self.plan)
+        self.dealt = 0
+
+
+class Counts(Rows):
+    used = 0
+
+    def __getitem__(self, index):
+        self.used += 1
+        return index + 100 * self.used
+
+
+class Rotates(Rows):
+    def __init__(self):
+        self.queue = list(range(11))
+
+    def __getitem__(self, index):
+        self.queue.append(self.queue.pop(0))
+        return self.queue[0]
+
+
+class Curriculum(Rows):
+    """The script changes it between a fetch and the snapshot."""
+
+    level = 0
+
+    def __getitem__(self, index):
+        return index + 100 * self.level
+
+    def after_step(self):
+        self.level += 1
+
+
+class SharesItsFirstOrder(Rows):
+    def __init__(self):
+        self.order = self.first = list(range(SIZE))
+
+    def __getitem__(self, index):
+        return 100 * self.first[index] + self.order[index]
+
+    def after_epoch(self):
+        self.order = [*self.order[1:], self.order[0]]
+
+
+class ShrinksItsSubset(Rows):
+    def __init__(self):
+        self.subset = Subset(range(100), list(range(SIZE)))
+
+    def __getitem__(self, index):
+        return self.subset[index]
+
+    def after_epoch(self):
+        self.subset.indices = [index + SIZE for index in self.subset.indices]
+
+
+class CollatorCounts(Rows):
+    class Collator:
+        batches = 0
+
+        def __call__(self, rows):
+            self.batches += 1
+            return torch.tensor(rows) + 100 * self.batches
+
+    def __init__(self):
+        self.collate = self.Collator()
+
+
+class Pipeline(IterableDataset, Rows):
+    """A stage counts the epochs, as WebDataset's `detshuffle` does."""
+
+    class Stage:
+        passes = 0
+
+        def run(self):
+            self.passes += 1
+            yield from np.random.default_rng(self.passes).permutation(SIZE).tolist()
+
+    def __init__(self):
+        self.stages = [self.Stage()]
+
+    def __iter__(self):
+        return self.stages[0].run()
+
+
+class OpensShards(Rows):
+    """Has no state, but a number that must not be restored without its shard."""
+
+    def __init__(self):
+        self.number, self.shard, self.last_read, self.hits, self.epoch = -1, None, 0.0, 0, 0
+
+    def __getitem__(self, index):
+        if index // 4 != self.number:
+            self.number = index // 4
+            self.shard = np.full(dataset_state.MAX_BYTES, self.number)
+        self.last_read = time.time()
+        self.hits += 1
+        return 100 * int(self.shard[0]) + index
+
+
+class BeginsWithAShard(Rows):
+    """Its shards are objects that nothing looks into."""
+
+    def __init__(self):
+        self.number, self.shard = 0, range(4)
+
+    def __getitem__(self, index):
+        if index // 4 != self.number:
+            self.number = index // 4
+            self.shard = range(400 * self.number, 400 * self.number + 4)
+        return self.shard[index % 4]
+
+
+class Remembers(Rows):
+    def __init__(self):
+        self.seen, self.num_seen, self.slots = {}, 0, [None] * SIZE
+
+    def __getitem__(self, index):
+        self.seen[index] = self.slots[index] = object()
+        self.num_seen = len(self.seen)
+        return index
+
+
+class ReadsItsFile(Rows):
+    def __init__(self):
+        self.file, self.position = io.BytesIO(bytes(range(99))), 0
+
+    def __getitem__(self, index):
+        self.position += 1
+        return self.file.read(1)[0]
+
+
+def train(kind, fetch, saved=None, **options):
+    """Return each step's batch, a checkpoint after each step, and what the loader has named."""
+    torch.manual_seed(0)
+    data, streams = kind(), RngState(0, torch.device("cpu"))
+    shuffle = not isinstance(data, IterableDataset)
+    loader = DataLoader(data, 2, shuffle, collate_fn=data.collate, **options)
+    placed = FrameworkLoader(loader, 0, 0, digest_of=content_digest)
+    seen, checkpoints = [], []
+    first, done = saved["position"] if saved else (0, 0)
+    if saved:
+        streams.write(saved["rng"])
+        placed.restore(saved["loader"])
+    for epoch in range(first, EPOCHS):
+        if done:
+            placed.enter(epoch, streams, saved["loader"], done)
+        else:
+            saved = None
+            placed.begin(epoch, streams)
+        for batch in fetch(placed.iterate()):
+            if saved:
+                placed.catch_up(streams, saved["rng"], saved["loader"])
+            saved, done = None, done + 1
+            seen.append(batch.tolist())
+            data.after_step()
+            if done == BATCHES:
+                break
+            checkpoints.append(stored(checkpoint(placed, streams, epoch, done)))
+        data.after_epoch()
+        done = 0
+        checkpoints.append(stored(checkpoint(placed, streams, epoch + 1, 0)))
+    return seen, checkpoints, placed.mismatch()
+
+
+def checkpoint(placed, streams, *position):
+    return {"position": position, "rng": streams.read(), "loader": placed.state()}
+
+
+def resumes(kind, fetch, steps=range(2, 2 * BATCHES + 2), **options):
+    """Resume at each step, from a checkpoint of the resume before it.
+
+    Yields whether the batches are right, and what was named.
+    """
+    plain, checkpoints, _ = train(kind, fetch, **options)
+    for step in steps:
+        seen, later, named = train(kind, fetch, checkpoints[step - 1 - len(plain)], **options)
+        yield seen == plain[step:], named
+        if seen == plain[step:]:
+            checkpoints = later
+
+
+STATEFUL = [
+    *(Dealer, Counts, Rotates, Curriculum),
+    *(SharesItsFirstOrder, ShrinksItsSubset, CollatorCounts, Pipeline),
+]
+FETCHES = pytest.mark.parametrize("fetch", [iter, one_ahead])
+
+
+@FETCHES
+@pytest.mark.parametrize("kind", [*STATEFUL, OpensShards, BeginsWithAShard, Remembers])
+def test_a_resume_has_the_same_batches_and_no_warning(kind, fetch):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert set(resumes(kind, fetch)) == {(True, "")}
+
+
+def test_a_clock_is_not_saved():
+    class Timed(Rows):
+        def __getitem__(self, index):
+            self.last, self.load_time = time.time(), time.perf_counter()
+            return index
+
+    _, checkpoints, _ = train(Timed, iter)
+    assert "dataset" not in checkpoints[-1]["loader"]["order"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize("kind", [Counts, Rotates, BeginsWithAShard, Remembers, ShrinksItsSubset])
+def test_so_has_one_with_a_worker(kind, is_persistent):
+    options = {"num_workers": 1, "persistent_workers": is_persistent}
+    assert set(resumes(kind, iter, [2, BATCHES + 1], **options)) == {(True, "")}
+
+
+@FETCHES
+@pytest.mark.filterwarnings("ignore:.*has not restored")
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [
+        (Dealer, "Dealer.plan"),
+        (Counts, "Counts.used"),
+        (Rotates, "Rotates.queue"),
+        (Curriculum, "Curriculum.level"),
+        (SharesItsFirstOrder, "SharesItsFirstOrder.order"),
+        (ShrinksItsSubset, "Subset.indices"),
+        (CollatorCounts, "Collator.batches"),
+        (ReadsItsFile, "ReadsItsFile.position"),
+    ],
+)
+def test_what_cannot_be_saved_is_named(kind, name, fetch, monkeypatch):
+    if kind is not ReadsItsFile:
+        monkeypatch.setattr(dataset_state, "MAX_BYTES", 0)
+    for is_right, named in resumes(kind, fetch, range(BATCHES + 1, 2 * BATCHES + 2)):
+        assert not is_right
+        assert name in named
+
+
+@pytest.mark.long
+def test_what_a_worker_cannot_save_is_named():
+    with pytest.warns(UserWarning, match="ReadsItsFile.position"):
+        ((is_right, named),) = resumes(ReadsItsFile, iter, [2], num_workers=1)
+    assert not is_right
+    assert "ReadsItsFile.position" in named
+
+
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_torchdata_counts_the_batches_that_a_resume_has_skipped(num_workers):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    def new_loader():
+        batches = [[number] for number in range(SIZE)]
+        return StatefulDataLoader(range(SIZE), batch_sampler=batches, num_workers=num_workers)
+
+    loader, later = new_loader(), new_loader()
+    placed = FrameworkLoader(loader, 0, 0, digest_of=content_digest)
+    placed.begin(0, RngState(0, torch.device("cpu")), skip=3)
+    assert next(placed.iterate()).item() == 3
+    later.load_state_dict(loader.state_dict())
+    assert next(iter(later)).item() == 4
