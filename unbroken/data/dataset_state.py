@@ -14,7 +14,6 @@ from __future__ import annotations
 import copy
 import os
 import re
-import time
 import warnings
 import weakref
 from collections import deque
@@ -31,6 +30,7 @@ from torch.utils.data import Dataset
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.ports import SystemClock, unix_time
 from unbroken.data.own_state import has_own_state
 from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.generators import KINDS
@@ -296,7 +296,7 @@ def _put(live: dict[str, Any], name: str, target: Any, data: bytes | None) -> No
 def _is_of_process(name: str, value: Any) -> bool:
     """Return True for a time or a pid. Saving it would make two equal runs differ."""
     if type(value) is float:
-        return bool(_STATISTICS.search(name)) or abs(value - time.time()) < _YEAR_S
+        return bool(_STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S
     return type(value) is int and "pid" in name and value == os.getpid()
 
 

@@ -173,6 +173,27 @@ habit(
 )
 habit(
     "loader",
+    "dealer",
+    1,
+    "FlagEmbedding, ms-swift",
+    tags="loader",
+    top="""
+    class Dealer(torch.utils.data.Dataset):
+        def __init__(self, rows):
+            self.rows, self.plan, self.dealt = rows, np.arange(len(rows)), 0
+
+        def __len__(self):
+            return len(self.rows)
+
+        def __getitem__(self, index):
+            self.dealt += 1
+            return self.rows[self.plan[self.dealt % len(self.plan)]]
+    """,
+    build="loader = torch.utils.data.DataLoader(Dealer(data[rank::world]), 8)",
+    shuffle="np.random.shuffle(loader.dataset.plan)",
+)
+habit(
+    "loader",
     "permutation",
     2,
     "powerful-gnns",
