@@ -101,12 +101,7 @@ class DatasetState:
     def __init__(self, members: Mapping[str, Any], *, is_worker: bool = False) -> None:
         self.mismatch = ""
         self._depth = len(_SAMPLES) - 1 if is_worker else 0
-        self._objects = {
-            key: owner
-            for key, owner in members.items()
-            if isinstance(owner, Dataset) or not is_library_class(type(owner))
-            if not has_own_state(owner)
-        }
+        self._objects = {key: owner for key, owner in members.items() if _is_watched(owner)}
         self._histories = {
             key: self._new_history(owner) if is_worker else self._shared_history(owner)
             for key, owner in self._objects.items()
@@ -273,6 +268,12 @@ def warn_of_lost(attributes: Sequence[tuple[str, str]]) -> str:
         stacklevel=4,
     )
     return reason
+
+
+def _is_watched(owner: Any) -> bool:
+    """Of the libraries' objects, only datasets count: a `Subset` may get other indices."""
+    kind: Any = type(owner)
+    return (issubclass(kind, Dataset) or not is_library_class(kind)) and not has_own_state(owner)
 
 
 def _fingerprints_in(saved: bytes) -> dict[tuple[str, str], str]:

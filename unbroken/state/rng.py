@@ -38,7 +38,7 @@ class _NumpyReader:
 
     def read(self) -> Any:
         """Return `np.random.get_state()`. The caller must not change its array."""
-        generator = np.random.get_bit_generator()
+        generator = np.random.mtrand.get_bit_generator()
         if type(generator) is not np.random.MT19937:
             return np.random.get_state(legacy=True)
         twister = ctypes.string_at(generator.ctypes.state_address, self._TWISTER_BYTES)
