@@ -437,7 +437,8 @@ class SnapshotRegistry:
         self._draining = self._forgotten = gate.cancelled = None
         if not outcome.error:
             self._set_fate(_stamp(outcome.cut), "committed")
-            self._last_committed = step
+            # A rescued step may be written before an older checkpoint that was waiting.
+            self._last_committed = max(step, self._last_committed or 0)
             self._review_unprotected(step, generation)
             self._last_milestone = step if milestone else self._last_milestone
             root, seconds = outcome.state_root, outcome.seconds
