@@ -89,6 +89,12 @@ def agents() -> Iterator[Callable[..., AgentEnd]]:
         agent.close()
 
 
+@pytest.fixture(autouse=True)
+def outside_the_checkout(tmp_path, monkeypatch):
+    """The default run folder below is relative."""
+    monkeypatch.chdir(tmp_path)
+
+
 def context_of(
     exchange: Exchange,
     stack: TrainingState,
