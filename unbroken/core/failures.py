@@ -121,7 +121,8 @@ class Failure(Struct, frozen=True, kw_only=True):
         ran_s: How long the attempt has lasted.
         failed_test: How `place` has failed the test that followed.
         way_out: For an error that has appeared only after a restore, how to go on without one.
-        move, culprit, skips, simplifies: See `restart_policy.Verdict`.
+        move, culprit, skips: See `restart_policy.Verdict`.
+        simplifies: Always False. It is a key of the released JSON output.
     """
 
     at_s: float

@@ -24,6 +24,8 @@ One that is not up after this long will not come.
 RELEASE_S = 300.0
 """How long killed workers may take to release their devices."""
 
+MAX_DOUBTED = 3
+
 MAX_PAUSE_S = 60.0
 MIN_DEVICE_PAUSE_S = 5.0
 PAUSE_SHARE = 0.25
@@ -71,7 +73,6 @@ class Verdict(Struct, frozen=True):
         move: Changes where ranks run, after the moves in `undone` have been taken back.
         culprit: The part that the failure is known to follow.
         skips: The failure follows the data, so the workers may leave its step out.
-        simplifies: The failure follows the restore, so the workers restore less.
     """
 
     decision: Literal["restart", "stop", "done"]
@@ -81,7 +82,6 @@ class Verdict(Struct, frozen=True):
     culprit: Place | None = None
     skips: bool = False
     outage: Outage | None = None
-    simplifies: bool = False
 
     def applied_to(self, failure: Failure) -> Failure:
         """Return the failure as the history must have it."""
@@ -94,7 +94,6 @@ class Verdict(Struct, frozen=True):
             evicted=is_eviction,
             culprit=self.culprit,
             skips=self.skips,
-            simplifies=self.simplifies,
         )
 
 
@@ -299,15 +298,11 @@ def _judge_repeats(
 
 
 def _judge_restores(alike: Sequence[Failure], *, is_open: bool) -> Verdict:
-    """Repeat the restore, because the error may be transient. Then simplify it, and then stop."""
-    last = alike[-1]
+    """Repeat the restore twice, because the error may be transient."""
     doubt = "this error has appeared only after a restore, so unbroken has probably caused it"
-    if any(failure.simplifies for failure in alike):
-        return Verdict("stop", f"{doubt}, and a simpler restore has not helped: {last.what}")
-    if len(alike) == 1 or is_open:
+    if len(alike) < MAX_DOUBTED or is_open:
         return Verdict("restart", doubt)
-    simpler = "the next one keeps the objects that the set-up and the start of the epoch create"
-    return Verdict("restart", f"{doubt}; {simpler}", simplifies=True)
+    return Verdict("stop", f"{doubt}: {alike[-1].what}")
 
 
 def _alike(history: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:

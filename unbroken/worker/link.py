@@ -310,7 +310,6 @@ class Launch(Struct, kw_only=True):
         has_spares: A slow part could be replaced.
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
             `bad_step` (I22).
-        doubted_step: The step that keeps failing after a restore, if this one is to be simpler.
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
         replaces_signalled: A signal to some workers alone restarts the workers, and does not end
@@ -339,7 +338,6 @@ class Launch(Struct, kw_only=True):
     has_spares: bool = False
     moves_ranks: bool = False
     bad_step: int = 0
-    doubted_step: int = 0
     notes: list[Note] = []
     stop_signal: str = ""
     replaces_signalled: bool = False

@@ -2,7 +2,6 @@
 
 import pytest
 
-import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 
 pytestmark = [pytest.mark.long, pytest.mark.warm]
@@ -24,16 +23,10 @@ def expected(tmp_path_factory):
     return weights(Job(tmp_path_factory.mktemp("plain"), ["python", BOUND, "object"]).finish())
 
 
-def test_a_simpler_restore_gets_past_the_error_and_says_what_it_has_left(tmp_path, expected):
-    job = killed(tmp_path, "object").finish()
-    assert weights(job) == expected
+@pytest.mark.parametrize("kind", ["object", "number"])
+def test_the_last_message_has_a_command_that_continues_with_restarts(tmp_path, expected, kind):
+    job = killed(tmp_path, kind).finish(5)
     assert "unbroken has probably caused it" in job.errors
-    assert "lease could not be restored" in job.errors
-    assert unbroken.open(job.run).certify().grade == "inexact"
-
-
-def test_the_last_message_has_a_command_that_continues_with_restarts(tmp_path, expected):
-    job = killed(tmp_path, "number").finish(5)
     assert not any(text in job.errors for text in ("Fix the error", "Skipping", "leave out"))
     (command,) = (line for line in job.errors.splitlines() if " unbroken run --attach" in line)
     saved = (tmp_path / "last.pt").read_bytes()

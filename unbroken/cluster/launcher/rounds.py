@@ -72,9 +72,6 @@ class Rounds:
         self._pool.links.launch.bad_step = (
             job.failure.step or 0 if job.failure is not None and job.failure.skips else 0
         )
-        self._pool.links.launch.doubted_step = (
-            job.failure.step or 0 if job.failure is not None and job.failure.simplifies else 0
-        )
         # Survivors may still use the store of the last round, and a script's own process group that
         # of its first.
         self._stores.append(self._next_store)

@@ -196,9 +196,9 @@ class Resume:
                 tracker.load_own_state(own_states[tracker.path])
         LOADERS.streams.write(packing.decode(saved.top_streams))
 
-    def arrive(self, stack: Stack, *, is_simple: bool = False) -> None:
-        """Restore the variables of the snapshot, and the loaders. See `Restorer.is_simple`."""
-        self._restore(self.position.now, stack, is_simple=is_simple)
+    def arrive(self, stack: Stack) -> None:
+        """Restore the variables of the snapshot, and the loaders."""
+        self._restore(self.position.now, stack)
         arrivals = [cursor.arrive() for cursor in self._aimed.values()]
         if not all(arrivals):
             LOADERS.mismatch = LOADERS.mismatch or "an iterator did not repeat its items"
@@ -218,7 +218,7 @@ class Resume:
                 tracker.restore(saved[tracker.path])
             tracker.replay = None
 
-    def _restore(self, saved: SavedCapture, stack: Stack, *, is_simple: bool = False) -> None:
+    def _restore(self, saved: SavedCapture, stack: Stack) -> None:
         capture = {
             "data": saved.data,
             "cursors": saved.cursors,
@@ -226,7 +226,6 @@ class Resume:
         }
         restorer = Restorer(self._known, capture, self._goals, self._aimed, self._device)
         restorer.kept = self._stop_variables
-        restorer.is_simple = is_simple
         stack.write(restorer.restore(stack.read()))
         self.missing += restorer.missing
 

@@ -15,7 +15,6 @@ from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.decoder import Missing, class_named, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder, label_of
-from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.training.own_loops.held.first_entries import FirstEntriesDecoder
 
 
@@ -31,8 +30,6 @@ class Restorer(FirstEntriesDecoder):
     Attributes:
         kept: The names of variables and attributes that keep this process's value.
         missing: The paths of what could not be restored.
-        is_simple: The objects and texts that repeated code has made stay as they are, and count
-            as missing.
     """
 
     def __init__(
@@ -53,8 +50,6 @@ class Restorer(FirstEntriesDecoder):
         self._writes: list[Callable[[], None]] = []
         self.kept: Container[str] = ()
         self.missing: list[str] = []
-        self.is_simple = False
-        self._num_passed_over = 0
 
     def restore(self, frames: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Restore the known objects, and return what to assign in each frame, given its present
@@ -100,10 +95,7 @@ class Restorer(FirstEntriesDecoder):
                 if self._leaves(name) or self._leaves(path + label_of(key, 0)):
                     found |= {key: live[key]} if key in live else {}
                     continue
-                num_before = self._num_passed_over
                 found[key] = self.value(node, live.get(key, ABSENT))
-                if self._num_passed_over > num_before:
-                    self.missing.append(name)
                 if key in self.kept and key in live:
                     found[key] = live[key]
                 elif key in self.kept and node is True:
@@ -155,9 +147,6 @@ class Restorer(FirstEntriesDecoder):
                 origin = self.value(origin, ABSENT) if is_new else self.graph.objects.get(origin)
                 live = ABSENT if is_new else live
                 return self._cursor(self._saved["cursors"][number], count, path, origin, live)
-            case str() if self.is_simple and type(live) is str and live != node:
-                self._num_passed_over += 1
-                return live
         return super().value(node, live)
 
     def new(self, number: int, content: list[Any], live: Any) -> Any:
@@ -172,9 +161,6 @@ class Restorer(FirstEntriesDecoder):
                 for key, child in self.pairs(attributes, {}).items():
                     entries.put(value, key, child)
                 return value
-            case ["object" | "state", *_] if self.is_simple and _may_be_handle(live):
-                self._num_passed_over += 1
-                return live
         return super().new(number, content, live)
 
     def _cursor(self, number: int, count: int, path: str | None, origin: Any, live: Any) -> Cursor:
@@ -200,10 +186,6 @@ class Restorer(FirstEntriesDecoder):
         is_final = count == goal.get("count_before", goal["count"])  # see `resplit`
         self._aimed[number].advance(goal["count"] if is_final else min(count, goal["count"]))
         return self._aimed[number]
-
-
-def _may_be_handle(live: Any) -> bool:
-    return live is not ABSENT and kind_of(live) is Kind.OBJECT
 
 
 def _fill_if_other(sequence: Any, items: list[Any]) -> None:

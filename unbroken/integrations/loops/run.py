@@ -60,7 +60,7 @@ from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.exits import uncatchable
-from unbroken.worker.link import Ask, Doubted, tell
+from unbroken.worker.link import Doubted, tell
 
 NOT_REACHED = (
     "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore "
@@ -171,8 +171,6 @@ class LoopRun(Adapter):
         """
         self._suppression: contextlib.ExitStack | None = None
 
-        self._doubted_step = 0
-        """After a simpler restore, the step that has failed after the ordinary ones."""
         self._num_epochs = 0
         """The iterations of an outermost loop with inner ones that have ended in this process."""
 
@@ -560,9 +558,6 @@ class LoopRun(Adapter):
         self.end_step()
         if self._learning_rate is not None and not LOADERS.is_quiet:
             self.log({"learning_rate": self._learning_rate})
-        # Until a simpler restore has helped, its state must not replace the exact snapshots.
-        if self.own_loop.completed < self._doubted_step and not self._is_finished:
-            self.own_loop.pass_boundary()
 
     @guarded
     def _inspect(self, batches: str) -> PartedDigest:
@@ -672,9 +667,7 @@ class LoopRun(Adapter):
             return
         assert self._live is not None
         stack = Stack(self._levels, self._live)
-        launch = tell(Ask())
-        self._doubted_step = 0 if launch is None else launch.doubted_step
-        resume.arrive(stack, is_simple=bool(self._doubted_step))
+        resume.arrive(stack)
         restore_gradients(self._found.optimizers.values(), self.own_loop.rank_state["gradients"])
         self._referenced = self._capture(self._live).referenced
         unrestored = sorted(

@@ -1,7 +1,7 @@
 """What a job does about an error that its restore has probably caused.
 
-The worker reports the error as doubted, and the restart policy answers: one more ordinary restart,
-then a simpler restore, then the end. No step is skipped for it. The last message has a command that
+The worker reports the error as doubted, and the restart policy answers: two more restarts, and then
+the end. No step is skipped for it. The last message has a command that
 continues from the program's own checkpoint.
 """
 

@@ -60,14 +60,14 @@ def test_an_error_of_one_batch_is_not_doubted(tmp_path, doubted_steps, fail_afte
     assert not doubted_steps
 
 
-def test_the_policy_repeats_the_restore_then_simplifies_it_and_then_stops():
+def test_the_policy_repeats_the_restore_twice_and_then_stops():
     failure = Failure(at_s=0, codes=((0, 1),), rank=0, error="NameError", step=7, way_out="go")
     history, verdicts = [], []
     for _ in range(3):
         verdict = decide(0, [*history, failure], Options())
         history.append(verdict.applied_to(failure))
-        verdicts.append((verdict.decision, verdict.simplifies))
-    assert verdicts == [("restart", False), ("restart", True), ("stop", False)]
+        verdicts.append(verdict.decision)
+    assert verdicts == ["restart", "restart", "stop"]
 
 
 NAMED = {
