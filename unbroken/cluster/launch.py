@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import itertools
 import os
 import shutil
 import signal
@@ -19,16 +18,15 @@ from msgspec import Struct, structs
 
 from unbroken.agent.warm import cancel_warm
 from unbroken.cluster.alerts.outbox import notify
-from unbroken.cluster.attached.runs import run_is_finished
 from unbroken.cluster.attached.service import SCRATCH_PREFIX, AttachedCommand
 from unbroken.cluster.dashboard import DashboardSupervisor
 from unbroken.cluster.end_alert import EndAlert, events_destination
+from unbroken.cluster.exit_status import EndFacts, ExitStatus, exit_status
 from unbroken.cluster.flags.command import Command, as_node, parse
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.launcher.attached_tasks import AttachedTasks
 from unbroken.cluster.launcher.bulletin import Bulletin
-from unbroken.cluster.launcher.evidence import NOT_REOPENED
 from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
@@ -45,7 +43,7 @@ from unbroken.cluster.leader.endpoint import reports_unfinished
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
 from unbroken.cluster.leader.rendezvous import Rendezvous
-from unbroken.cluster.pool.command import CommandPool, Delegated
+from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.given_ranks import CopyPool, RankFound
 from unbroken.cluster.pool.hot_standby import HotStandbys
@@ -56,8 +54,7 @@ from unbroken.cluster.requeue import requeue
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
 from unbroken.core.attachment import ATTACHMENT, attachment_in_force
-from unbroken.core.errors import Refused
-from unbroken.core.failures import Failure, describe
+from unbroken.core.failures import Failure
 from unbroken.core.floors import warn_of_old_frameworks
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.log import ignore_write_errors
@@ -130,37 +127,15 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
     except OneJob:
         restore()
         outcome, wants_json = _launch(argv, say, is_one_job=True)
-    outcome = _unless_unfinished(outcome)
     end_alert.send(outcome)
     return outcome, wants_json
-
-
-def _unless_unfinished(outcome: Outcome) -> Outcome:
-    """Turn a success into a failure if the command has not opened the unfinished run that an
-    earlier launch left in its folder (I25).
-    """
-    attachment = attachment_in_force()
-    if attachment is None or attachment.supervisor != os.getpid() or trial_in_force() is not None:
-        return outcome
-    if outcome.directory is not None or outcome.exit_code or outcome.end_signal or outcome.is_spare:
-        return outcome
-    runs = map(attachment.directory_of, itertools.count(1))
-    first = next(directory for directory in runs if not run_is_finished(directory))
-    return _unless_skipped(outcome, "" if run_is_finished(first) is None else first)
-
-
-def _unless_skipped(outcome: Outcome, skipped: str) -> Outcome:
-    if not skipped or outcome.exit_code or outcome.end_signal:
-        return outcome
-    reason = f"the run in {skipped} was not opened. {NOT_REOPENED}"
-    return structs.replace(outcome, exit_code=Refused.exit_code, reason=reason)
 
 
 def _launch(
     argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
 ) -> tuple[Outcome, bool]:
     scratch = scratch_directory(SCRATCH_PREFIX)
-    keep, started_s = False, SystemClock().monotonic()
+    keep = False
     try:
         command = parse(argv, scratch, is_one_job=is_one_job)
         if command.attachment is not None and not is_one_job:
@@ -178,30 +153,15 @@ def _launch(
         )
         links.launch.replaces_signalled = command.replaces_signalled
         _report_to_supervisor(command, links)
-        try:
-            with (
-                contextlib.closing(links),
-                voting(
-                    command.slurm_step, argv, links, command.endpoint.rules.timeouts, say
-                ) as vote,
-            ):
-                outcome = _unless_skipped(_run(command, links, say, vote), links.skipped)
-        except Delegated as ended:
-            outcome = _unless_stopped(_delegated_outcome(links, ended.code), links)
-            outcome = _unless_skipped(outcome, links.skipped)
-            restarts, failures = (
-                len(ended.failures) + outcome.restarts,
-                ended.failures + outcome.failures,
-            )
-            seconds = (
-                round(SystemClock().monotonic() - started_s, 3)
-                if ended.failures
-                else outcome.seconds
-            )
-            return structs.replace(
-                outcome, restarts=restarts, failures=failures, seconds=seconds
-            ), command.wants_json
+        timeouts = command.endpoint.rules.timeouts
+        with (
+            contextlib.closing(links),
+            voting(command.slurm_step, argv, links, timeouts, say) as vote,
+        ):
+            outcome = _run(command, links, say, vote)
         tasks.finish(outcome.exit_code)
+        if outcome.log_dir is not None:  # of a launcher inside the command
+            return outcome, command.wants_json
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
             logs = command.log_dir or os.path.join(scratch, "logs")
@@ -304,6 +264,7 @@ def _run(
         pool.before_start = attached.restart
     job: JobState | None = None
     gave_up: Surrender | None = None
+    skipped = ""
     try:
         try:
             job = launcher.run()
@@ -321,27 +282,47 @@ def _run(
             job, launcher.end_signal = _run_rest_of_command(command, pool, around, job)
     except Interrupted as error:
         launcher.end_signal = error.signal
-    except Delegated as ended:
-        ended.failures = tuple(launcher.history)
-        raise
     finally:
         close_helpers()
         pool.clear_standbys()
         if isinstance(pool, CommandPool):
             pool.close()
+        script_code = pool.own_code if isinstance(pool, CommandPool) else 0
         if attached is not None:
-            has_succeeded = set(pool.codes.values()) == {0} and not (job and job.exit_code)
-            is_finished = has_succeeded and launcher.end_signal is None
-            if is_finished and links.launch.num_trained and trial_in_force() is None:
-                links.skipped = attached.skipped_run()
-            attached.close(is_finished=is_finished and not links.skipped)
+            has_failed = script_code or set(pool.codes.values()) != {0} or (job and job.exit_code)
+            is_finished = not has_failed and launcher.end_signal is None
+            if is_finished and trial_in_force() is None and not _is_spare(launcher):
+                skipped = attached.skipped_run(
+                    has_trained=bool(links.launch.num_trained),
+                    has_opened=_has_opened_run(links, around),
+                )
+            attached.close(is_finished=is_finished and not skipped)
         directory = around.monitor.directory
         unprotected = around.monitor.progress().unprotected
         around.monitor.close()
         if around.bulletin is not None:
             around.bulletin.close()
-    code, reason = _exit_status(command, job, launcher.end_signal)
-    end_signal = launcher.end_signal.name if launcher.end_signal is not None else None
+    is_delegated = isinstance(pool, CommandPool) and pool.is_delegated
+    inner = _inner_outcome(links) if is_delegated else None
+    status = exit_status(
+        EndFacts(
+            leader=None if job is None else ExitStatus(job.exit_code, job.reason),
+            end_signal=launcher.end_signal,
+            stop_is_failure=reports_unfinished(command.config)
+            or (command.leaves_on_signal and not command.has_rendezvous),
+            has_other_nodes=command.config.max_nodes > 1,
+            has_rendezvous=command.has_rendezvous,
+            script_code=script_code,
+            has_inner_launcher=is_delegated,
+            inner=inner and ExitStatus(inner.exit_code, inner.reason, inner.end_signal),
+            awaited=links.launch.awaited,
+            skipped=skipped,
+        )
+    )
+    if is_delegated:  # that launcher has recorded the end, and has waited for the agents
+        seconds = round(around.clock.monotonic() - started_s, 3)
+        return _delegated_outcome(status, inner, tuple(launcher.history), seconds)
+    code, reason, end_signal = status.code, status.reason, status.end_signal
     has_failed = job is not None and job.exit_code != 0 and bool(launcher.history)
     pool.record_end(code, reason)
     around.launches.ended(code, end_signal, gave_up)
@@ -380,16 +361,10 @@ def _launcher(
     return launcher, supervise_health(command.health, command.config, launcher, pool.links)
 
 
-def _unless_stopped(outcome: Outcome, links: WorkerLinks) -> Outcome:
-    """Turn a success into a stop if a signal has ended the command after its training."""
-    name = links.launch.stop_signal
-    if not name or outcome.exit_code or outcome.end_signal:
-        return outcome
-    return structs.replace(
-        outcome,
-        exit_code=128 + signal.Signals[name],
-        end_signal=name,
-        reason=f"{name} has ended the command after its training had finished",
+def _has_opened_run(links: WorkerLinks, around: Surroundings) -> bool:
+    outcomes = (msgspec.json.decode(text, type=Outcome) for text in links.outcomes)
+    return around.monitor.directory is not None or any(
+        inner.directory is not None or inner.is_spare or inner.end_signal for inner in outcomes
     )
 
 
@@ -423,51 +398,28 @@ def _surrender(
     return gave_up
 
 
-def _delegated_outcome(links: WorkerLinks, code: int) -> Outcome:
-    """Return the outcome of the command's last launcher.
-
-    If that one has finished its job, the command's exit code counts.
-    """
-    ended = f"the command ended with {describe(code)}"
-    exit_code = code if code >= 0 else 128 - code
+def _inner_outcome(links: WorkerLinks) -> Outcome | None:
+    """Return the outcome of the command's last launcher, or None if that has not finished."""
     if links.inner_paths or not links.outcomes:
-        return Outcome(
-            exit_code=exit_code or 1, reason=f"{ended}, and the launcher inside it did not finish"
-        )
-    outcome = msgspec.json.decode(links.outcomes[-1], type=Outcome)
-    if outcome.exit_code or outcome.end_signal or not code:
-        return outcome
-    if links.launch.awaited:
-        return structs.replace(
-            outcome,
-            exit_code=exit_code,
-            reason=f"the run in {links.launch.awaited} was not reopened. {NOT_REOPENED}",
-        )
+        return None
+    return msgspec.json.decode(links.outcomes[-1], type=Outcome)
+
+
+def _delegated_outcome(
+    status: ExitStatus, inner: Outcome | None, own_failures: tuple[Failure, ...], seconds: float
+) -> Outcome:
+    """Add this launcher's restarts of the command to the report of the launcher inside it."""
+    inner = inner or Outcome(exit_code=status.code, reason=status.reason)
+    is_scripts_failure = status.code != inner.exit_code and status.end_signal is None
     return structs.replace(
-        outcome, exit_code=exit_code, reason=f"{ended} after its training had finished", failures=()
+        inner,
+        exit_code=status.code,
+        reason=status.reason,
+        end_signal=status.end_signal,
+        restarts=len(own_failures) + inner.restarts,
+        failures=own_failures + (() if is_scripts_failure else inner.failures),
+        seconds=seconds if own_failures else inner.seconds,
     )
-
-
-def _exit_status(
-    command: Command, job: JobState | None, end_signal: signal.Signals | None
-) -> tuple[int, str]:
-    """Return the launcher's exit code and its reason.
-
-    `job` is None if a signal interrupted the launcher.
-    """
-    if job is None:
-        assert end_signal is not None
-        while_what = (
-            "waiting for other nodes" if command.config.max_nodes > 1 else "no worker was running"
-        )
-        return 128 + end_signal, f"{end_signal.name} came while {while_what}"
-    if end_signal is None or job.exit_code:
-        return job.exit_code, job.reason
-    is_unfinished = reports_unfinished(command.config) or (
-        command.leaves_on_signal and not command.has_rendezvous
-    )
-    reason = job.reason if command.has_rendezvous else f"{end_signal.name}: {job.reason}"
-    return 128 + end_signal if is_unfinished else 0, reason
 
 
 def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], None]) -> Surroundings:

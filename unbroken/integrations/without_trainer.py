@@ -13,6 +13,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.own_checkpoints import is_turned_off, stepped_unprotected
+from unbroken.worker.attach.placeholder import expect_training
 from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.link import Ask, tell
 
@@ -138,6 +139,7 @@ def _warn_if_unprotected(warning: str = "") -> None:
     if _is_settled:
         return
     _is_settled = True
+    expect_training(has_stepped=True)
     if is_turned_off():
         stepped_unprotected()
         return

@@ -39,12 +39,16 @@ class Exited(_Request, frozen=True):
 
     Attributes:
         is_wanted: Its parent has sent it a signal to end.
-        has_passed_data: It has read or written a stream that the command may use as data.
     """
 
     code: int
     is_wanted: bool = False
-    has_passed_data: bool = False
+
+
+class MayTrain(_Request, frozen=True):
+    """A program has loaded a training loop or a trainer, or `has_stepped` without a run."""
+
+    has_stepped: bool = False
 
 
 class Training(_Request, frozen=True):
@@ -143,7 +147,7 @@ AboutTraining = Starting | Training | TrainingEnded
 AboutFiles = (
     Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Clearing | Overwriting
 )
-Request = Exited | Disowning | AboutTraining | AboutFiles
+Request = Exited | MayTrain | Disowning | AboutTraining | AboutFiles
 
 
 class Answer(Struct, kw_only=True):

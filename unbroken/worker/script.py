@@ -17,9 +17,9 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from unbroken.compat.python import HAS_SAFE_PATH
-from unbroken.core.attachment import Attachment, add_bootstrap, attachment_in_force
+from unbroken.core.attachment import ATTACHMENT, Attachment, add_bootstrap, attachment_in_force
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.os import die_with_parent
+from unbroken.core.os import die_with_parent, is_alive
 from unbroken.core.ports import environment
 from unbroken.worker import head_start, recording, stages
 from unbroken.worker.attach.placeholder import fork_program
@@ -32,7 +32,7 @@ from unbroken.worker.exits import (
     write_error_file,
 )
 from unbroken.worker.last_words import keep_stacks
-from unbroken.worker.link import ATTEMPT_VARIABLE
+from unbroken.worker.link import ATTEMPT_VARIABLE, Ask, tell
 from unbroken.worker.restarting import Restarting, exit_process, exit_without_teardown
 from unbroken.worker.spawned import support_spawned_ranks
 
@@ -94,6 +94,13 @@ def begin_in_interpreter(module: ModuleType) -> None:
     if argv[0] == "-m":
         argv[0] = module.orig_argv[-len(argv)]
     attachment = attachment_in_force()
+    if attachment is not None and not attachment.is_rank and _has_outlived(attachment):
+        del os.environ[ATTACHMENT]  # nobody could tell it its run folder
+        print(
+            f"unbroken: WARNING: {argv[0]} is not protected: `unbroken run` has ended",
+            file=sys.stderr,
+        )
+        return
     if attachment is not None and attachment.is_managed:
         # Few of a framework's processes train. One that does needs the record for the job's files.
         before_training.append(lambda trainer: recording.begin([trainer], is_late=True))
@@ -104,6 +111,15 @@ def begin_in_interpreter(module: ModuleType) -> None:
             _give_head_start(attachment, argv[0])
         support_spawned_ranks()
     recording.begin_in_interpreter(argv)
+
+
+def _has_outlived(attachment: Attachment) -> bool:
+    """Return True if the launcher was killed. On another host, its socket does not exist."""
+    return (
+        os.path.exists(attachment.link)
+        and not is_alive(attachment.supervisor)
+        and tell(Ask(), attachment.link) is None
+    )
 
 
 def start_agent_early(argv: Sequence[str]) -> None:

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from tests.rigs.attached import UNMODIFIED, Job
+from unbroken.core.os import is_alive
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("runtime")]
 
@@ -63,3 +64,30 @@ def test_I28_tools_keep_their_streams_signals_and_exit_codes(tmp_path):
     job = shell(tmp_path, *lines).finish()
     assert job.output.splitlines()[:-1] == expected == ["TEXT", "3", "134", "1", "143", "137"]
     assert job.outcome["restarts"] == 0
+
+
+@pytest.mark.parametrize("tool", ["raise ValueError", "os.kill(os.getpid(), 9)"])
+def test_a_script_whose_training_has_finished_runs_once_and_keeps_its_exit_code(tmp_path, tool):
+    (tmp_path / "plot.py").write_text(f"import os; print('plot', flush=True); {tool}")
+    job = shell(tmp_path, f"{TRAIN} 1", "echo sent >> mails", "python plot.py >> mails")
+    assert job.finish(1 if "Error" in tool else 137).outcome["restarts"] == 0
+    assert (tmp_path / "mails").read_text() == "sent\nplot\n"
+
+
+def test_trainings_in_the_background_are_protected_and_a_server_lives_on(tmp_path, plain):
+    sweep = f"(for seed in 1 2; do {TRAIN} $seed wait; done) &"
+    job = shell(tmp_path, "sleep 600 & echo $! > server", sweep)
+    job.wait_for(lambda: any(tmp_path.glob("waits-1-*")), "it trains")
+    os.kill(int(next(tmp_path.glob("waits-1-*")).name.split("-")[2]), signal.SIGKILL)
+    job.wait_for(lambda: len(list(tmp_path.glob("waits-1-*"))) == 2, "it has restarted")
+    (tmp_path / "go").touch()
+    assert weights(job.finish()) == plain and job.outcome["restarts"] == 1
+    server = int((tmp_path / "server").read_text())
+    assert is_alive(server)
+    os.kill(server, signal.SIGKILL)
+
+
+def test_a_command_without_a_run_starts_again_after_a_kill(tmp_path):
+    once = "import os; os.path.exists('up') or (os.mkdir('up'), os.kill(os.getpid(), 9))"
+    (tmp_path / "fit.py").write_text(once)
+    assert shell(tmp_path, "python fit.py", "true").finish().outcome["restarts"] == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -17,7 +18,7 @@ from unbroken.cluster.attached.job_files import JobFiles, open_for_writing
 from unbroken.cluster.attached.keeper import FileKeeper, detach
 from unbroken.cluster.attached.numbering import Numbering, identity
 from unbroken.cluster.attached.putting_back import Comparison
-from unbroken.cluster.attached.runs import RunNote, Runs
+from unbroken.cluster.attached.runs import RunNote, Runs, run_is_finished
 from unbroken.core.attachment import Attachment
 from unbroken.core.errors import Refused
 from unbroken.core.optional_part import OptionalPart
@@ -103,9 +104,20 @@ class AttachedCommand:
             except Refused as error:
                 return Answer(refusal=str(error))
 
-    def skipped_run(self) -> str:
-        """Return an unfinished run that the command has left out, or ""."""
-        return next(iter(self._numbering.skipped()), "")
+    def skipped_run(self, *, has_trained: bool, has_opened: bool) -> str:
+        """Return an unfinished run that the command has left out, or "" (I25).
+
+        Args:
+            has_trained: A training has ended under the numbering of this launcher.
+            has_opened: The command has opened any run.
+        """
+        if has_trained:
+            return next(iter(self._numbering.skipped()), "")
+        if has_opened:
+            return ""
+        runs = map(self._runs.directory_of, itertools.count(1))
+        first = next(directory for directory in runs if not run_is_finished(directory))
+        return "" if run_is_finished(first) is None else first
 
     def close(self, *, is_finished: bool) -> None:
         """Call after the command's last process."""

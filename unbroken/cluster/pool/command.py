@@ -6,7 +6,8 @@ ended.
 
 If a program that trains or launches fails below a shell or a driver script, its placeholder is
 *held*. The failure counts as the worker's, but `stop` and `start` act on that program alone, and
-the rest of the command keeps waiting for it. Any other failure restarts the whole command.
+the rest of the command keeps waiting for it. Other programs fail as they would without us. The
+whole command starts again only if it has no finished training, or has died in an unfinished one.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from unbroken.cluster.attached.service import SCRATCH_PREFIX
+from unbroken.cluster.pool.background import Background
 from unbroken.cluster.pool.orphans import GONE_WITHIN_S, end_strays, wait_for_exits
-from unbroken.cluster.pool.placeholders import Placeholder, Placeholders, Verdict, judge
+from unbroken.cluster.pool.placeholders import Placeholder, Placeholders, is_restarted
 from unbroken.cluster.pool.torchrun import Assignment
-from unbroken.cluster.pool.workers import Setup, WorkerPool, as_stop_signal
+from unbroken.cluster.pool.workers import Process, Setup, WorkerPool, as_stop_signal
 from unbroken.core.errors import Refused
-from unbroken.core.failures import Failure
 from unbroken.core.os import (
     PROCESS_POLL_S,
     exiting_code,
@@ -47,31 +48,19 @@ after it.
 """
 
 UNFINISHED = "WARNING: the command has ended {script} before its training had finished"
-
-
-class Delegated(BaseException):
-    """A command that had started a launcher has ended with `code`.
-
-    `failures` are those after which it was started again.
-    """
-
-    def __init__(self, code: int) -> None:
-        super().__init__(code)
-        self.code = code
-        self.failures: tuple[Failure, ...] = ()
+NOT_RESTARTED = "{script} was killed. It has not begun to train, so the command gets its exit code"
 
 
 class CommandPool(WorkerPool):
     """Runs a command. Its *members* are the launchers and trainers among its processes.
 
-    `stop` raises Delegated if one was a launcher, unless that has died and the command can start
-    again.
-
     Attributes:
         stand_down: Called when the command starts a launcher, to end the helper processes that the
             launcher brings itself.
         before_start: Called with the placeholder of the program that starts, or 0 for the command.
-        own_code: The command's exit code after `give_up`, when it is no failure any more.
+        own_code: The command's exit code, if that is no reason to start it again. It then counts as
+            a worker that has succeeded.
+        is_delegated: A launcher inside the command has decided how the job ends.
     """
 
     def __init__(
@@ -87,11 +76,20 @@ class CommandPool(WorkerPool):
         """A pidfd for each running member, by pid."""
         self.before_start: Callable[[int], None] = lambda placeholder: None
         self.own_code = 0
+        self.is_delegated = False
         self._placeholders = Placeholders(self.links.answer_attached, self.links.wake)
         self.links.answer_attached = self._placeholders.answer
         self._held: dict[int, Placeholder] = {}
         self._given_up: list[Placeholder] = []
         self._is_killed = False
+        self._begin_command()
+
+    def _begin_command(self) -> None:
+        self._background = Background(f"{LAUNCH_FILE}={self.links.path}")
+        self._ended_s: float | None = None
+        """When the command's own process, or its last training after that, was seen to end."""
+        self._has_lost_training = False
+        self._has_lost_program = False
 
     @property
     def has_ended(self) -> bool:
@@ -138,6 +136,7 @@ class CommandPool(WorkerPool):
         self._known = set()
         self._members = {}
         self._placeholders.remove_dead()
+        self._begin_command()
         self.before_start(0)
         super().start(assignment)
 
@@ -155,7 +154,7 @@ class CommandPool(WorkerPool):
         for pid, placeholder in held.items():
             if placeholder in self._given_up:
                 links.launch.awaited = links.unfinished = ""
-                self._placeholders.release(pid)
+                self._release(pid)
                 continue
             if placeholder.is_training and self._training_programs().keys() == {pid}:
                 links.launch.awaited = links.launch.awaited or links.unfinished
@@ -190,7 +189,55 @@ class CommandPool(WorkerPool):
 
     @property
     def _is_command_running(self) -> bool:
-        return not self._is_killed and self.processes[0].exit_code() is None
+        return not self._is_killed and self._command_code() is None
+
+    @property
+    def _is_script(self) -> bool:
+        """Whether the command leaves its trainings to programs that restart by themselves."""
+        of_members = list(self.links.placeholders.values())
+        has_own_training = not {0, self.processes[0].pid}.isdisjoint(of_members)
+        return not (has_own_training or self._placeholders.has_command_stepped)
+
+    def _command_code(self) -> int | None:
+        """Return the command's exit code, once no program that it has left is going to train."""
+        process = self.processes[0]
+        code = process.exit_code()
+        is_cut_short = self._is_killed or self._is_asked_to_end
+        if code is None or code < 0 or is_cut_short or process.is_spared or not self._is_script:
+            return code
+        now_s = self._clock.monotonic()
+        programs = list(self._placeholders.by_pid.values())
+        is_training = self._training_programs() or any(one.has_stepped for one in programs)
+        if is_training or self._ended_s is None:
+            self._ended_s = now_s
+        has_set_up = any(one.is_expected for one in programs)
+        if code and not (self.links.members or has_set_up):
+            return code
+        waits = is_training or self._background.may_train(
+            process.pid, self._helpers, now_s - self._ended_s, has_set_up=has_set_up
+        )
+        return None if waits else code
+
+    def _exit_code(self, process: Process) -> int | None:
+        """Return 0 for a script that is not run again, and keep its code in `own_code`."""
+        code = self._command_code()
+        if code is None or self._is_killed or self._is_asked_to_end:
+            return code
+        self._watch_programs()
+        has_run = bool(self.links.members)
+        if (
+            not has_run and self._has_lost_program
+        ):  # it may have trained in a way that we cannot see
+            return code or -signal.SIGKILL
+        is_unfinished = self._has_lost_training or self.links.launch.awaited
+        has_finished = has_run and not (is_unfinished or self._training_programs())
+        is_final = (self._is_script and has_finished) or (self._given_up and code > 0)
+        if self._held or (self._has_delegated and not self._given_up) or not is_final:
+            process.is_spared = self._is_script and not self._held and (has_finished or not code)
+            return code
+        process.is_spared = self._is_script
+        self.own_code = code
+        return 0
 
     def _training_programs(self) -> dict[int, Placeholder]:
         with_members = set(self.links.placeholders.values())
@@ -199,11 +246,12 @@ class CommandPool(WorkerPool):
 
     def poll(self) -> None:
         super().poll()
-        if self._given_up and not self._held and self.codes.get(0, 0) > 0:
-            self.own_code = self.codes[0]
-            self.codes[0] = 0
+        self._watch_programs()
+
+    def _watch_programs(self) -> None:
         self._watch_members()
         for placeholder in self._placeholders.remove_dead():
+            self._has_lost_training |= placeholder.is_training
             if placeholder.is_training and self.living and not self._is_asked_to_end:
                 self._say(UNFINISHED.format(script=placeholder.starting.argv[0]))
         for pid, placeholder in list(self._placeholders.by_pid.items()):
@@ -247,16 +295,15 @@ class CommandPool(WorkerPool):
 
     def _program_ended(self, pid: int, placeholder: Placeholder, exited: Exited) -> None:
         links = self.links
-        verdict = self._judge(pid, placeholder, exited)
-        if verdict is Verdict.RESTART_PROGRAM:
+        if self._is_restarted(pid, placeholder, exited):
             self._held[pid] = placeholder
             placeholder.codes.append(exited.code)
             if self.living:
                 self.exited(0, exited.code)
             return
-        if verdict is Verdict.RESTART_COMMAND:
-            self._end_command(exited.code)
-            return
+        if exited.code == -signal.SIGKILL and not self._is_asked_to_end:
+            self._has_lost_program |= not self._members and not placeholder.codes
+            self._say(NOT_RESTARTED.format(script=placeholder.starting.argv[0]))
         if placeholder.is_training and links.stops and not self._is_asked_to_end:
             stop_signal = links.stops.popitem()[1]
             if not exited.is_wanted:  # the code after a training is meant for a finished one
@@ -266,28 +313,34 @@ class CommandPool(WorkerPool):
             self._say(UNFINISHED.format(script=placeholder.starting.argv[0]))
         if exited.code and not self._held:
             self._remove_error_file()
+        self._release(pid)
+
+    def _release(self, pid: int) -> None:
+        placeholder = self._placeholders.by_pid.get(pid)
+        if placeholder is not None and placeholder.is_expected:
+            self._background.training_ended(pid, self.processes[0].pid)
         self._placeholders.release(pid)
 
-    def _judge(self, pid: int, placeholder: Placeholder, exited: Exited) -> Verdict:
+    def _is_restarted(self, pid: int, placeholder: Placeholder, exited: Exited) -> bool:
         links = self.links
         if self._is_asked_to_end:
-            return Verdict.PASS_ON
+            return False
         members = {one: role for one, role in links.members if links.placeholders[one] == pid}
         if not members.keys().isdisjoint(list(links.inner_paths)):
             self._say("the launcher inside the command has died")
-            return Verdict.RESTART_PROGRAM
+            return True
         if "launcher" in members.values() and links.outcomes and exited.code >= 0:
-            return Verdict.PASS_ON  # it has made its own restarts
+            return False  # it has made its own restarts
         has_not_reopened = placeholder.codes and placeholder.is_training and links.launch.awaited
         if (members and links.launch.restart) or (has_not_reopened and not exited.is_wanted):
-            return Verdict.RESTART_PROGRAM
+            return True
         parent = placeholder.starting.placeholder
-        return judge(
+        return is_restarted(
+            placeholder,
             exited,
             has_trained=bool(members),
-            is_unfinished=placeholder.is_training or os.path.isfile(self._error_file),
+            has_error=os.path.isfile(self._error_file),
             is_helper=any(links.placeholders[one] == parent for one in self._members),
-            is_known_to_train=placeholder.starting.argv[0] in self._placeholders.training_scripts,
         )
 
     def _end_command(self, code: int) -> None:
@@ -304,7 +357,10 @@ class CommandPool(WorkerPool):
                 os.unlink(path)
 
     def wait(self, fds: Sequence[int], timeout_s: float) -> bool:
-        return super().wait([*fds, *self._members.values()], timeout_s)
+        watched = [*fds, *self._members.values()]
+        if self._ended_s is not None:  # the command's own descriptor stays readable
+            return bool(wait_any(watched, timeout_s))
+        return super().wait(watched, timeout_s)
 
     def ask_to_end(self, sig: signal.Signals, grace_s: float) -> float:
         self._is_in_grace = self._is_asked_to_end = True
@@ -360,7 +416,10 @@ class CommandPool(WorkerPool):
             and msgspec.json.decode(self.links.outcomes[-1])["end_signal"]
         )
         if self._is_asked_to_end or not (has_died or has_left):
-            raise Delegated(self.codes[0])
+            self.is_delegated = True
+            self.own_code = self.codes[0]
+            self.codes[0] = 0
+            return
         self.codes[0] = self.codes[0] or 1
         self._say(
             "the launcher inside the command has " + ("died" if has_died else "left after a signal")

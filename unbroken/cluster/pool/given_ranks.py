@@ -8,14 +8,13 @@ then form one job, which adopts the running commands as its workers. No code run
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from unbroken.cluster.pool.command import CommandPool, Delegated
+from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Setup
 from unbroken.core.devices import Devices
@@ -82,20 +81,11 @@ class CopyPool(CommandPool):
         self.is_started = True
         self._awaits_round = self.links.launch.is_forming = False
 
-    def stop(self) -> None:
-        try:
-            super().stop()
-        except Delegated as ended:
-            # Leaving the job would end the commands that are still running on other nodes.
-            if ended.code or not self._is_in_job:
-                raise
-
     def close(self) -> None:
         """Also end a command whose job has not formed."""
         if self._awaits_round:
             self.kill()
-            with contextlib.suppress(Delegated):
-                self.stop()
+            self.stop()
             self.end_strays()
         super().close()
 

@@ -72,7 +72,6 @@ class WorkerLinks:
         supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns
             of each run.
         unfinished: The folder of the run that was opened last, until the script ends it.
-        skipped: That of an unfinished run which the command has ended without.
         relays: The pids that have passed on requests from other hosts.
         is_run_remote: The run that was opened last has its agents there.
     """
@@ -102,7 +101,6 @@ class WorkerLinks:
         self.stops: dict[int, str] = {}
         self.supervisor = ""
         self.unfinished = ""
-        self.skipped = ""
         self.relays: set[int] = set()
         self.is_run_remote = False
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)

@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
-import enum
 import signal
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from queue import SimpleQueue
 
+from unbroken.core.errors import Refused
 from unbroken.core.os import is_alive
 from unbroken.core.ports import environment
-from unbroken.worker.attached_link import Answer, Exited, Request, Starting, Training, TrainingEnded
+from unbroken.worker.attached_link import (
+    Answer,
+    Exited,
+    MayTrain,
+    Request,
+    Starting,
+    Training,
+    TrainingEnded,
+)
+from unbroken.worker.head_start import is_launcher
 
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID")
 _SIZE_VARIABLES = ("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
 
-
-class Verdict(enum.Enum):
-    PASS_ON = enum.auto()
-    """The parent gets the exit code, as under the plain command."""
-    RESTART_PROGRAM = enum.auto()
-    RESTART_COMMAND = enum.auto()
+MAX_SET_UP_KILLS = 2
+"""A program that has only imported a trainer may be an evaluation, which is killed each time."""
 
 
 @dataclass(eq=False)
@@ -30,10 +35,14 @@ class Placeholder:
     Attributes:
         exited: How it has ended, while the placeholder waits for the answer.
         codes: The exit codes with which it has failed so far.
+        is_expected: It has a training loop, a trainer or a launcher, or its script has trained.
+        has_stepped: It has trained without a run.
     """
 
     starting: Starting
     is_training: bool = False
+    is_expected: bool = False
+    has_stepped: bool = False
     exited: Exited | None = None
     codes: list[int] = field(default_factory=list)
     answers: SimpleQueue[Answer] = field(default_factory=SimpleQueue)
@@ -44,30 +53,28 @@ class Placeholder:
         self.answers.put(Answer(variables=variables))
 
 
-def judge(
-    exited: Exited,
-    *,
-    has_trained: bool,
-    is_unfinished: bool,
-    is_helper: bool,
-    is_known_to_train: bool,
-) -> Verdict:
-    """Decide what the end of a program means.
+def is_restarted(
+    program: Placeholder, exited: Exited, *, has_trained: bool, has_error: bool, is_helper: bool
+) -> bool:
+    """Decide whether a program that has ended starts again. Only a training program does.
+
+    Otherwise its parent gets the exit code, as under the plain command.
 
     Args:
-        is_unfinished: It has ended in a training, or with an uncaught exception.
+        has_trained: It has begun a training with a run.
+        has_error: It has ended with an uncaught exception.
         is_helper: A training process has started it, and will notice.
-        is_known_to_train: The command has trained with the same script before.
     """
     if exited.is_wanted or exited.code in (0, -signal.SIGPIPE):
-        return Verdict.PASS_ON
+        return False
     if has_trained:
-        return Verdict.RESTART_PROGRAM if exited.code < 0 or is_unfinished else Verdict.PASS_ON
-    if is_helper or exited.code != -signal.SIGKILL:
-        return Verdict.PASS_ON
-    if exited.has_passed_data and not is_known_to_train:
-        return Verdict.RESTART_COMMAND
-    return Verdict.RESTART_PROGRAM
+        return exited.code < 0 or program.is_training or has_error
+    if is_helper or not program.is_expected:
+        return False
+    if exited.code == Refused.exit_code:  # the restart policy then ends the whole command
+        return has_error
+    is_killed = exited.code == -signal.SIGKILL
+    return is_killed and (program.has_stepped or len(program.codes) < MAX_SET_UP_KILLS)
 
 
 class Placeholders:
@@ -76,16 +83,15 @@ class Placeholders:
     Args:
         others: Answers all requests but `Exited`.
         wake: Makes the launcher's loop look at them.
-
-    Attributes:
-        training_scripts: The programs that have begun a training.
     """
 
     def __init__(self, others: Callable[[int, Request], Answer], wake: Callable[[], None]) -> None:
         self._others = others
         self._wake = wake
         self.by_pid: dict[int, Placeholder] = {}
-        self.training_scripts: set[str] = set()
+        self.has_command_stepped = False
+        """The command has trained without a run, and in no program of its own."""
+        self._training_scripts: set[str] = set()
 
     def answer(self, pid: int, request: Request) -> Answer:
         """Runs in the thread of the request's connection."""
@@ -93,16 +99,24 @@ class Placeholders:
         if isinstance(request, Starting):
             if _is_one_of_several_ranks(request.variables):
                 return Answer()
-            self.by_pid[pid] = Placeholder(request)
+            script = request.argv[0]
+            is_expected = script in self._training_scripts or is_launcher(script)
+            self.by_pid[pid] = Placeholder(request, is_expected=is_expected)
             self._others(pid, request)
             return Answer(variables={})
         if isinstance(request, Exited) and known is not None:
             known.exited = request
             self._wake()
             return known.answers.get()
+        if isinstance(request, MayTrain):
+            if known is not None:
+                known.is_expected = True
+                known.has_stepped |= request.has_stepped
+            self.has_command_stepped |= request.has_stepped and not request.placeholder
+            return Answer()
         if isinstance(request, Training) and request.begins and known is not None:
-            known.is_training = True
-            self.training_scripts.add(known.starting.argv[0])
+            known.is_training = known.is_expected = True
+            self._training_scripts.add(known.starting.argv[0])
         if isinstance(request, TrainingEnded) and known is not None:
             known.is_training = False
         return self._others(pid, request)

@@ -84,11 +84,13 @@ class Process:
 
     Attributes:
         fd: Becomes readable when it exits.
+        is_spared: It has ended by itself, and the rest of its group lives on.
     """
 
     def __init__(self, child: subprocess.Popen[bytes] | ForkedProcess) -> None:
         self.pid = child.pid
         self.fd = pidfd(child.pid)
+        self.is_spared = False
         self._child = child
 
     def exit_code(self) -> int | None:
@@ -100,7 +102,8 @@ class Process:
         os.kill(self.pid, sig)
 
     def kill(self) -> None:
-        kill_group(self.pid)
+        if not self.is_spared:
+            kill_group(self.pid)
 
     def reap(self) -> None:
         self._child.poll()
@@ -228,9 +231,12 @@ class WorkerPool:
         """Record the exit codes of workers that have exited."""
         self._no_run.look()
         for local, process in self.living.items():
-            code = process.exit_code()
+            code = self._exit_code(process)
             if code is not None:
                 self.exited(local, code)
+
+    def _exit_code(self, process: Process) -> int | None:
+        return process.exit_code()
 
     def exited(self, local: int, code: int) -> None:
         """Record a worker's exit code."""
@@ -314,13 +320,14 @@ class WorkerPool:
         """Kill leftover processes, so that none shares a port, the run folder or a device with the
         next workers.
         """
-        spared = [
-            pid
-            for owner in (self.setup.server, self.setup.hot_standbys)
-            if owner is not None
-            for pid in owner.pids
-        ]
-        self.leftovers.add(end_strays(f"{LAUNCH_FILE}={self.links.path}", spared, self._clock))
+        mark = f"{LAUNCH_FILE}={self.links.path}"
+        self.leftovers.add(end_strays(mark, self._helpers, self._clock))
+
+    @property
+    def _helpers(self) -> list[int]:
+        """The pids of the fork server and the standbys."""
+        owners = (self.setup.server, self.setup.hot_standbys)
+        return [pid for owner in owners if owner is not None for pid in owner.pids]
 
     def use(self, devices: Devices) -> None:
         """Give all later workers these devices, in this order."""

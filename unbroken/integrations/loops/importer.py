@@ -18,6 +18,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.rewrite import compile_with_hooks
+from unbroken.integrations.loops.sites import has_training_site
 
 _searching = OptionalPart("the search for an installed training loop")
 
@@ -83,7 +84,12 @@ def script_code(path: str) -> CodeType | None:
 
 def hooked_code(path: str) -> CodeType | None:
     """Return the code of a file with hooks, or None if it needs none."""
-    return compile_with_hooks(project.read(path), path)
+    code = compile_with_hooks(project.read(path), path)
+    if code is not None and has_training_site():
+        from unbroken.worker.attach.placeholder import expect_training
+
+        expect_training()
+    return code
 
 
 def add_package(module: str) -> None:

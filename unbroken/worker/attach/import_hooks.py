@@ -58,7 +58,8 @@ The launcher reads them from the entry points, which is too slow for here.
 PROGRAMS = ("torch.distributed.run", "deepspeed.launcher.launch")
 """Modules that are also started with `python -m`, which would run a second, unpatched copy."""
 
-_NEEDED = (".trainer", ".trainer_base", ".training", ".run", ".launch", ".runner")
+_TRAINERS = (".trainer", ".trainer_base", ".training")
+_NEEDED = (*_TRAINERS, ".run", ".launch", ".runner")
 
 _plugins: dict[str, list[str]] = {}
 
@@ -157,6 +158,8 @@ def _patch(name: str, module: ModuleType) -> None:
         _apply(PATCHES[name], name, module, is_needed=name.endswith(_NEEDED))
     for target in _plugins.get(name, ()):
         _apply(target, name, module, is_needed=True)
+    if name.endswith(_TRAINERS) or name in _plugins:
+        _apply(".placeholder:expect_training", name, module, is_needed=False)
 
 
 def module_of(target: str) -> ModuleType:

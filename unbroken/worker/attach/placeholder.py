@@ -9,25 +9,41 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import io
 import os
 import resource
+import select
 import signal
-import stat
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import NoReturn
+from typing import Any, NoReturn
 
-from unbroken.core.attachment import Attachment
+from unbroken.core.attachment import Attachment, attachment_in_force
+from unbroken.core.errors import Refused
 from unbroken.core.os import adopt_orphans, die_with_parent
 from unbroken.core.patches import Patch
-from unbroken.worker.attached_link import PLACEHOLDER, Exited, Starting, ask, own_placeholder
-from unbroken.worker.exits import write_error_file
+from unbroken.worker.attached_link import (
+    PLACEHOLDER,
+    Exited,
+    MayTrain,
+    Starting,
+    ask,
+    own_placeholder,
+)
+from unbroken.worker.exits import uncatchable, write_error_file
 
 _ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT}
 _FORWARDED = {*_ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH}
 _TRAINS = signal.SIGURG
 _AWAITED = {*_FORWARDED, _TRAINS, signal.SIGCHLD}
+
+USED_UP = (
+    "the restart reads its standard input, but that is a pipe which the first start has emptied. "
+    "Start the command again to train on. To let it restart by itself, use a file: `< FILE`"
+)
+
+_is_expected_to_train = False
 
 
 def fork_program(attachment: Attachment, argv: list[str]) -> None:
@@ -42,7 +58,8 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
     placeholder = os.getpid()
     os.environ[PLACEHOLDER] = str(placeholder)
     adopt_orphans(True)  # so that the launcher finds what a dead program has left running
-    before = _positions()
+    position = _input_position()
+    had_input = not _is_input_used_up()
     is_first = True
     while variables is not None:
         os.environ.update(variables)
@@ -53,15 +70,26 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
             signal.signal(signal.SIGCHLD, on_child)
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             _become_program(placeholder, is_first=is_first)
+            if not is_first and had_input and _is_input_used_up():
+                sys.stdin = io.TextIOWrapper(io.BufferedReader(_UsedUpInput(0, closefd=False)))
             return
         is_first = False
         code, is_wanted = _wait(child, attachment.supervisor)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        exited = Exited(code, is_wanted, _has_passed_data(before, attachment.supervisor))
-        variables = ask(attachment.link, exited).variables
-        if variables is not None and before[0] is not None:
-            os.lseek(0, before[0], os.SEEK_SET)
+        variables = ask(attachment.link, Exited(code, is_wanted)).variables
+        if variables is not None and position is not None:
+            os.lseek(0, position, os.SEEK_SET)
     _exit_like(code)
+
+
+def expect_training(*_: object, has_stepped: bool = False) -> None:
+    """Make this a training program, which is restarted even if it is killed in its set-up."""
+    global _is_expected_to_train
+    attachment = attachment_in_force()
+    is_news = has_stepped or (own_placeholder() and not _is_expected_to_train)
+    if is_news and attachment is not None and not attachment.is_rank:
+        ask(attachment.link, MayTrain(has_stepped))
+    _is_expected_to_train = True
 
 
 def announce_training() -> None:
@@ -127,24 +155,29 @@ def _wait(child: int, launcher: int) -> tuple[int, bool]:
                 return os.waitstatus_to_exitcode(ended[1]), is_wanted
 
 
-def _positions() -> list[int | None]:
-    """Return the offsets of standard input and output, or None for a pipe or a terminal."""
-    positions: list[int | None] = [None, None]
-    for fd in (0, 1):
-        with contextlib.suppress(OSError):
-            positions[fd] = os.lseek(fd, 0, os.SEEK_CUR)
-    return positions
-
-
-def _has_passed_data(before: list[int | None], launcher: int) -> bool:
-    """A tool that starts again would miss a part of its input, or write its output twice."""
+def _input_position() -> int | None:
+    """Return the offset of standard input, or None for a pipe or a terminal."""
     with contextlib.suppress(OSError):
-        is_own = [os.path.samefile(fd, f"/proc/{launcher}/fd/{fd}") for fd in (0, 1)]
-        has_read = not is_own[0] and stat.S_ISFIFO(os.fstat(0).st_mode)
-        is_log = is_own[1] or os.path.sameopenfile(1, 2)
-        has_written = before[1] is None or _positions()[1] != before[1]
-        return has_read or (has_written and not is_log)
-    return True
+        return os.lseek(0, 0, os.SEEK_CUR)
+    return None
+
+
+def _is_input_used_up() -> bool:
+    """Return True for an empty pipe whose writer has ended."""
+    poll = select.poll()
+    poll.register(0, select.POLLIN)
+    return poll.poll(0) == [(0, select.POLLHUP)]
+
+
+class _UsedUpInput(io.FileIO):
+    """The standard input of a restart, if the first start may have read all of it."""
+
+    def readinto(self, buffer: Any) -> NoReturn:
+        self.readall()
+
+    def readall(self) -> NoReturn:
+        with uncatchable():
+            raise Refused(USED_UP)
 
 
 def _exit_like(code: int) -> NoReturn:

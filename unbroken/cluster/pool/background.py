@@ -1,0 +1,71 @@
+"""Find the programs that an attached script has left running, as with `python train.py &`.
+
+A training among them stays protected, so the launcher waits for it. A server may run forever, and
+is not waited for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Collection
+
+from unbroken.core.os import descendants, is_alive, processes_with
+
+SET_UP_S = 300.0
+"""How long a background program may take to load a trainer. If the script has trained already, it
+is the time for the whole set-up of one that has.
+"""
+
+START_S = 30.0
+"""The time to load a trainer, for a program that the script has started after its last training."""
+
+
+class Background:
+    """The processes of one start of a command, apart from the command itself.
+
+    Args:
+        mark: The entry ("NAME=value") that all of them have in their environment.
+    """
+
+    def __init__(self, mark: str) -> None:
+        self._mark = mark
+        self._drivers: set[int] = set()
+        """The subshells and drivers that have started a training, and may start the next."""
+        self._bystanders: set[int] = set()
+        self._has_trained = False
+
+    def training_ended(self, placeholder: int, group: int) -> None:
+        """Call while that program's parent still waits for it."""
+        running = self._running(group)
+        self._drivers |= {pid for pid in running if placeholder in descendants(pid)}
+        self._bystanders = running
+        self._has_trained = True
+
+    def may_train(
+        self, group: int, ours: Collection[int], waited_s: float, *, has_set_up: bool
+    ) -> bool:
+        """Return True if a process is left that may yet start a training.
+
+        Args:
+            has_set_up: A running program has loaded a trainer. An evaluation may do that too.
+        """
+        if has_set_up and (waited_s < SET_UP_S or not self._has_trained):
+            return True
+        running = self._running(group).difference(ours)
+        is_early = waited_s < (START_S if self._has_trained else SET_UP_S)
+        return (is_early and not running <= self._bystanders) or not running.isdisjoint(
+            self._drivers
+        )
+
+    def _running(self, group: int) -> set[int]:
+        """A process may have left the command's `group`, or be in `exec` without variables."""
+        found = set()
+        for pid, fd in processes_with(self._mark):
+            os.close(fd)
+            found.add(pid)
+        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+            with contextlib.suppress(OSError):
+                if os.getpgid(pid) == group and is_alive(pid):
+                    found.add(pid)
+        return found
