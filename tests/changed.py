@@ -74,6 +74,7 @@ SCENARIOS = {
     "web/": "e2e/operations/test_dashboard*.py",
     "worker/": "e2e/launcher/test_launcher*.py e2e/launcher/test_preempt.py",
     "worker/attach/": "e2e/cluster/test_attach.py e2e/trainers/test_own_*.py generator",
+    "worker/job_files/": "e2e/trainers/test_same_job.py e2e/trainers/test_own_files.py generator",
     "worker/record/": "e2e/trainers/test_same_job.py e2e/trainers/test_own_files.py generator",
     "worker/standby/": "e2e/cluster/test_standby*.py",
 }

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from tests.rigs.recorded import RecordedJob
-from unbroken.worker.record.entries import Closed, Line, Output, Placed, Removed
+from unbroken.worker.record.entries import Before, Closed, FileState, Line, Output, Placed, Removed
 from unbroken.worker.record.storage import decoded
 
 GOLDEN = Path(__file__).with_name("launch_record.json")
@@ -68,6 +68,9 @@ def test_the_entries_that_came_after_the_first_release_are_read():
         Output("/out/labels", 1, step=3, is_cache=True),
         Removed("/out/old", 1, 4),
         Closed(),
+        Before("/out/new", 1, 4, 0, None),
+        Before("/out/count", 1, 4, 1, FileState(0o100644, 1, 5, 7, digest="00ff")),
+        Closed(is_finished=True),
     ]
 
 

@@ -2,6 +2,7 @@
 training.
 """
 
+import atexit
 import contextlib
 import itertools
 import os
@@ -16,10 +17,11 @@ from unbroken.cluster.attached.service import AttachedCommand
 from unbroken.core.attachment import Attachment
 from unbroken.core.ports import SystemClock
 from unbroken.worker.attached_link import Training
-from unbroken.worker.record import current
-from unbroken.worker.record.kept_files import KeptFiles
+from unbroken.worker.job_files import current
+from unbroken.worker.job_files.keeper_client import KeeperClient
+from unbroken.worker.job_files.logs import merged
+from unbroken.worker.job_files.undo import SavedFiles
 from unbroken.worker.record.launch_record import Process
-from unbroken.worker.record.logs import merged
 
 
 def attached_command(run, scratch, say=print, command=("job.sh",)):
@@ -42,14 +44,17 @@ class RecordedJob:
         self.folder = folder
         self.run = folder / "run"
         self.snapshots = {}
+        self.saved_files = {}
+        self._last_steps = {}
         self.launchers = {}
         self.said = []
+        self.has_one_node = False
         self._rounds = itertools.count()
 
     @contextlib.contextmanager
     def start(self, *arguments, launch="first", node="a", rank=0, round_=None, **more):
         name = round_ or f"round-{next(self._rounds)}"
-        directory = str(self.run) if self.run.exists() else ""
+        directory = str(self.run) if (self.run / "run.json").exists() else ""
         scratch = self.folder / "private" / f"{node}-{launch}"
         private = scratch / "record" / "train"
         if scratch not in self.launchers:
@@ -66,15 +71,18 @@ class RecordedJob:
             "ask": self._ask,
         }
         states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-        self.record = current.install(
+        self.files = current.install(
             Process(private=private, program="train", is_attached=True, **given, **more)
         )
+        self.record = self.files.record
         try:
-            self.record.call(self.record.before_set_up, 1, keeps=not (rank or "is_standby" in more))
+            keeps = not (rank or "is_standby" in more)
+            self.record.call(self.files.before_set_up, 1, str(self.run), keeps=keeps)
             yield
         finally:
-            self.record.call(self.record.logs.tallies.share_final)
+            self.record.call(self.files.logs.tallies.share_final)
             current.end()
+            atexit.unregister(self.record.call)  # a killed process runs no exit handler
             self.record.storage.share()
             random.setstate(states[0])
             np.random.set_state(states[1])
@@ -92,32 +100,35 @@ class RecordedJob:
     def finish(self):
         """End the training at its last step."""
         self._kept.finished(self.step)
-        self.record.call(self.record.closed)
+        self.files.is_finished = True
+        self.record.call(self.files.closed)
 
     def train(self, step=0):
         """Open the run at this step. Returns the changes that the certificate would list."""
-        record = self.record
+        record, files = self.record, self.files
         number = self._ask(Training(record.phase // 2, has_one_node=False, begins=True)).number
         run = self.run if number == 1 else self.folder / f"run-{number}"
         is_new = not any(phase == 2 * number - 1 for phase, _ in self.snapshots)
         self.step = step
-        record.call(record.end_set_up)
+        record.call(files.end_set_up)
         record.call(os.makedirs, run, exist_ok=True)
         record.call((run / "run.json").touch)
         changes = record.call(record.changes, str(self.run))
         record.call(record.opened, str(run), is_new=is_new, has_outputs=True)
+        record.call(files.opened)
         record.completed = lambda: self.step
-        self._kept = KeptFiles(record, number, step, record.process.rank)
-        self._kept.opened(is_new=is_new, has_one_node=False)
+        self._kept = KeeperClient(files, number, step, record.process.rank)
+        self._kept.opened(is_new=is_new, has_one_node=self.has_one_node)
         self._kept.resumed()
-        if record.resumes_outputs:
+        if files.resumes_outputs:
             record.call(
-                record.resume_outputs,
+                files.resume_outputs,
                 [] if is_new else merged([self.snapshots[record.phase, step]]),
+                self.saved_files.get((record.phase, step)) or SavedFiles(),
                 is_early=False,
-                has_lost_steps=True,
+                last_step=self._last_steps.get(record.phase, step),
             )
-        if not record.is_replaying:
+        if not files.is_replaying:
             self.boundary()
         return changes
 
@@ -128,4 +139,6 @@ class RecordedJob:
             self.boundary()
 
     def boundary(self):
-        self.snapshots[self.record.phase, self.step] = self.record.call(self.record.lengths)
+        key = phase, step = self.record.phase, self.step
+        self._last_steps[phase] = max(step, self._last_steps.get(phase, 0))
+        self.snapshots[key], self.saved_files[key] = self.record.call(self.files.snapshot)

@@ -314,7 +314,7 @@ def _run(
             has_rendezvous=command.has_rendezvous,
             script_code=script_code,
             has_inner_launcher=is_delegated,
-            inner=inner and ExitStatus(inner.exit_code, inner.reason, inner.end_signal),
+            inner=ExitStatus(inner.exit_code, inner.reason, inner.end_signal) if inner else None,
             awaited=links.launch.awaited,
             skipped=skipped,
         )

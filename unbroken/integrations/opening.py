@@ -22,9 +22,9 @@ from unbroken.integrations.existing_run import start_record
 from unbroken.training.collectives.turned_off import STORE_WAIT_S
 from unbroken.training.config import Options, configure
 from unbroken.training.internal_faults import is_own_fault
-from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.trainings import has_run, has_trained
 from unbroken.worker.exits import uncatchable
+from unbroken.worker.job_files.own_checkpoints import train_without_run
 
 
 def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:

@@ -12,9 +12,9 @@ from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
-from unbroken.worker.attach.own_checkpoints import is_turned_off, stepped_unprotected
 from unbroken.worker.attach.placeholder import expect_training
 from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.job_files.own_checkpoints import is_turned_off, stepped_unprotected
 from unbroken.worker.link import Ask, tell
 
 NOT_ATTACHED = """\

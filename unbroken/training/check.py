@@ -37,7 +37,7 @@ from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.check_files import Contents, different_files, read_contents
 from unbroken.training.check_noise import beyond_noise
 from unbroken.training.own_loops.held.trial import first_held_difference
-from unbroken.worker.attach.trial_files import ChangedFiles
+from unbroken.worker.job_files.check import ChangedFiles
 
 DEFAULT_STEPS = 8
 MAX_NAMED = 8

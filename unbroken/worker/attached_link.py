@@ -46,7 +46,7 @@ class Exited(_Request, frozen=True):
 
 
 class MayTrain(_Request, frozen=True):
-    """A program has loaded a training loop or a trainer, or `has_stepped` without a run."""
+    """A program has loaded a training loop or a trainer, or `has_stepped` unattached."""
 
     has_stepped: bool = False
 
@@ -129,12 +129,20 @@ class Overwriting(_Request, frozen=True):
         in_place: It is going to empty the file, and not to rename another one over it.
         input_of: The `command` whose set-up has read it, or "".
         is_unseen: A repeated set-up has looked for it, and was not shown this version.
+        is_converted: It is the user's, and a repeated set-up has read the first one's result.
+        is_removal: The code after a training has read it, and removes it.
     """
 
     path: str
     in_place: bool
     input_of: str = ""
     is_unseen: bool = False
+    is_converted: bool = False
+    is_removal: bool = False
+
+
+class Waiting(_Request, frozen=True):
+    """A launcher has stopped its workers because of what may be an outage."""
 
 
 class Disowning(_Request, frozen=True):
@@ -147,7 +155,7 @@ AboutTraining = Starting | Training | TrainingEnded
 AboutFiles = (
     Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Clearing | Overwriting
 )
-Request = Exited | MayTrain | Disowning | AboutTraining | AboutFiles
+Request = Exited | MayTrain | Waiting | Disowning | AboutTraining | AboutFiles
 
 
 class Answer(Struct, kw_only=True):

@@ -21,15 +21,19 @@ from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.platforms import own_copy
 from unbroken.core.ports import environment
+from unbroken.core.runtime import runtime_directory
 from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
+from unbroken.worker.attach.placeholder import is_training_program
 from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
-from unbroken.worker.attach.trial_files import watch_files
 from unbroken.worker.attached_link import ask, own_placeholder
+from unbroken.worker.job_files.check import watch_files
+from unbroken.worker.job_files.current import end, install, job_files
+from unbroken.worker.job_files.process import JobFiles
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
-from unbroken.worker.record.current import end, install, is_inherited, launch_record
+from unbroken.worker.record.current import is_inherited, launch_record
 from unbroken.worker.record.inputs import NOT_AVAILABLE, NOT_USED
-from unbroken.worker.record.launch_record import LaunchRecord, Process, short_digest
+from unbroken.worker.record.launch_record import Process, short_digest
 
 _RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")
 _SHELLS = ("bash", "sh", "dash", "zsh")
@@ -63,7 +67,7 @@ def begin(
         UnbrokenError: The run's storage fails, and this node has no copy of the record.
     """
     if (trial := trial_in_force()) is not None:
-        watch_files(trial)
+        watch_files(trial, has_trained)
     if launch_record() is not None and spawned_rank is None:
         return
     with OptionalPart(
@@ -88,13 +92,14 @@ def begin(
         _before_set_up(install(process, seeds=not (is_helper or is_forked or is_late)))
 
 
-def _before_set_up(record: LaunchRecord) -> None:
+def _before_set_up(files: JobFiles) -> None:
     """Only the node of rank 0 keeps the job's files. All see the same ones."""
+    record = files.record
     training = nearest_training() if record.process.is_attached else None
     if training is not None and training.is_in_numbered_folder:
         is_first_node = os.environb.get(b"GROUP_RANK", b"0") == b"0" and not record.process.copy
         keeps = is_first_node and not record.process.is_standby
-        record.call(record.before_set_up, training.number, keeps=keeps)
+        record.call(files.before_set_up, training.number, training.directory, keeps=keeps)
 
 
 def begin_in_interpreter(argv: Sequence[str]) -> None:
@@ -122,11 +127,12 @@ def _run_recorded(event: str, args: tuple[Any, ...]) -> None:
 
 def promote() -> None:
     """Call when a hot standby has become a worker."""
-    record, launch = launch_record(), tell(Ask())
-    if record is None or launch is None:
+    files, launch = job_files(), tell(Ask())
+    if files is None or launch is None:
         return
-    record.call(record.promoted, launch.round, _rank())
-    _before_set_up(record)
+    record = files.record
+    record.call(files.promoted, launch.round, _rank())
+    _before_set_up(files)
     if environment("LOCAL_RANK", "0") != "0":
         return
     for path in record.call(record.inputs.edited_since_read) or ():
@@ -189,8 +195,16 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         is_requeued=environment("SLURM_RESTART_COUNT", "0") != "0",
         has_other_nodes=environment("GROUP_WORLD_SIZE", "1") != "1",
         has_delegated=lambda: not has_trained() and _num_trained(link) > num_trained,
+        is_training_program=is_training_program,
+        shared=_shared_folder(command) if attachment is not None else "",
         ask=partial(ask, link),
     )
+
+
+def _shared_folder(command: str) -> str:
+    with contextlib.suppress(Refused, OSError):
+        return os.path.join(runtime_directory(), f"writes-{command}")
+    return ""
 
 
 def _shared_with_children(folder: Path, own: list[str], *, is_child: bool) -> list[str]:

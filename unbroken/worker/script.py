@@ -145,7 +145,7 @@ def install_hooks() -> None:
     """Install the hooks of `--attach` in this process, if the job has that flag."""
     if attachment_in_force() is not None:
         from unbroken.worker.attach.import_hooks import install
-        from unbroken.worker.attach.own_checkpoints import watch_restart
+        from unbroken.worker.job_files.own_checkpoints import watch_restart
 
         install()
         watch_restart()

@@ -88,6 +88,6 @@ def test_trainings_in_the_background_are_protected_and_a_server_lives_on(tmp_pat
 
 
 def test_a_command_without_a_run_starts_again_after_a_kill(tmp_path):
-    once = "import os; os.path.exists('up') or (os.mkdir('up'), os.kill(os.getpid(), 9))"
+    once = "import os; os.path.exists('up') or (open('up', 'w').close(), os.kill(os.getpid(), 9))"
     (tmp_path / "fit.py").write_text(once)
     assert shell(tmp_path, "python fit.py", "true").finish().outcome["restarts"] == 1

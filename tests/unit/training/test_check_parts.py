@@ -10,7 +10,7 @@ from tests.rigs.scripts_in_process import Script
 from unbroken.core.trial import PROGRESS, Trial
 from unbroken.training.check_files import different_files, read_contents
 from unbroken.training.session.trial_course import TrialCourse
-from unbroken.worker.attach.trial_files import ChangedFiles
+from unbroken.worker.job_files.check import ChangedFiles
 
 
 @pytest.mark.parametrize(

@@ -13,11 +13,7 @@ from pathlib import Path
 from msgspec import structs
 
 from unbroken.cluster.attached import second_launch
-from unbroken.cluster.attached.backup import SMALL_BYTES, Backup, spare_bytes
-from unbroken.cluster.attached.job_files import JobFiles, open_for_writing
-from unbroken.cluster.attached.keeper import FileKeeper, detach
 from unbroken.cluster.attached.numbering import Numbering, identity
-from unbroken.cluster.attached.putting_back import Comparison
 from unbroken.cluster.attached.runs import RunNote, Runs, run_is_finished
 from unbroken.core.attachment import Attachment
 from unbroken.core.errors import Refused
@@ -29,6 +25,10 @@ from unbroken.core.settings import early_option
 from unbroken.store.tiers.choose import local_folder
 from unbroken.worker import attached_link as messages
 from unbroken.worker.attached_link import Answer
+from unbroken.worker.job_files.comparison import Comparison
+from unbroken.worker.job_files.keeper import FileKeeper, detach, put_back_displaced
+from unbroken.worker.job_files.known_files import KnownFiles, open_for_writing
+from unbroken.worker.job_files.versions import SMALL_BYTES, VersionStore, spare_bytes
 from unbroken.worker.record.inputs import sampled_digest
 from unbroken.worker.record.launch_record import short_digest
 from unbroken.worker.record.storage import FOLDER
@@ -70,6 +70,7 @@ class AttachedCommand:
         self._launch_lock = second_launch.LaunchLock(attachment.directory)
         self._mutex = threading.Lock()
         self._restarted: list[int] = []
+        self._is_waiting = False
         self._keeping = OptionalPart(
             "the keeping of the job's files", is_own=lambda error: not isinstance(error, Refused)
         )
@@ -77,7 +78,7 @@ class AttachedCommand:
         """The placeholder of each run whose set-up is being repeated."""
         self._live: dict[int, int] = {}
         """The placeholder of each run that is being trained."""
-        self._inputs: dict[str, Backup] = {}
+        self._inputs: dict[str, VersionStore] = {}
         """The first versions of the files that a set-up has read and the job has overwritten."""
 
     def refuse_second_launch(self, *, has_one_node: bool) -> None:
@@ -93,7 +94,12 @@ class AttachedCommand:
         self._restarted.append(placeholder)
 
     def answer(self, pid: int, request: messages.Request) -> Answer:
-        """The process waits meanwhile."""
+        """The process waits meanwhile, unless it is a launcher that reports an outage."""
+        if isinstance(request, messages.Waiting):
+            self._is_waiting = True
+            threading.Thread(target=self._end_failed_set_up, daemon=True).start()
+            return Answer()
+        self._end_failed_set_up()
         with self._mutex:
             while self._restarted:
                 self._numbering.restart(self._restarted.pop(0))
@@ -103,6 +109,18 @@ class AttachedCommand:
                 return self._keeping.call(lambda: self._try_files(pid, request)) or Answer()
             except Refused as error:
                 return Answer(refusal=str(error))
+
+    def _end_failed_set_up(self) -> None:
+        """Drop the backup during an outage, so that a person can free space by deleting files."""
+        with self._mutex:
+            is_due = self._is_waiting and "_keeper" in vars(self)
+            self._is_waiting = False
+            if is_due and not self._is_job_running():
+                try:
+                    with self._keeping.guard(), contextlib.suppress(OSError):
+                        self._keeper.settle(Comparison(open_files=self._open_files()))
+                except Refused as loss:
+                    self._say(f"WARNING: {loss}")
 
     def skipped_run(self, *, has_trained: bool, has_opened: bool) -> str:
         """Return an unfinished run that the command has left out, or "" (I25).
@@ -129,6 +147,10 @@ class AttachedCommand:
             if "_keeper" in vars(self):
                 is_running = self._keeper.is_keeping and self._is_job_running()
                 self._keeper.close(is_finished=is_finished, is_job_running=is_running)
+            for number, note in self._runs.notes().items():
+                if note.has_one_node:  # otherwise the other nodes may be repeating those steps
+                    folder = local_folder(self._runs.directory_of(number), FOLDER)
+                    put_back_displaced(os.path.realpath(f"{folder}/{FOLDER}/kept"), self._say)
 
     def _answer_about_training(self, pid: int, request: messages.AboutTraining) -> Answer:
         numbering = self._numbering
@@ -253,7 +275,9 @@ class AttachedCommand:
         answer = Answer() if has_later else self._settle(pid, request, is_repeat=True)
         answer.is_finished = True
         is_strict = has_later and not self._takes_edits
-        answer.versions = keeper.show_end(number, request.step, is_strict=is_strict)
+        answer.versions = keeper.show_end(
+            number, request.step, self._open_files(pid), is_strict=is_strict
+        )
         return answer
 
     def _write_note(self, pid: int, request: messages.RunOpened) -> None:
@@ -305,8 +329,13 @@ class AttachedCommand:
     def _overwriting(self, request: messages.Overwriting) -> None:
         path = request.path
         has_run = bool(self._runs.notes())
+        if request.is_removal and has_run:
+            self._keeper.before_removal(path)
+            return
         if request.is_unseen and has_run:
             self._keeper.set_aside(path)
+        if request.is_converted and has_run:
+            self._keeper.note_input(path)
         if request.input_of:
             self._keep_input(request, has_run=has_run)
         if has_run:
@@ -316,8 +345,8 @@ class AttachedCommand:
         name = f"inputs-{request.input_of}"
         if request.input_of not in self._inputs:
             folder = os.path.join(self._store if has_run else self._scratch, name)
-            Backup(folder).remove()  # of a launcher that was killed
-            self._inputs[request.input_of] = Backup(folder)
+            VersionStore(folder).remove()  # of a launcher that was killed
+            self._inputs[request.input_of] = VersionStore(folder)
         backup = self._inputs[request.input_of]
         status = os.lstat(request.path)
         limit = max(SMALL_BYTES, spare_bytes(request.path))
@@ -333,10 +362,11 @@ class AttachedCommand:
         directories = map(self._runs.directory_of, shared)
         return any(second_launch.was_renewed(one, self._launched_s) for one in directories)
 
-    def _files_of(self, numbers: Sequence[int]) -> JobFiles:
-        files = JobFiles()
+    def _files_of(self, numbers: Sequence[int]) -> KnownFiles:
+        files = KnownFiles()
         for number in numbers:
-            files.add(self._runs.notes()[number], self._runs.entries(number))
+            note = self._runs.notes()[number]
+            files.add(self._runs.entries(number), note.streams, note.folders, note.launched_s)
         return files
 
     def _open_files(self, *pids: int, alone: bool = False) -> set[str]:

@@ -31,10 +31,12 @@ from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.forked import ServerLost
 from unbroken.cluster.pool.replacement import WorkerReplacer
 from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import Refused
-from unbroken.core.failures import Failure
+from unbroken.core.failures import OUTAGES, Failure
 from unbroken.core.os import HANG_EXIT_CODE, wait_any
 from unbroken.diagnosis.causes import Cause
+from unbroken.worker.attached_link import Waiting, ask
 from unbroken.worker.link import Notice
 
 LAST_WORDS_S = 2.0
@@ -344,6 +346,8 @@ class Launcher:
         if self._will_restart:
             pool.end_strays()
             pool.leftovers.expect(list(pool.links.attempt.occupied.values()))
+        if failure.kind in OUTAGES and (attachment := attachment_in_force()) is not None:
+            ask(attachment.link, Waiting())
         self._release = Release(pool.leftovers, failure, self._around)
 
     @property

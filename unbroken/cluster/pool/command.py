@@ -224,12 +224,15 @@ class CommandPool(WorkerPool):
         if code is None or self._is_killed or self._is_asked_to_end:
             return code
         self._watch_programs()
-        has_run = bool(self.links.members)
+        links = self.links
+        has_run = bool(links.members or links.launch.runs)
         if (
             not has_run and self._has_lost_program
         ):  # it may have trained in a way that we cannot see
             return code or -signal.SIGKILL
-        is_unfinished = self._has_lost_training or self.links.launch.awaited
+        # A program that calls unbroken itself is no member.
+        is_left = not links.members and links.unfinished
+        is_unfinished = self._has_lost_training or links.launch.awaited or is_left
         has_finished = has_run and not (is_unfinished or self._training_programs())
         is_final = (self._is_script and has_finished) or (self._given_up and code > 0)
         if self._held or (self._has_delegated and not self._given_up) or not is_final:

@@ -36,7 +36,7 @@ class Placeholder:
         exited: How it has ended, while the placeholder waits for the answer.
         codes: The exit codes with which it has failed so far.
         is_expected: It has a training loop, a trainer or a launcher, or its script has trained.
-        has_stepped: It has trained without a run.
+        has_stepped: It has trained without a run, or in one of its own.
     """
 
     starting: Starting

@@ -26,7 +26,7 @@ from unbroken.integrations.huggingface.loop import TrainerLoop
 from unbroken.integrations.huggingface.state import NEEDED
 from unbroken.integrations.named_checkpoints import of_trainer
 from unbroken.integrations.versions import require, require_hooks
-from unbroken.worker.record.current import show_output
+from unbroken.worker.job_files.current import show_output
 
 UNTESTED = TrainerLoop.untested
 """The first version that is not tested."""

@@ -40,7 +40,7 @@ from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import RngState
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.own_loops.safeguard import guarded
-from unbroken.worker.record.current import show_output
+from unbroken.worker.job_files.current import show_output
 
 UNTESTED = (3,)
 """The first version that is not tested."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from unbroken.core.patches import Patch
 from unbroken.integrations.named_checkpoints import lightning_step
-from unbroken.worker.record.current import launch_record
+from unbroken.worker.job_files.current import job_files
 
 
 def replacing_lost_saves(trainer: Any) -> ExitStack:
@@ -54,8 +54,8 @@ class _FileExists:
 
 def _is_from_lost_step(path: str, step: int) -> bool:
     """Only the launch record can tell this job's file from another job's."""
-    record = launch_record()
-    if record is None or not record.outputs.is_own(path) or record.outputs.is_inherited(path):
+    files = job_files()
+    if files is None or not files.outputs.is_own(path) or files.outputs.is_inherited(path):
         return False
     saved_step = lightning_step(path)
     return saved_step is None or saved_step >= step

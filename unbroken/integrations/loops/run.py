@@ -55,11 +55,11 @@ from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
 from unbroken.training.recomputed import PartedDigest
 from unbroken.training.session.session import has_open_session
-from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.exits import uncatchable
+from unbroken.worker.job_files.own_checkpoints import train_without_run
 from unbroken.worker.link import Doubted, tell
 
 NOT_REACHED = (

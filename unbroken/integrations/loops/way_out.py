@@ -19,11 +19,10 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.trial import trial_in_force
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.integrations.loops.sites import SOURCES, last_name
-from unbroken.worker.attach.checkpoint_files import is_checkpoint
-from unbroken.worker.attach.own_checkpoints import OWN_CHECKPOINT
 from unbroken.worker.attach.trainings import nearest_training
-from unbroken.worker.record.current import training_outputs
-from unbroken.worker.record.outputs import is_of_step_0, looks_like_checkpoint, parents
+from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.current import training_outputs
+from unbroken.worker.job_files.own_checkpoints import OWN_CHECKPOINT, is_checkpoint
 
 MAX_FILES = 10_000
 
@@ -113,8 +112,8 @@ def newest_checkpoint(outputs: Iterable[str]) -> str:
     by_age = sorted(filter(os.path.isfile, files), key=os.path.getmtime, reverse=True)
     for file in filter(is_checkpoint, by_age):
         own = [one for one in parents(file) if not recorded.isdisjoint((one, *parents(one)))]
-        checkpoint = next(filter(looks_like_checkpoint, own), file)
-        if not is_of_step_0(checkpoint):
+        checkpoint = next((one for one in own if is_of_kind(one, Kind.CHECKPOINT)), file)
+        if not is_of_kind(checkpoint, Kind.STEP_0):
             return checkpoint
     return next(filter(is_checkpoint, by_age), "")
 

@@ -14,6 +14,7 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.recovery.launch_rule import Difference, Kind
 from unbroken.worker.attach.trainings import current_training
+from unbroken.worker.job_files.current import is_output
 from unbroken.worker.record.command import DIGEST, arguments_by_name, inputs_by_name, is_same_code
 from unbroken.worker.record.current import record_of_program
 from unbroken.worker.record.storage import FOLDER, decoded, encoded
@@ -61,7 +62,7 @@ def own_command() -> LaunchSettings:
         arguments=arguments_by_name(
             record.process.arguments if record is not None and has_arguments else sys.argv[1:]
         ),
-        inputs={} if record is None else record.call(inputs_by_name, record) or {},
+        inputs={} if record is None else record.call(inputs_by_name, record, is_output) or {},
     )
 
 

@@ -12,20 +12,23 @@ import msgspec
 from unbroken.core.messages import Plan
 from unbroken.core.trial import trial_in_force
 from unbroken.training.collectives.exchange import Exchange
+from unbroken.worker.attach.placeholder import expect_training
 from unbroken.worker.attach.trainings import has_one_node, nearest_training
 from unbroken.worker.attached_link import HandedOver
+from unbroken.worker.job_files.current import job_files
+from unbroken.worker.job_files.keeper_client import KeeperClient
+from unbroken.worker.job_files.logs import Length, merged
+from unbroken.worker.job_files.undo import SavedFiles
 from unbroken.worker.record.current import launch_record
-from unbroken.worker.record.kept_files import KeptFiles
-from unbroken.worker.record.logs import Length, merged
 
-_kept: KeptFiles | None = None
+_kept: KeeperClient | None = None
 """Of the training in progress."""
 
 
 def end_set_up() -> None:
     """Call before the state is restored, which may need the job's own files."""
-    if record := launch_record():
-        record.call(record.end_set_up)
+    if files := job_files():
+        files.record.call(files.end_set_up)
 
 
 def changed_inputs(directory: str) -> list[str]:
@@ -47,7 +50,9 @@ def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> N
     """
     global _kept
     _kept = None
-    if record := launch_record():
+    expect_training(has_stepped=True)
+    if files := job_files():
+        record = files.record
         training = nearest_training()
         root = (
             training.directory
@@ -61,10 +66,11 @@ def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> N
             has_outputs=is_own_loop,
             is_branch=root != directory,
         )
+        record.call(files.opened)
         if training is None:
             return
         if is_own_loop and training.is_in_numbered_folder and root == training.directory:
-            _kept = KeptFiles(record, training.number, plan.step, rank)
+            _kept = KeeperClient(files, training.number, plan.step, rank)
             _kept.opened(is_new=plan.source == "fresh", has_one_node=has_one_node())
         else:
             record.process.ask(HandedOver())
@@ -78,17 +84,31 @@ def all_ranks_opened() -> None:
 
 def run_finished(step: int) -> None:
     """Call if the training has reached its end, before `run_closed`."""
-    if _kept is not None and launch_record():
-        _kept.finished(step)
+    if files := job_files():
+        files.is_finished = True
+        if _kept is not None:
+            _kept.finished(step)
 
 
 def run_closed() -> None:
-    if record := launch_record():
-        record.call(record.closed)
+    if files := job_files():
+        files.record.call(files.closed)
+
+
+class _Saved(msgspec.Struct):
+    """A rank's stored state once training has changed a file. Until then, only the lengths."""
+
+    lengths: list[Length]
+    files: SavedFiles
+
+
+_DECODER: msgspec.msgpack.Decoder[list[Length] | _Saved] = msgspec.msgpack.Decoder(
+    list[Length] | _Saved
+)
 
 
 class JobLogs:
-    """The lengths of the job's own logs, as part of a rank's state.
+    """The lengths of the job's own logs and the states of other files, as part of a rank's state.
 
     Create it on all ranks, after the restore.
 
@@ -103,30 +123,33 @@ class JobLogs:
         self._saved = saved
         self._plan = plan
         self._exchange = exchange
-        self._record = launch_record()
+        self._files = files = job_files()
         self._lengths: list[Length] = []
+        self._saved_files = SavedFiles()
         self._needs_barriers = False
-        if self._record is not None:
-            self._record.completed = completed
+        if files is not None:
+            files.record.completed = completed
         if plan.source != "fresh" or plan.generation > 0:
-            own = msgspec.msgpack.decode(saved, type=list[Length]) if saved else []
-            record = self._record
-            has_files = record is not None and (
-                record.logs.has_any_to_resume or record.repeats.has_saves
-            )
+            own = _DECODER.decode(saved) if saved else []
+            if isinstance(own, _Saved):
+                self._saved_files = own.files
+                own = own.lengths
+            has_files = files is not None and files.has_any_to_resume
             of_ranks = exchange.share((own, has_files), tuple[list[Length], bool])
             self._lengths = merged((lengths for lengths, _ in of_ranks), own)
             self._needs_barriers = any(has_files for _, has_files in of_ranks[1:])
 
     def state(self) -> bytes:
-        record = self._record
-        if record is None:
+        files = self._files
+        if files is None:
             return b""
         if _kept is not None:
-            _kept.reached(record.completed())
-        if record.is_replaying:
+            _kept.reached(files.record.completed())
+        if files.is_replaying:
             return self._saved
-        lengths = record.call(record.lengths)
+        lengths, saved = files.record.call(files.snapshot) or ([], None)
+        if saved is not None:
+            return msgspec.msgpack.encode(_Saved(lengths, saved))
         return msgspec.msgpack.encode(lengths) if lengths else b""
 
     def resume(self) -> None:
@@ -144,10 +167,10 @@ class JobLogs:
             self._exchange.share(True, bool)
 
     def _before_cut(self) -> None:
-        record = self._record
-        if record is not None and record.is_replaying:
-            record.call(record.logs.flush)
-        if record is not None and _kept is not None:
+        files = self._files
+        if files is not None and files.is_replaying:
+            files.record.call(files.logs.flush)
+        if files is not None and _kept is not None:
             _kept.resumed()
 
     def close(self) -> None:
@@ -164,11 +187,13 @@ class JobLogs:
 
     def _cut(self, lengths: list[Length]) -> None:
         self._lengths = []
-        record = self._record
-        if record is not None and record.resumes_outputs:
-            record.call(
-                record.resume_outputs,
+        files, plan = self._files, self._plan
+        if files is not None and files.resumes_outputs:
+            trial = trial_in_force()
+            files.record.call(
+                files.resume_outputs,
                 lengths,
-                is_early=self._plan.early,
-                has_lost_steps=self._plan.last_step > self._plan.step or bool(trial_in_force()),
+                self._saved_files,
+                is_early=plan.early,
+                last_step=max(plan.last_step, plan.step + 1) if trial else plan.last_step,
             )

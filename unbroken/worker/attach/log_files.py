@@ -23,7 +23,7 @@ from unbroken.core.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.worker.attach.remembered import choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
-from unbroken.worker.record.current import put_back_log, show_output
+from unbroken.worker.job_files.current import put_back_log, show_output
 from unbroken.worker.standby.parking import parking
 
 _logs = OptionalPart("the continuation of log files")

@@ -92,6 +92,10 @@ def expect_training(*_: object, has_stepped: bool = False) -> None:
     _is_expected_to_train = True
 
 
+def is_training_program() -> bool:
+    return _is_expected_to_train
+
+
 def announce_training() -> None:
     """Make the placeholder drop its command line, so that `pkill -f train.py` spares it.
 

@@ -422,12 +422,12 @@ def _park(leave: Callable[[], None], request: Park, orders: Connection, on_inter
 
 def _hook_torch(parking: Parking) -> None:
     from unbroken.compat.pytorch import current_accelerator
-    from unbroken.worker.record.current import launch_record
+    from unbroken.worker.job_files.current import job_files
     from unbroken.worker.standby.allocations import AllocationLimit
     from unbroken.worker.standby.collectives import CollectiveGate
 
     if parking.rules.is_in_group:
-        CollectiveGate(parking, launch_record)
+        CollectiveGate(parking, job_files)
     if parking.rules.spares_device and (device := current_accelerator()) is not None:
         AllocationLimit(parking, device.type)
 

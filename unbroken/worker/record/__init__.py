@@ -3,5 +3,5 @@
     the restarted job = set-up(code, settings, random draws, files) + the saved state
 
 The plain command runs its set-up once, and we run it at each restart. The first start therefore
-records these inputs, and later ones replay them.
+records these inputs, and later ones replay them. `job_files` builds on it for the job's outputs.
 """

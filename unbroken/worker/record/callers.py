@@ -47,10 +47,10 @@ _SELF_MANAGED = CACHES + _SERVICES
 
 _WRAPPERS = (
     "unbroken.worker.record.",
+    "unbroken.worker.job_files.",
     "unbroken.core.optional_part.",
     "unbroken.core.meter.",
     "unbroken.core.mounts.",
-    "unbroken.worker.attach.own_checkpoints.",
     "fsspec.",
 )
 

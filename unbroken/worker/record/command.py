@@ -12,7 +12,7 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from unbroken.core.installed import is_in_site_packages
@@ -85,7 +85,7 @@ def arguments_by_name(arguments: Sequence[str]) -> dict[str, str]:
     }
 
 
-def inputs_by_name(record: LaunchRecord) -> dict[str, str]:
+def inputs_by_name(record: LaunchRecord, is_output: Callable[[str], bool]) -> dict[str, str]:
     """Return the code and settings files that the set-up has read, and the variables in that code.
 
     Files that the job itself writes, or that its set-up waits for, are left out. So is the code
@@ -97,7 +97,7 @@ def inputs_by_name(record: LaunchRecord) -> dict[str, str]:
     for entry in record.inputs.held():
         is_installed = entry.path.startswith(PACKAGE) or is_in_site_packages(entry.path)
         is_library = is_installed and entry.path.endswith(".py")
-        if is_library or entry.path in awaited or record.outputs.is_own(entry.path):
+        if is_library or entry.path in awaited or is_output(entry.path):
             continue
         path = os.path.relpath(entry.path)
         inputs[f"the file {entry.path if path.startswith('..') else path}"] = DIGEST + entry.version

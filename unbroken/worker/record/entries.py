@@ -6,6 +6,8 @@ in its second training, and so on.
 
 from __future__ import annotations
 
+import stat
+
 from msgspec import Struct
 
 
@@ -113,6 +115,41 @@ class Removed(_Entry, frozen=True):
 class Closed(_Entry, frozen=True):
     """A process has closed its run, and was not killed in that training."""
 
+    is_finished: bool = False
+
+
+class FileState(Struct, frozen=True, array_like=True):
+    """One version of a file, a link or a folder.
+
+    Attributes:
+        target: Where a link points.
+        digest: Of a small file whose content is recorded.
+    """
+
+    mode: int
+    size: int
+    mtime_ns: int
+    inode: int
+    target: str = ""
+    digest: str = ""
+
+    @property
+    def is_folder(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+
+class Before(_Entry, frozen=True):
+    """Training is about to change a path, which has this `state` or is absent.
+
+    `number` counts these entries of one rank in one round.
+    """
+
+    path: str
+    phase: int
+    step: int
+    number: int
+    state: FileState | None
+
 
 class Appended(_Entry, frozen=True):
     """The job has added text to one of its outputs at `offset`, after `step` finished steps.
@@ -156,6 +193,7 @@ Entry = (
     | Timestamp
     | Removed
     | Closed
+    | Before
 )
 
 

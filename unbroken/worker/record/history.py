@@ -80,10 +80,10 @@ class History:
         return not any(line.round == rounds[-1] for line in opened)
 
     @property
-    def is_closed(self) -> bool:
-        """Whether the last training has ended or stopped in good order."""
+    def closing(self) -> Closed | None:
+        """The entry of the last training, if that has ended or stopped in good order."""
         events = [line.entry for line in self.lines if isinstance(line.entry, Opened | Closed)]
-        return bool(events) and isinstance(events[-1], Closed)
+        return events[-1] if events and isinstance(events[-1], Closed) else None
 
 
 def _creates_run(opened: Opened) -> bool:

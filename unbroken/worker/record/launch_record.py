@@ -5,11 +5,8 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import re
 import threading
-from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,24 +15,19 @@ from msgspec.structs import replace
 from xxhash import xxh32_hexdigest
 
 from unbroken.core.errors import Refused, UnbrokenError
-from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.worker.attached_link import Answer, Repeating, Request
+from unbroken.worker.attached_link import Answer, Request
 from unbroken.worker.record.entries import Closed, Line, Opened, Placed, Started, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
-from unbroken.worker.record.logs import Length, Logs
-from unbroken.worker.record.outputs import Outputs, looks_like_checkpoint
-from unbroken.worker.record.repeats import Moment, Repeats
-from unbroken.worker.record.rewrites import Rewrites
-from unbroken.worker.record.side_effects import SideEffects
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
 
 T = TypeVar("T")
 
-_RESUME_VARIABLE = re.compile(rb"RESUME|CKPT|CHECKPOINT|LOAD|MODEL")
+Moment = tuple[int, int]
+"""A phase, and the number of finished steps."""
 
 
 @dataclass(kw_only=True)
@@ -58,6 +50,8 @@ class Process:
             person has started it.
         has_delegated: Returns True once a child of this process has finished the training, whose
             results it may then read.
+        is_training_program: Returns True once it has loaded a training loop or a trainer.
+        shared: A folder for this command that outlives the launcher, on this host.
         ask: Reaches the launcher that keeps the job's files.
     """
 
@@ -80,6 +74,8 @@ class Process:
     slurm_job: str = ""
     is_requeued: bool = False
     has_delegated: Callable[[], bool] = bool
+    is_training_program: Callable[[], bool] = bool
+    shared: str = ""
     ask: Callable[[Request], Answer] = lambda request: Answer()
 
 
@@ -90,18 +86,11 @@ class LaunchRecord:
 
     Attributes:
         phase: See `entries`.
-        is_replaying: The process is repeating code whose outputs exist already. That ends once the
-            last training's state is restored.
         completed: Returns the number of finished steps.
-        on_phase: Called after the hidden paths have changed.
         on_rank: Called when a hot standby learns its rank.
-        after_replay: Is closed when the replay ends.
-        effects: Holds back a hot standby.
-        versions: The copies that repeated code reads in place of files that have changed since.
-        unseen: The files that it has looked for, and was not shown as they are.
         differs: This launch has other arguments or files than the one before.
         is_changed: It differs, or takes edits at its restarts.
-        put_results_back: Undoes the set-up's writes over the results of training.
+        is_other_training: The run has begun anew with other settings, or on a branch.
     """
 
     def __init__(self, process: Process) -> None:
@@ -110,26 +99,19 @@ class LaunchRecord:
         self.phase = 0
         self.has_compared = False
         self.completed: Callable[[], int] = int
-        self.on_phase: Callable[[], None] = lambda: None
         self.on_rank: Callable[[int], None] = lambda rank: None
-        self.after_replay = ExitStack()
-        self.effects = SideEffects()
-        self.versions: dict[str, str] = {}
-        self.unseen: set[str] = set()
-        self.put_results_back: Callable[[], None] = lambda: None
         self._part = OptionalPart(
             "the launch record", is_own=lambda error: not isinstance(error, Refused)
         )
         self._inside = threading.local()
         self._directory = ""
-        self._is_other_training = False
+        self.is_other_training = False
         self._opened: list[str] = []
 
         now_s = unix_time(SystemClock())
         self.storage = Storage(process.private, process.program, process.round, process.rank)
         self.storage.is_paused = process.is_standby or process.is_helper
         self._load()
-        self.rewrites = Rewrites(process.private / "rewrites", self.storage)
         self.seed = [process.seed, *(opened.seed for opened in self.history.entries(Opened))][-1]
         self._take_earlier_place()
         self.inputs = Inputs(
@@ -167,17 +149,6 @@ class LaunchRecord:
     def moment(self) -> Moment:
         return self.phase, self.completed()
 
-    def before_set_up(self, number: int, *, keeps: bool) -> None:
-        """Wait until the launcher has kept the job's files, if the run with this number exists."""
-        if not self.storage.is_paused:
-            self.rewrites.undo()
-        answer = self.process.ask(Repeating(number, self.process.private.name, keeps))
-        self.show_versions(answer.versions if self.is_replaying else {})
-
-    def show_versions(self, versions: dict[str, str]) -> None:
-        self.versions = versions
-        self.on_phase()
-
     def _load(self) -> None:
         process = self.process
         lines = self.storage.read_private()
@@ -188,17 +159,9 @@ class LaunchRecord:
         self.has_outputs = process.is_attached and all(
             opened.has_outputs for opened in history.entries(Opened)
         )
-        self.is_replaying = self.has_outputs and bool(history.last_phase)
         self._is_changed = history.is_new_launch and self._differs_from_last_launch()
-        self.outputs = Outputs(
-            self.storage, history, is_changed=self._is_changed, named=self._named_paths()
-        )
         self.differs = self._is_changed
         self.is_changed = self._is_changed or process.takes_edits
-        self.repeats = Repeats(self.storage, history, self.outputs)
-        self.logs = Logs(self.storage, history)
-        if self.has_outputs:
-            self.outputs.hide(self.phase)
 
     def _take_earlier_place(self) -> None:
         places = {(one.copy, one.first_rank): one for one in self.history.entries(Placed)}
@@ -243,42 +206,18 @@ class LaunchRecord:
         inputs = recorded_inputs(history, history.last_launch, 0)
         return any(entry.is_held and has_changed(entry) for entry in inputs.values())
 
-    def _named_paths(self) -> set[str]:
-        """Return the paths in the environment, and in the arguments that the run's first launch did
-        not have.
-        """
-        first = next(self.history.entries(Started), None)
-        if first is None or first.launch == self.process.launch:
-            return set()
-        unused = Counter(first.arguments)
-        words = [
-            os.fsdecode(value)
-            for name, value in os.environb.items()
-            if _RESUME_VARIABLE.search(name) or looks_like_checkpoint(os.fsdecode(value))
-        ]
-        for word in self.process.arguments:
-            unused[short_digest(word)] -= 1
-            if unused[short_digest(word)] < 0:
-                words += [word, word.partition("=")[2]]
-        return {os.path.abspath(word) for word in words if word}
-
     def promoted(self, round_: str, rank: int) -> None:
         """Make a hot standby's record that of a worker.
 
         The job has written more since the standby began.
         """
-        shown = self.outputs.earlier.keys() - self.outputs.hidden
         self.storage.round = round_
         self.storage.rank = rank
         self.on_rank(rank)
         self.storage.is_paused = False
         self.process.is_standby = False
         self.storage.add()
-        # A peer may have been promoted before it has heard of them.
-        self.effects.recreated += shown
         self._load()
-        self.outputs.hidden -= shown
-        self.on_phase()
 
     def joined(self, launch: str, round_: str, rank: int) -> None:
         """File this start under the job that the copies of its command have formed."""
@@ -297,31 +236,7 @@ class LaunchRecord:
             )
         storage.add(Placed(copy, self.process.rank, rank, self.seed))
 
-    def before_collective(self) -> list[str]:
-        """Call in the set-up of a present or former standby.
-
-        Returns the outputs that the other standbys must stop hiding. Workers read them from the
-        storage instead.
-        """
-        self.effects.before_collective()
-        paths = self.effects.recreated
-        self.effects.recreated = []
-        if paths and self.process.has_other_nodes:
-            self.call(self.storage.share)
-        return paths
-
-    def show(self, paths: set[str]) -> None:
-        """Stop hiding the outputs that other standbys have made again."""
-        self.outputs.hidden -= paths
-
     # The run
-
-    def end_set_up(self) -> None:
-        """Show the real files, because the run is about to be restored."""
-        self.outputs.hidden = set()
-        if self.is_replaying:
-            self.put_results_back()
-        self.show_versions({})
 
     def changes(self, directory: str) -> list[str]:
         """Describe the inputs that differ from those that the run was last trained with."""
@@ -357,71 +272,17 @@ class LaunchRecord:
             )
         )
         # A run that was lost before its first checkpoint is new too, but repeats its steps.
-        self._is_other_training = is_new and (is_branch or self._is_changed)
+        self.is_other_training = is_new and (is_branch or self._is_changed)
         self._is_changed = False
-        self.on_phase()
         if is_first_rank:
             self.storage.share()
 
-    @property
-    def resumes_outputs(self) -> bool:
-        """Whether this is the training that was interrupted.
-
-        The earlier ones of a script are only restored.
-        """
-        return self.is_replaying and self.phase >= self.history.last_phase
-
-    def lengths(self) -> list[Length]:
-        """Return the job's files at a boundary: its logs, and this step's checkpoints as empty."""
-        self.rewrites.drop_all()
-        lengths = self.logs.lengths(*self.moment)
-        saves = self.repeats.saves_after(self.completed()) - {length.path for length in lengths}
-        return lengths + [
-            Length(path, 0, 0, is_open=False, has_other_writer=True) for path in sorted(saves)
-        ]
-
-    def resume_outputs(
-        self, lengths: list[Length], *, is_early: bool, has_lost_steps: bool
-    ) -> None:
-        """End the replay, and put the outputs as they were at the restored step."""
-        self.is_replaying = False
-        self.after_replay.close()
-        self.repeats.resume(*self.moment, {length.path for length in lengths})
-        was_stopped = self.history.is_new_launch and self.history.is_closed
-        repeats_steps = has_lost_steps or is_early or not was_stopped
-        self.logs.resume(
-            lengths,
-            self.phase,
-            self.completed(),
-            is_early=is_early,
-            repeats_steps=repeats_steps and not self._is_other_training,
-        )
-        if self.logs.cut and self.storage.rank == 0:
-            logger.info(
-                f"Moved the rows of repeated steps from {', '.join(sorted(self.logs.cut))} to "
-                f"{min(self.logs.cut.values())}."
-            )
-        self.on_phase()
-
-    def abandon_replay(self) -> None:
-        """Call if the process exits in its set-up."""
-        if os.getpid() == self.pid:
-            self.after_replay.close()
-
-    def closed(self) -> None:
+    def closed(self, *, is_finished: bool) -> None:
         """End a training. What follows is the set-up of the next one."""
-        if not is_training(self.phase):
-            return
         last_step = self.completed()
         self.completed = lambda: last_step  # lets go of the run
         self.phase += 1
-        self.storage.add(Closed())
-        self.rewrites.drop_all()
-        self.logs.flush()
-        self.logs.tallies.share_final()
-        if self.has_outputs:
-            self.outputs.hide(self.phase)
-        self.on_phase()
+        self.storage.add(Closed(is_finished))
 
 
 def short_digest(text: str) -> str:

@@ -24,7 +24,16 @@ from unbroken.core.limits import MAX_RANKS_READ
 from unbroken.core.os import forget_pages
 from unbroken.core.ports import Tier
 from unbroken.worker.record.credentials import has_credentials
-from unbroken.worker.record.entries import Closed, Entry, Input, Line, Opened, Polled, Started
+from unbroken.worker.record.entries import (
+    Before,
+    Closed,
+    Entry,
+    Input,
+    Line,
+    Opened,
+    Polled,
+    Started,
+)
 from unbroken.worker.standby.parking import parking
 
 FOLDER = ".launch"
@@ -191,6 +200,13 @@ class Storage:
         _append_privately(kept, b"==> %s <==\n%s" % (os.fsencode(path), text))
         return kept
 
+    def kept_folder(self, directory: str = "") -> str:
+        """Return the folder for old versions of the job's files, in this run or the named one."""
+        from unbroken.store.tiers.choose import local_folder
+
+        folder = os.path.join(local_folder(directory or self._directory, FOLDER), FOLDER)
+        return os.path.join(os.path.realpath(folder), "kept")
+
     def _of_this_user(self, path: str) -> str:
         """A teammate who resumes the run cannot use the first user's private files."""
         file = os.path.join(self._directory, path)
@@ -259,6 +275,12 @@ class Storage:
             for line in lines
             if isinstance(line.entry, Input) and line.entry.is_held
             if not self.is_in_bucket or _is_public(line.entry.path)
+        }
+        states = [line.entry.state for line in lines if isinstance(line.entry, Before)]
+        versions |= {
+            state.digest
+            for state in states
+            if state and state.digest and (state.mode & stat.S_IROTH or not self.is_in_bucket)
         }
         contents = {version: self.content(version) for version in versions - self._shared_contents}
         public = [

@@ -33,7 +33,7 @@ _POINT_TO_POINT = ("send", "recv_", "recv_any_source_")
 
 
 class Record(Protocol):
-    """What the gate needs of a `LaunchRecord`."""
+    """What the gate needs of a `JobFiles`."""
 
     def before_collective(self) -> list[str]: ...
 

@@ -61,7 +61,8 @@ def test_a_relaunch_finds_each_run_although_the_script_skips_or_reorders(sweep, 
     assert [train("1"), train("2", finishes=False)] == [1, 2]
     sweep.launch()
     assert [train(seed) for seed in order] == list(map(int, order))
-    assert bool(sweep.launcher.skipped_run()) == ("2" not in order)
+    skipped = sweep.launcher.skipped_run(has_trained=True, has_opened=True)
+    assert bool(skipped) == ("2" not in order)
 
 
 def test_equal_commands_get_their_runs_in_order(sweep):

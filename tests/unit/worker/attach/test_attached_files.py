@@ -7,7 +7,7 @@ import pytest
 
 from unbroken.core.attachment import ATTACHMENT, Attachment
 from unbroken.worker.attach import log_files, remembered, trackers, trainings
-from unbroken.worker.attach.own_checkpoints import SavedFiles
+from unbroken.worker.job_files.own_checkpoints import OwnCheckpoints
 
 
 @pytest.fixture
@@ -80,13 +80,13 @@ def test_wandb_gets_no_row_again_that_its_server_has(start):
 @pytest.fixture
 def restarted(tmp_path):
     """The second attempt of a loop that has saved `checkpoint-8` through a temporary folder."""
-    first = SavedFiles(tmp_path / "list", 0)
+    first = OwnCheckpoints(tmp_path / "list", 0)
     first.stepped()
     first.saving(str(tmp_path / "partial" / "weights"))
     first.renaming(str(tmp_path / "partial"), str(tmp_path / "checkpoint-8"))
     (tmp_path / "checkpoint-8").mkdir()
     (tmp_path / "checkpoint-8" / "weights").touch()
-    return SavedFiles(tmp_path / "list", 1)
+    return OwnCheckpoints(tmp_path / "list", 1)
 
 
 def test_a_restart_that_has_loaded_nothing_is_stopped_before_its_first_save(tmp_path, restarted):
@@ -98,6 +98,6 @@ def test_a_restart_that_has_loaded_nothing_is_stopped_before_its_first_save(tmp_
 def test_a_restart_continues_if_any_process_of_the_node_has_loaded_the_checkpoint(
     tmp_path, restarted
 ):
-    SavedFiles(tmp_path / "list", 1).reading(str(tmp_path / "checkpoint-8" / "weights"))
+    OwnCheckpoints(tmp_path / "list", 1).reading(str(tmp_path / "checkpoint-8" / "weights"))
     restarted.stepped()
     assert restarted.is_training

@@ -11,37 +11,36 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import itertools
 import os
 import stat
 from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
-from unbroken.cluster.attached.backup import (
-    INDEX,
-    SMALL_BYTES,
-    Backup,
-    Kept,
-    link,
-    make_private,
-    remove,
-    spare_bytes,
-)
-from unbroken.cluster.attached.job_files import MAX_FILES, JobFiles, status_of
-from unbroken.cluster.attached.putting_back import (
-    Change,
-    Comparison,
-    change_of,
-    cleared_folders,
-    has_successor,
-    join,
-    put_back,
-    set_aside,
-)
 from unbroken.core.errors import Refused
 from unbroken.core.os import try_lock
+from unbroken.worker.job_files.classify import parents
+from unbroken.worker.job_files.comparison import Comparison, change_of, has_successor, join
+from unbroken.worker.job_files.decide import Change
+from unbroken.worker.job_files.known_files import MAX_FILES, KnownFiles
+from unbroken.worker.job_files.versions import (
+    INDEX,
+    OTHER_VERSION,
+    SMALL_BYTES,
+    Displaced,
+    Kept,
+    VersionStore,
+    keep_copy,
+    link,
+    make_private,
+    put_back,
+    remove,
+    set_aside,
+    spare_bytes,
+    status_of,
+)
 from unbroken.worker.record.inputs import sampled_digest
-from unbroken.worker.record.outputs import parents
 
 MAX_NAMED = 20
 
@@ -52,6 +51,11 @@ NOT_KEPT = (
 LOST = (
     "the repeated set-up has removed or overwritten {files}, which could not be kept. Make the "
     "script leave an existing file alone, and start the command again to train on"
+)
+DONE_TWICE = (
+    "the repeated set-up has read {files} and written it anew, as the first set-up had done "
+    "already. The file has been put back. Take that work out of the script, or make the script "
+    "skip it once it is done. If it does no harm, set UNBROKEN_IF_CHANGED=continue"
 )
 OVERWRITTEN = (
     "a later training has overwritten {files}, and the code after this finished training would "
@@ -73,7 +77,7 @@ class FileKeeper:
         self._store = store
         self._skipped = skipped
         self._say = say
-        self._backup: Backup | None = None
+        self._backup: VersionStore | None = None
         self._lock = contextlib.ExitStack()
         self._is_repeat = False
         """Whether the backup has all files. Otherwise it has those that `_shown` displaces."""
@@ -82,7 +86,7 @@ class FileKeeper:
         self._to_join: dict[str, str] = {}
         self._restored: set[str] = set()
         self._ends = {
-            os.path.basename(folder): Backup(folder) for folder in self._folders("after-*")
+            os.path.basename(folder): VersionStore(folder) for folder in self._folders("after-*")
         }
 
     # Around repeated code
@@ -91,7 +95,7 @@ class FileKeeper:
     def is_keeping(self) -> bool:
         return self._backup is not None and self._is_repeat
 
-    def keep(self, files: JobFiles, in_use: Collection[str]) -> None:
+    def keep(self, files: KnownFiles, in_use: Collection[str]) -> None:
         """Back up the job's files, apart from those that its waiting processes have `in_use`."""
         self.settle(Comparison(is_repeat=False, open_files=in_use))
         self._settle_abandoned()
@@ -99,7 +103,7 @@ class FileKeeper:
         found = files.find({self._store, *self._skipped})
         for path in in_use:
             found.pop(path, None)
-        backup = self._backup = Backup(self._new_folder())
+        backup = self._backup = VersionStore(self._new_folder())
         self._is_repeat = True
         self._in_use = in_use
         self._hold(backup)
@@ -160,6 +164,8 @@ class FileKeeper:
             self._compare(backup, comparison)
         if comparison.lost:
             raise Refused(LOST.format(files=_some(comparison.lost)))
+        if comparison.done_twice:
+            raise Refused(DONE_TWICE.format(files=_some(comparison.done_twice)))
 
     def before_overwrite(self, path: str, *, in_place: bool) -> None:
         """Save a version that has only a hard link, or none, from a write that Python has seen."""
@@ -172,9 +178,21 @@ class FileKeeper:
         if in_place and any(kept.is_linked for kept in versions):
             detach(path)
 
+    def note_input(self, path: str) -> None:
+        """Call if the repeated set-up has read what the first one made of the user's file."""
+        if self._backup is not None and path in self._backup.files:
+            self._backup.files[path] = replace(self._backup.files[path], is_input=True)
+
+    def before_removal(self, path: str) -> None:
+        """Copy a finished training's large file, which the code after it has read and removes."""
+        for kept in self._versions():
+            is_wanted = kept.path == path and kept.is_at(path) and not kept.is_whole
+            if is_wanted and self._has_room_for(kept) and make_private(os.path.dirname(kept.copy)):
+                keep_copy(kept)
+
     def set_aside(self, path: str) -> bool:
         """Keep and name a file that is about to go. Returns False if that is impossible."""
-        backup = Backup(self._new_folder())
+        backup = VersionStore(self._new_folder())
         kept = backup.describe(path, os.lstat(path), is_stream=True)
         is_kept = not backup.add([kept])
         if is_kept:
@@ -197,7 +215,7 @@ class FileKeeper:
         for backup in self._ends.values():
             backup.remove_empty_folders()
 
-    def _compare(self, backup: Backup, comparison: Comparison) -> None:
+    def _compare(self, backup: VersionStore, comparison: Comparison) -> None:
         for kept in _changed(backup):
             if kept.is_own or not has_successor(kept):
                 comparison.settle(kept)
@@ -215,9 +233,7 @@ class FileKeeper:
 
     def _name(self, set_aside: dict[str, str]) -> None:
         for path, aside in list(set_aside.items())[:MAX_NAMED]:
-            self._say(
-                f"{path} has changed during the restart. The other version is kept as {aside}"
-            )
+            self._say(OTHER_VERSION.format(path=path, aside=aside))
         if len(set_aside) > MAX_NAMED:
             self._say(f"{len(set_aside) - MAX_NAMED} more files are kept in the same folder")
 
@@ -226,7 +242,7 @@ class FileKeeper:
             if join(self._to_join.pop(path), path):
                 self._say(f"put the earlier lines back into {path}")
 
-    def _hold(self, backup: Backup) -> None:
+    def _hold(self, backup: VersionStore) -> None:
         """Tell the launchers of other nodes that this backup is not abandoned."""
         make_private(backup.folder)
         with contextlib.suppress(OSError):
@@ -237,7 +253,10 @@ class FileKeeper:
         """Finish the work of a launcher that was killed."""
         for folder in self._folders("repeat-*"):
             with contextlib.suppress(OSError), open(os.path.join(folder, INDEX), "rb+") as index:
-                if try_lock(index.fileno(), required=False) and (backup := Backup(folder)).files:
+                if (
+                    try_lock(index.fileno(), required=False)
+                    and (backup := VersionStore(folder)).files
+                ):
                     self._compare(backup, Comparison())
 
     def _new_folder(self) -> str:
@@ -251,14 +270,14 @@ class FileKeeper:
     def has_end(self, number: int, step: int) -> bool:
         return _end_name(number, step) in self._ends
 
-    def keep_end(self, number: int, step: int, files: JobFiles, since_s: float) -> None:
+    def keep_end(self, number: int, step: int, files: KnownFiles, since_s: float) -> None:
         """Back up what a training has written, because the code after it may be repeated."""
         self.forget_end(number)
         found = files.find({self._store, *self._skipped}, since_s)
-        for path in files.logs | files.streams:
+        for path in files.streams - files.logs:
             found.pop(path, None)
         name = _end_name(number, step)
-        backup = self._ends[name] = Backup(os.path.join(self._store, name), is_lasting=True)
+        backup = self._ends[name] = VersionStore(os.path.join(self._store, name), is_lasting=True)
         backup.add(_described(backup, found, files))
 
     def forget_end(self, number: int) -> None:
@@ -266,20 +285,17 @@ class FileKeeper:
             self._ends.pop(name).remove()
 
     def release(self) -> None:
-        """Call before a training, so that deleting a finished one's checkpoint frees its space.
-
-        A large file stays only if the job has renamed it, or has read and then removed it.
-        """
+        """Call before a training. A large version stays only if the job has no name for it."""
         for kept in self._versions():
             status = status_of(kept.copy)
             if kept.size <= SMALL_BYTES or status is None:
                 continue
-            is_used = status.st_nlink > 1 or status.st_atime_ns > kept.mtime_ns
-            is_needed = kept.is_own and (is_used or os.path.lexists(kept.path))
-            if kept.is_at(kept.path) or not is_needed or not self._has_room_for(kept):
+            if status.st_nlink > 1 or not kept.is_own or not self._has_room_for(kept):
                 remove(kept.copy)
 
-    def show_end(self, number: int, step: int, *, is_strict: bool) -> dict[str, str]:
+    def show_end(
+        self, number: int, step: int, in_use: Collection[str], *, is_strict: bool
+    ) -> dict[str, str]:
         """Put the job's files as they were when this training ended, until `settle`.
 
         Returns:
@@ -290,19 +306,36 @@ class FileKeeper:
         """
         end = self._ends[_end_name(number, step)]
         changed = [kept for kept in end.files.values() if not kept.is_at(kept.path)]
+        changed = [kept for kept in changed if not (kept.is_stream and kept.path in in_use)]
+        for kept in changed:
+            if not kept.is_whole and (renamed := self._find_renamed(kept)):
+                make_private(os.path.dirname(kept.copy))
+                link(renamed, kept.copy)
         missing = [
             kept.path
             for kept in changed
-            if kept.is_result and not kept.is_whole and os.path.lexists(kept.path)
+            if kept.is_result
+            and not (kept.is_whole or kept.is_stream)
+            and os.path.lexists(kept.path)
         ]
         if missing and is_strict:
             raise Refused(OVERWRITTEN.format(files=_some(missing)))
         usable = [kept for kept in changed if kept.is_whole and change_of(kept) is not Change.NONE]
         return {kept.path: kept.copy for kept in usable if not (kept.is_own and self._show(kept))}
 
+    def _find_renamed(self, kept: Kept) -> str:
+        """Return where a version is now, among the job's files or beside its old name, or ""."""
+        known = () if self._backup is None else self._backup.files.values()
+        beside = glob.iglob(os.path.join(glob.escape(os.path.dirname(kept.path)), "*"))
+        for path in itertools.chain((one.path for one in known if one.inode == kept.inode), beside):
+            status = status_of(path)
+            if status is not None and status.st_ino == kept.inode and kept.is_at(path):
+                return path
+        return ""
+
     def _show(self, version: Kept) -> bool:
         if self._backup is None:
-            self._backup = Backup(self._new_folder())
+            self._backup = VersionStore(self._new_folder())
             self._is_repeat = False
         backup = self._backup
         path = version.path
@@ -338,7 +371,9 @@ def _end_name(number: int, step: int) -> str:
     return f"after-{number}-{step}"
 
 
-def _described(backup: Backup, found: dict[str, os.stat_result], files: JobFiles) -> list[Kept]:
+def _described(
+    backup: VersionStore, found: dict[str, os.stat_result], files: KnownFiles
+) -> list[Kept]:
     return [
         backup.describe(
             path,
@@ -357,17 +392,21 @@ def _sampled(kept: Kept) -> Kept:
     return replace(kept, sample=sampled_digest(kept.path)) if is_needed else kept
 
 
-def _changed(backup: Backup) -> list[Kept]:
-    """Return the files that differ. Those that went with a cleared folder count as the job's."""
+def _changed(backup: VersionStore) -> list[Kept]:
+    """Return the files that differ. One that went with a recorded file beside it is the job's."""
     changed = [kept for kept in backup.files.values() if not kept.is_at(kept.path)]
-    if all(kept.is_own for kept in changed):
-        return changed
-    cleared = cleared_folders(backup.files.values(), changed)
-    for kept in changed:
-        is_cleared = not os.path.lexists(kept.path) and not cleared.isdisjoint(parents(kept.path))
-        if is_cleared and not has_successor(kept):
+    removed = [kept for kept in changed if not os.path.lexists(kept.path)]
+    emptied = {os.path.dirname(kept.path) for kept in removed if kept.is_own}
+    for kept in removed:
+        if not emptied.isdisjoint(parents(kept.path)) and not has_successor(kept):
             backup.files[kept.path] = replace(kept, is_own=True)
     return [backup.files[kept.path] for kept in changed]
+
+
+def put_back_displaced(store: str, say: Callable[[str], None]) -> None:
+    """Call after a job's last process, which may have died in its repeated steps."""
+    for folder in glob.glob(os.path.join(glob.escape(store), "lost-*")):
+        Displaced(folder, say).put_back()
 
 
 def _some(paths: Iterable[str]) -> str:

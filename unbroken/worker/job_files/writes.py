@@ -13,21 +13,27 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import IO, Any, NamedTuple
 
+from unbroken.core.errors import Refused
 from unbroken.worker.attached_link import Continuing, Overwriting
-from unbroken.worker.record.callers import calling_module, job_caller
+from unbroken.worker.exits import uncatchable
+from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.decide import Action, Operation, PathFacts, before_change
+from unbroken.worker.job_files.process import JobFiles
+from unbroken.worker.job_files.side_effects import PostponedWrite, guarded_standby
+from unbroken.worker.job_files.versions import lend_name, return_name
+from unbroken.worker.job_files.view import View
+from unbroken.worker.record.callers import calling_module, is_loading_data, job_caller
 from unbroken.worker.record.entries import is_training
 from unbroken.worker.record.inputs import MAX_FILE_BYTES
-from unbroken.worker.record.launch_record import LaunchRecord
-from unbroken.worker.record.outputs import looks_like_checkpoint
-from unbroken.worker.record.side_effects import PostponedWrite, guarded_standby
-from unbroken.worker.record.view import View
 
-KEPT_SUFFIX = ".unbroken-kept"
-"""Of a result while the set-up's own version has its name, as when a script saves its initial model
-as the best one.
-"""
+ONE_OFF = (
+    "the repeated set-up is about to move or remove {path}, which the first set-up has left alone. "
+    "Take that work out of the script, or make the script skip it once it is done, and start the "
+    "command again. To let it happen, set UNBROKEN_IF_CHANGED=continue"
+)
 
 MAX_POSTPONED = 256
 """A standby waits before it opens more logs than this. Each holds a descriptor."""
@@ -67,13 +73,14 @@ class Target(NamedTuple):
 class Writes:
     """The writes of one process."""
 
-    def __init__(self, record: LaunchRecord, view: View) -> None:
-        self._record = record
+    def __init__(self, files: JobFiles, view: View) -> None:
+        self._files = files
+        self._record = files.record
         self._view = view
         self._kept: set[str] = set()
         self._announced: set[tuple[str, int]] = set()
-        record.put_results_back = self._put_results_back
-        record.after_replay.callback(self._put_results_back)
+        files.put_results_back = self._put_results_back
+        files.after_replay.callback(self._put_results_back)
 
     def open(self, open_file: Callable[..., Any], file: Any, mode: str) -> Any:
         """Open a file for writing. `open_file` has the job's arguments."""
@@ -84,37 +91,120 @@ class Writes:
         )
         if target is None:
             return open_file()
-        record = self._record
+        record, files = self._record, self._files
         if target.continues and "w" in mode and not _can_write_in_place(target.path):
             opened = open_file(opener=lambda *_: _open(os.devnull, os.O_WRONLY))
-            record.call(record.logs.write_anew, target.path, opened, now=not record.is_replaying)
+            record.call(files.logs.write_anew, target.path, opened, now=not files.is_replaying)
             return opened
-        is_rewrite = "w" in mode and not target.continues and is_training(record.phase)
-        copy = record.call(record.rewrites.begin, target.path) if is_rewrite else None
-        opened = open_file(opener=lambda _, flags: target.open(flags))
-        if copy is not None:
-            record.call(record.rewrites.drop_on_close, copy, opened)
+        is_listed = (
+            "a" not in mode and not target.continues and record.call(self._begin, target.path)
+        )
+        try:
+            opened = open_file(opener=lambda _, flags: target.open(flags))
+        except OSError:
+            record.call(files.unfinished.end, target.path)
+            raise
+        if is_listed:
+            files.unfinished.end_on_close(target.path, opened)
         self._follow(target, opened, mode)
         return opened
 
+    def before_native(self, file: Any) -> Callable[[], object]:
+        """Call before a library saves a file outside Python, and the result after that."""
+        record, files = self._record, self._files
+        target = self.prepare(file, replaces=True)
+        if target is None or is_training(record.phase) or not record.call(self._begin, target.path):
+            return bool
+        return partial(record.call, files.unfinished.end, target.path)
+
+    def _begin(self, path: str) -> bool:
+        """List a write as unfinished, if a restart would need the previous state of its file."""
+        record, files = self._record, self._files
+        if record.storage.is_paused or path in self._kept or files.has_stepped_without_run:
+            return False
+        if is_training(record.phase):  # a new file is undone with its step
+            return os.path.exists(path) and files.unfinished.begin(path)
+        may_be_cache = files.is_surely_in_set_up and not files.is_replaying
+        new = list(filter(files.outputs.is_new_folder, parents(path))) if may_be_cache else []
+        is_new_log = is_of_kind(path, Kind.DESCRIPTION) and not (new or os.path.exists(path))
+        if is_new_log or is_of_kind(path, Kind.TRACKER):
+            return False
+        return files.unfinished.begin(path, new[-1] if new else "")
+
+    def _before_step_change(self, path: str, new_name: str = "") -> None:
+        """A dataset's cache is in no snapshot, and a thread's write may belong to an older step."""
+        record, files = self._record, self._files
+        is_step = is_training(record.phase) and not files.is_replaying
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_step and is_main and record.has_outputs and not is_loading_data():
+            files.undo.before_change(path, *record.moment, new_name=new_name)
+
+    def decide_removal(
+        self, file: Any, dir_fd: int | None = None, *, is_rename: bool = False
+    ) -> Action:
+        """Call before a path is removed or renamed. KEEP asks for `before_removal`."""
+        path = "" if self._record.is_inside else self._view.path_of(file, dir_fd)
+        if not path or os.getpid() != self._record.pid or job_caller() is None:
+            return Action.PASS
+        action = self._record.call(self._decide_removal, path, is_rename=is_rename)
+        if action is Action.STOP:
+            with uncatchable():
+                raise Refused(ONE_OFF.format(path=path))
+        return action or Action.PASS
+
+    def _decide_removal(self, path: str, *, is_rename: bool) -> Action:
+        record, files = self._record, self._files
+        exists = os.path.lexists(path)
+        is_visible = exists and not files.outputs.is_hidden(path, record.phase)
+        is_checked = files.is_replaying and not (record.phase or record.is_changed)
+        facts = PathFacts(
+            exists,
+            is_result=(is_visible or not is_rename) and self._view.holds_result(path),
+            was_removed=not exists and files.repeats.was_removed(path, record.moment),
+            is_spared_data=is_checked and files.repeats.is_spared_data(path),
+        )
+        action = before_change(files.start, Operation.REMOVE, facts)
+        if action is Action.HIDE:
+            self._view.hide_instead(path)
+        elif action is Action.SKIP:
+            files.repeats.removed(path, record.moment)
+        return action
+
+    def before_removal(self, file: Any, new_name: Any = "") -> None:
+        record, files = self._record, self._files
+        path = self._view.path_of(file)
+        self._before_step_change(path, new_name and self._view.path_of(new_name))
+        files.repeats.removed(path, record.moment)
+        # The set-up could not make its files again from what it removes, or it publishes a folder.
+        if not new_name or os.path.isdir(path) or not files.outputs.is_own(path):
+            files.unfinished.end_folders(files.unfinished.in_new_folders)
+        is_used = record.phase and record.is_set_up() and os.path.basename(path) in files.undo.reads
+        if is_used and not new_name:  # the code after a training will read it again in a restart
+            record.process.ask(Overwriting(os.path.realpath(path), False, is_removal=True))
+
+    def before_new_folder(self, file: Any) -> None:
+        path = self._job_path(file)
+        if path and not os.path.lexists(path) and job_caller() is not None:
+            self._before_step_change(path)
+
     def _follow(self, target: Target, opened: Any, mode: str) -> None:
-        record = self._record
+        record, files = self._record, self._files
         if target.continues:
             opened.seek(0, os.SEEK_END)
         # A step must not wait for a thread that writes a checkpoint.
         if not target.may_be_log and threading.current_thread() is threading.main_thread():
-            record.logs.unfollowed.add(opened)
+            files.logs.unfollowed.add(opened)
         if target.may_be_log:
             appends = target.continues or "a" in mode
             step = record.completed()
             record.call(
-                record.logs.opened,
+                files.logs.opened,
                 target.path,
                 opened,
                 record.phase,
                 step,
                 appends=appends,
-                is_replaying=record.is_replaying,
+                is_replaying=files.is_replaying,
             )
 
     def _can_postpone(self, file: Any, mode: str) -> bool:
@@ -122,7 +212,7 @@ class Writes:
 
         Other writes may be large, or be read back by native code.
         """
-        effects = self._record.effects
+        effects = self._files.effects
         if (
             guarded_standby() is None
             or mode not in ("a", "at", "ab", "w", "wt")
@@ -137,9 +227,7 @@ class Writes:
         if not os.path.isfile(path):
             return False
         return (
-            "a" in mode
-            or self._record.logs.was_log(path)
-            or os.path.getsize(path) <= MAX_FILE_BYTES
+            "a" in mode or self._files.logs.was_log(path) or os.path.getsize(path) <= MAX_FILE_BYTES
         )
 
     def _postpone(self, open_file: Callable[..., Any], path: str, mode: str) -> Any:
@@ -147,9 +235,9 @@ class Writes:
 
         After its promotion, that is added to the real file, which takes over the descriptor.
         """
-        record = self._record
+        record, files = self._record, self._files
         caller = calling_module()
-        record.outputs.hidden.discard(path)
+        files.outputs.hidden.discard(path)
         start = (record.call(os.path.getsize, path) or 0) if "a" in mode else 0
         held = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         held.truncate(start)  # a script writes its header only into an empty file
@@ -159,7 +247,7 @@ class Writes:
         def is_complete() -> bool:
             file = reference()
             is_closed = file is None or file.closed
-            return is_closed and "w" in mode and not record.logs.was_log(path)
+            return is_closed and "w" in mode and not files.logs.was_log(path)
 
         def is_unchanged() -> bool:
             return is_complete() and bool(record.call(_has_content_of, path, held))
@@ -191,11 +279,11 @@ class Writes:
                 shutil.copyfileobj(held, getattr(file, "buffer", file))
                 file.flush()
 
-        record.effects.postponed.append(PostponedWrite(path, write, is_complete, is_unchanged))
-        record.effects.recreated.append(path)
+        files.effects.postponed.append(PostponedWrite(path, write, is_complete, is_unchanged))
+        files.effects.recreated.append(path)
         if (standby := guarded_standby()) is not None:
-            standby.after_set_up.callback(record.effects.catch_up)
-        record.effects.catch_up()  # the promotion may have come meanwhile
+            standby.after_set_up.callback(files.effects.catch_up)
+        files.effects.catch_up()  # the promotion may have come meanwhile
         return opened
 
     def prepare(
@@ -239,50 +327,63 @@ class Writes:
         is_exclusive: bool = False,
         in_place: bool = True,
     ) -> Target | None:
-        record = self._record
+        record, files = self._record, self._files
         path = self._job_path(file)
         if not path:
             return None
         path = self._first_name(path)
+        is_continued = caller.endswith(_OWN_CONTINUATION) or is_of_kind(path, Kind.TRACKER)
         is_text = is_text and not caller.endswith(_OWN_CONTINUATION)
-        if record.is_replaying and is_text and record.logs.is_known(path):
+        if files.is_replaying and is_text and files.logs.is_known(path):
             record.process.ask(Continuing(os.path.realpath(path)))
         exists = os.path.lexists(path)
         if exists and not (os.path.isfile(path) or os.path.islink(path)):
             return None
-        was_hidden = exists and record.outputs.is_hidden(path, record.phase)
+        was_hidden = exists and files.outputs.is_hidden(path, record.phase)
         if exists and is_exclusive and not was_hidden:
-            was_hidden = record.repeats.was_created(path, record.moment)
+            was_hidden = files.repeats.was_created(path, record.moment)
         continues = (
-            exists and is_text and record.logs.continues(path, is_replaying=record.is_replaying)
+            exists and is_text and files.logs.continues(path, is_replaying=files.is_replaying)
         )
+        if in_place and not (continues or is_continued) and (replaces or not exists):
+            was_stand_in = path in files.undo.unavailable and os.path.islink(path)
+            self._before_step_change(path)
+            if was_stand_in and replaces:
+                os.unlink(path)
         if replaces and not continues:
             self._before_replacing(path, in_place=in_place)
-        if replaces or not exists or record.outputs.is_own(path):
+        if replaces or not exists or files.outputs.is_own(path):
             self._written(path, existed=exists, was_hidden=was_hidden)
         name = path if path in self._view.aliases.values() else file
         return Target(path, name, was_hidden, continues, may_be_log=is_text)
 
     def _before_replacing(self, path: str, *, in_place: bool) -> None:
-        record = self._record
-        if record.versions:
-            record.versions.pop(os.path.realpath(path), None)
-        if record.is_replaying:
+        record, files = self._record, self._files
+        was_shown_first = bool(files.versions and files.versions.pop(os.path.realpath(path), ""))
+        if files.is_replaying:
             self._view.replaced.add(path)
-            record.unseen.discard(path)
-        if self._is_result(path):
+            files.unseen.discard(path)
+        facts = PathFacts(os.path.isfile(path), is_result=self._is_result(path))
+        action = before_change(files.start, Operation.OVERWRITE, facts)
+        if action is Action.LEND_NAME:
             self._kept.add(path)
-            _keep_aside(path)
-            atexit.register(record.call, record.abandon_replay)
-        elif (path, record.phase) not in self._announced and os.path.isfile(path):
+            lend_name(path)
+            atexit.register(record.call, files.abandon_replay)
+        elif action is Action.KEEP and (path, record.phase) not in self._announced:
             self._announced.add((path, record.phase))
-            is_input = record.inputs.was_read(path) and not record.outputs.is_own(path)
+            is_input = record.inputs.was_read(path) and not files.outputs.is_own(path)
+            is_input = is_input and bool(record.phase or files.is_surely_in_set_up)
+            if is_input:
+                files.unfinished.end_folders(files.unfinished.in_new_folders)
+            was_read = os.path.basename(path) in files.undo.reads and not was_shown_first
+            is_users = not (files.outputs.is_created(path) or is_of_kind(path, Kind.DESCRIPTION))
             overwriting = Overwriting(
                 os.path.realpath(path),
                 in_place,
                 input_of=record.process.private.name if is_input else "",
+                is_converted=was_read and is_users and files.is_replaying and not record.phase,
                 # The restored state takes the place of the script's own checkpoint.
-                is_unseen=path in record.unseen and not looks_like_checkpoint(path),
+                is_unseen=path in files.unseen and not is_of_kind(path, Kind.CHECKPOINT),
             )
             record.process.ask(overwriting)
 
@@ -290,7 +391,7 @@ class Writes:
         """Return True if the job creates a folder that only an earlier start has made: in its
         set-up, or in a repeated step.
         """
-        record = self._record
+        record, files = self._record, self._files
         named = self._job_path(file)
         if not named or job_caller() is None:
             return False
@@ -299,14 +400,13 @@ class Writes:
             return False
         is_repeated = (
             record.phase
-            and record.outputs.is_new_to_process(path)
-            and record.outputs.earlier[path].phase == record.phase
+            and files.outputs.is_new_to_process(path)
+            and files.outputs.earlier[path].phase == record.phase
         )
         is_left_over = (is_repeated and bool(os.listdir(path))) or bool(
-            (record.phase or record.is_replaying)
-            and record.repeats.was_created(path, record.moment)
+            (record.phase or files.is_replaying) and files.repeats.was_created(path, record.moment)
         )
-        if not (record.outputs.is_hidden(path, record.phase) or is_left_over):
+        if not (files.outputs.is_hidden(path, record.phase) or is_left_over):
             return False
         if path != named:  # native code and other processes use the new name too
             with contextlib.suppress(FileExistsError):
@@ -326,7 +426,7 @@ class Writes:
         """Follow a name with a time in it that `Timestamps` could not repeat, such as
         `int(time.time())` or a shell's `date`.
         """
-        outputs = self._record.outputs
+        outputs = self._files.outputs
         if (
             outputs.hidden
             and not os.path.lexists(path)
@@ -339,31 +439,29 @@ class Writes:
     def _written(
         self, path: str, *, existed: bool, was_hidden: bool, is_folder: bool = False
     ) -> None:
-        record = self._record
+        record, files = self._record, self._files
         record.timestamps.created(path)
-        record.outputs.written(path, *record.moment, existed=existed, is_folder=is_folder)
+        files.outputs.written(path, *record.moment, existed=existed, is_folder=is_folder)
         if was_hidden and record.process.is_standby:
-            record.effects.recreated.append(path)
-        was_lost = record.repeats.created(path, record.completed())
-        if (was_hidden or was_lost) and record.process.has_other_nodes:
+            files.effects.recreated.append(path)
+        if was_hidden and record.process.has_other_nodes:
             record.storage.share()
 
     def _is_result(self, path: str) -> bool:
-        record = self._record
+        record, files = self._record, self._files
         set_up_phase = record.phase - record.phase % 2
-        return record.is_replaying and record.outputs.is_from_later(path, set_up_phase)
+        return files.is_replaying and files.outputs.is_from_later(path, set_up_phase)
 
     def _put_results_back(self) -> None:
         """A set-up that was killed may have left some too."""
-        outputs = self._record.outputs
+        outputs = self._files.outputs
         of_set_up = {
             path
             for path, output in outputs.earlier.items()
             if not output.phase and outputs.is_from_later(path, 0)
         }
         for path in self._kept | of_set_up:
-            with contextlib.suppress(OSError):  # there is none, or another rank was first
-                os.replace(_kept_name(path), path)
+            return_name(path)
         self._view.replaced.clear()
 
 
@@ -378,28 +476,6 @@ def _can_write_in_place(path: str) -> bool:
     except OSError:
         return False
     return True
-
-
-def _kept_name(path: str) -> str:
-    folder, name = os.path.split(path)
-    return os.path.join(folder, f".{name}{KEPT_SUFFIX}")
-
-
-def _keep_aside(path: str) -> None:
-    """A kept file that exists already is the result: another rank has moved it, or a set-up that
-    was killed.
-    """
-    kept = _kept_name(path)
-    with contextlib.suppress(FileExistsError, FileNotFoundError):
-        try:
-            os.link(path, kept, follow_symlinks=False)
-        except (FileExistsError, FileNotFoundError):
-            pass
-        except OSError:  # the file system has no hard links
-            if not os.path.lexists(kept):
-                os.rename(path, kept)
-        if os.path.samefile(path, kept):
-            os.unlink(path)
 
 
 def _has_content_of(path: str, held: IO[bytes]) -> bool:

@@ -8,10 +8,9 @@ import time
 
 import pytest
 
-from unbroken.cluster.attached.job_files import JobFiles
-from unbroken.cluster.attached.keeper import FileKeeper
-from unbroken.cluster.attached.putting_back import Comparison
-from unbroken.cluster.attached.runs import RunNote
+from unbroken.worker.job_files.comparison import Comparison
+from unbroken.worker.job_files.keeper import FileKeeper
+from unbroken.worker.job_files.known_files import KnownFiles
 from unbroken.worker.record.entries import Output
 
 pytestmark = pytest.mark.long
@@ -23,9 +22,9 @@ def test_I27_the_next_launch_finishes_the_work_of_a_killed_one(tmp_path):
     expected = {out / str(number): b"%d," % number * 1000 for number in range(20)}
     for path, data in expected.items():
         path.write_bytes(data)
-    files = JobFiles()
+    files = KnownFiles()
     # Half of them are linked, and half are copied.
-    files.add(RunNote(), [Output(str(path), 1 + int(path.name) % 2) for path in expected])
+    files.add([Output(str(path), 1 + int(path.name) % 2) for path in expected])
 
     def restart():
         keeper = FileKeeper(str(tmp_path / "kept"), set(), lambda text: None)

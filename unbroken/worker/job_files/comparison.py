@@ -1,76 +1,33 @@
-"""Compare the job's files with a backup, after code has been repeated.
-
-All of that code had run before the backup was made, so the plain command would have the backup's
-files. `decide` says where that is clear enough to act on. In all other cases both versions stay.
-"""
+"""Compare the job's files with their kept versions after a repeated set-up, and act on that."""
 
 from __future__ import annotations
 
 import contextlib
-import enum
 import gzip
-import itertools
 import os
 import shutil
 import zlib
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from unbroken.cluster.attached.backup import SMALL_BYTES, Kept, copy, link, make_private, remove
-from unbroken.cluster.attached.job_files import status_of
+from unbroken.worker.job_files.classify import numbered, parents
+from unbroken.worker.job_files.decide import Action, Change, after_set_up
+from unbroken.worker.job_files.versions import (
+    BLOCK_BYTES,
+    SMALL_BYTES,
+    Kept,
+    put_back,
+    remove,
+    set_aside,
+    starts_with,
+    status_of,
+)
 from unbroken.worker.record.inputs import sampled_digest
-from unbroken.worker.record.outputs import numbered, parents
-
-_BLOCK_BYTES = 1 << 20
-
-
-class Change(enum.Enum):
-    NONE = enum.auto()
-    """All old bytes are there. More may follow them."""
-    REMOVED = enum.auto()
-    EMPTIED = enum.auto()
-    """The file has no byte of its own: it is a prefix of the old one, or has only its lines."""
-    UPDATED = enum.auto()
-    """A binary file that the job keeps open has changed. Other jobs may share such a database."""
-    REWRITTEN = enum.auto()
-
-
-class Action(enum.Enum):
-    LEAVE = enum.auto()
-    PUT_BACK = enum.auto()
-    JOIN = enum.auto()
-    """Put the old bytes in front of the new ones."""
-    SET_ASIDE = enum.auto()
-    """Leave the file, keep the old version and say where."""
-
-
-def decide(
-    kept: Kept, change: Change, *, is_open: bool, is_repeat: bool, is_same_code: bool
-) -> Action:
-    """Choose what happens to one file.
-
-    Args:
-        is_open: A process of the job is writing the new file.
-        is_repeat: No code has run for the first time since the backup.
-        is_same_code: The command has not been edited, so its new results are not wanted.
-    """
-    if change is Change.NONE:
-        return Action.LEAVE
-    if not kept.is_own:
-        return Action.SET_ASIDE
-    if change is Change.REMOVED:
-        return Action.PUT_BACK if is_repeat else Action.SET_ASIDE
-    if is_open:
-        return Action.JOIN if kept.is_stream else Action.SET_ASIDE
-    if change is Change.UPDATED:
-        return Action.SET_ASIDE
-    is_wanted = change is Change.EMPTIED or (kept.is_result and is_same_code)
-    return Action.PUT_BACK if is_repeat and is_wanted else Action.SET_ASIDE
 
 
 @dataclass
 class Comparison:
-    """Carries out `decide`, and collects what the user must be told.
+    """Carries out `after_set_up`, and collects what the user must be told.
 
     Attributes:
         is_job_running: Other nodes have trained meanwhile, so most changes are theirs.
@@ -79,6 +36,7 @@ class Comparison:
         set_aside: For each of the job's paths, where its other version is.
         to_join: The files among those that get their old bytes once their writer has exited.
         lost: The job's files that were destroyed and could not be kept.
+        done_twice: The user's files that the set-up has converted in place a second time.
     """
 
     is_repeat: bool = True
@@ -91,6 +49,7 @@ class Comparison:
     set_aside: dict[str, str] = field(default_factory=dict)
     to_join: dict[str, str] = field(default_factory=dict)
     lost: list[str] = field(default_factory=list)
+    done_twice: list[str] = field(default_factory=list)
 
     def settle(self, kept: Kept) -> None:
         """Raises OSError if the old version is still needed in the backup."""
@@ -109,18 +68,20 @@ class Comparison:
                 self.lost.append(kept.path)
             return
         change = change_of(kept)
-        action = decide(
+        action = after_set_up(
             kept,
             change,
             is_open=kept.path in self.open_files,
             is_repeat=self.is_repeat,
             is_same_code=self.is_same_code,
         )
-        if action is Action.LEAVE:
+        if action is Action.PASS:
             _restore_time(kept)
             return
         with contextlib.suppress(OSError):
-            if action is Action.PUT_BACK:
+            if action is Action.STOP:
+                self.done_twice.append(kept.path)
+            if action in (Action.PUT_BACK, Action.STOP):
                 self._put_back(kept, change)
                 return
         aside = set_aside(kept, kept.copy)
@@ -148,40 +109,13 @@ def change_of(kept: Kept) -> Change:
         return Change.NONE if os.readlink(kept.path) == os.readlink(kept.copy) else Change.REWRITTEN
     if not (os.path.isfile(kept.path) and os.path.isfile(kept.copy)):
         return Change.REWRITTEN
-    if _starts_with(kept.path, kept.copy):
+    if starts_with(kept.path, kept.copy):
         return Change.NONE
-    if _starts_with(kept.copy, kept.path) or (kept.is_stream and _has_no_new_line(kept)):
+    if starts_with(kept.copy, kept.path) or (kept.is_stream and _has_no_new_line(kept)):
         return Change.EMPTIED
     if kept.is_stream and not _can_be_continued(kept.copy):
         return Change.UPDATED
     return Change.REWRITTEN
-
-
-def put_back(kept: Kept) -> None:
-    """Give the old version its name again. The backup still has it, in case the repeat fails."""
-    folder, name = os.path.split(kept.path)
-    os.makedirs(folder, exist_ok=True)
-    partial = os.path.join(folder, f".{name[:200]}.unbroken-kept-partial")
-    remove(partial)
-    ways = (copy, link) if kept.size <= SMALL_BYTES or kept.is_stream else (link, copy)
-    is_made = any(way(kept.copy, partial) for way in ways)
-    os.replace(partial if is_made else kept.copy, kept.path)
-
-
-def set_aside(kept: Kept, source: str) -> str:
-    """Move a version to where it stays until a person deletes it, and return that path."""
-    folder = os.path.join(os.path.dirname(os.path.dirname(kept.copy)), f"files-{os.geteuid()}")
-    make_private(folder)
-    name = "-".join(kept.path.split(os.sep)[-2:])[-200:]
-    for number in itertools.count(1):
-        target = os.path.join(folder, f"{number}-{name}")
-        if not os.path.lexists(target):
-            shutil.move(source, target)
-            break
-        with contextlib.suppress(OSError):  # each restart may write the same file
-            if _starts_with(source, target) and _starts_with(target, source):
-                break
-    return target
 
 
 def join(old: str, path: str) -> bool:
@@ -190,7 +124,7 @@ def join(old: str, path: str) -> bool:
     The file keeps its inode, because it may be open. Until the end, `old` has all bytes.
     """
     with contextlib.suppress(OSError):
-        if not (_is_text(old) and _starts_with(old, path)):
+        if not (_is_text(old) and starts_with(old, path)):
             with open(old, "ab+") as joined, open(path, "rb") as new:
                 joined.seek(-1, os.SEEK_END)
                 if joined.read(1) != b"\n" and _is_text(old):
@@ -201,19 +135,6 @@ def join(old: str, path: str) -> bool:
         remove(old)
         return True
     return False
-
-
-def cleared_folders(files: Collection[Kept], changed: Collection[Kept]) -> set[str]:
-    """Return the folders that repeated code seems to have emptied.
-
-    It has then also removed their files that the record does not know.
-    """
-    untouched = {os.path.dirname(kept.path) for kept in set(files).difference(changed)}
-    untouched |= {parent for folder in untouched for parent in parents(folder)}
-    removed = [kept for kept in changed if not os.path.lexists(kept.path)]
-    above = {parent for kept in removed for parent in parents(kept.path)}
-    beside_own = {os.path.dirname(kept.path) for kept in removed if kept.is_own}
-    return beside_own | set(filter(os.path.isdir, above - untouched))
 
 
 def has_successor(kept: Kept) -> bool:
@@ -234,14 +155,6 @@ def _restore_time(kept: Kept) -> None:
             os.utime(kept.path, ns=(status.st_atime_ns, kept.mtime_ns), follow_symlinks=False)
 
 
-def _starts_with(path: str, prefix: str) -> bool:
-    with open(path, "rb") as file, open(prefix, "rb") as start:
-        while block := start.read(_BLOCK_BYTES):
-            if file.read(len(block)) != block:
-                return False
-    return True
-
-
 def _has_no_new_line(kept: Kept) -> bool:
     if os.path.getsize(kept.path) > SMALL_BYTES or not _is_text(kept.copy):
         return False
@@ -251,7 +164,7 @@ def _has_no_new_line(kept: Kept) -> bool:
 
 def _is_text(path: str) -> bool:
     with open(path, "rb") as file:
-        return b"\0" not in file.read(_BLOCK_BYTES)
+        return b"\0" not in file.read(BLOCK_BYTES)
 
 
 def _finish_gzip(path: str) -> None:
@@ -260,7 +173,7 @@ def _finish_gzip(path: str) -> None:
     try:
         with gzip.open(path) as torn, gzip.open(partial, "wb", compresslevel=1) as whole:
             shutil.copymode(path, partial)
-            while block := torn.read1(_BLOCK_BYTES):
+            while block := torn.read1(BLOCK_BYTES):
                 whole.write(block)
     except EOFError:
         os.replace(partial, path)
@@ -272,7 +185,7 @@ def _finish_gzip(path: str) -> None:
 def _can_be_continued(path: str) -> bool:
     """Return True if a reader also understands two such files in a row."""
     with contextlib.suppress(OSError, EOFError, zlib.error), gzip.open(path) as file:
-        is_text = b"\0" not in file.read(_BLOCK_BYTES)
+        is_text = b"\0" not in file.read(BLOCK_BYTES)
         file.seek(0, os.SEEK_END)  # fails if a kill has torn it
         return is_text
     return _is_text(path)

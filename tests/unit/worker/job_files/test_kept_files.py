@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from unbroken.cluster.attached import backup, keeper, putting_back
 from unbroken.core.errors import Refused
 from unbroken.core.ports import SystemClock
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.worker.attached_link import HandedOver
-from unbroken.worker.record.rewrites import Rewrites
+from unbroken.worker.job_files import comparison, keeper, versions
+from unbroken.worker.job_files.unfinished import UnfinishedWrites
 
 
 def files(folder="."):
@@ -43,9 +43,9 @@ def named(job):
 @pytest.fixture
 def large(monkeypatch):
     """All files count as checkpoints that are too large to copy."""
-    for module in (backup, keeper, putting_back):
+    for module in (versions, keeper, comparison):
         monkeypatch.setattr(module, "SMALL_BYTES", 0)
-    monkeypatch.setattr(backup, "_reflink", lambda *_: False)
+    monkeypatch.setattr(versions, "_reflink", lambda *_: False)
 
 
 @pytest.fixture(params=["small", "large"])
@@ -148,7 +148,7 @@ def fail_with(number):
 def test_a_full_disk_does_not_prevent_the_restart(job, monkeypatch):
     clears_and_trains(job, 0, 3)
     monkeypatch.setattr(shutil, "copyfile", fail_with(errno.ENOSPC))
-    monkeypatch.setattr(backup, "encoded", fail_with(errno.ENOSPC))
+    monkeypatch.setattr(versions, "encoded", fail_with(errno.ENOSPC))
     clears_and_trains(job, 2, 4)
     assert files() == after_steps(4)
 
@@ -300,7 +300,6 @@ def test_a_repeated_step_succeeds_at_what_its_first_attempt_did(job, act, monkey
     for first, last in ((0, 4), (2, 5)):
         with job.start():
             job.train(first)
-            assert all(map(os.path.exists, natively(job, os.listdir)))
             for step in job.steps(last):
                 act(step)
                 with pytest.raises(FileNotFoundError):
@@ -400,7 +399,7 @@ def test_every_cut_row_is_kept_for_its_owner_alone(job):
 
 
 def test_a_log_that_can_only_be_written_from_its_start_has_each_step_once(job, monkeypatch):
-    monkeypatch.setattr("unbroken.worker.record.writes._can_write_in_place", lambda _: False)
+    monkeypatch.setattr("unbroken.worker.job_files.writes._can_write_in_place", lambda _: False)
     for first, last in ((0, 3), (2, 5), (4, 6)):
         with job.start(), open("rows", "w") as file:
             print("header", file=file)
@@ -417,8 +416,8 @@ def test_older_results_that_the_first_set_up_has_moved_away_are_kept(job):
         os.utime(path, (1, 1))
     for first in (0, 1):
         with job.start():
-            natively(job, shutil.rmtree, "old", True)
-            natively(job, os.rename, "out", "old")
+            natively(job, shutil.rmtree, "out.old", True)
+            natively(job, os.rename, "out", "out.old")
             os.mkdir("out")
             job.train(first)
             for _ in job.steps(1):
@@ -493,8 +492,7 @@ def test_a_file_that_a_kill_has_torn_gets_its_last_version_back(job, mode, endin
     with job.start():
         job.train(1)
     assert files() == {"answers": left}
-    if ending == "kill":
-        assert (job.run / ".launch/cut-0.log").read_text().endswith("answers <==\nn")
+    assert (b"n" in files(job.run / ".launch/kept").values()) == (ending == "kill")
     file.close()
 
 
@@ -503,9 +501,9 @@ def test_I28_a_start_leaves_the_rewrite_of_a_live_process_alone(tmp_path, monkey
     answers.write_text("old")
     with monkeypatch.context() as other_process:
         other_process.setattr(os, "getpid", os.getppid)
-        assert Rewrites(tmp_path / "copies", None).begin(str(answers))
+        assert UnfinishedWrites(str(tmp_path / "copies"), "", lambda _: None).begin(str(answers))
     answers.write_text("")
-    Rewrites(tmp_path / "copies", None).undo()
+    UnfinishedWrites(str(tmp_path / "copies"), "", None).undo("")
     assert answers.read_text() == ""
 
 
@@ -552,8 +550,7 @@ def test_I28_a_healthy_job_leaves_nothing_on_another_file_system(job, any_size, 
         assert sorted(os.listdir()) == ["best", "model-0", "model-1"]
 
 
-def test_on_a_tight_disk_a_job_can_free_space_just_after_its_training(job, large, monkeypatch):
-    monkeypatch.setattr(backup, "spare_bytes", lambda _: 0)
+def test_a_job_can_free_space_just_after_its_training(job, large):
     with job.start():
         job.train()
         Path("shard").write_text("weights")
@@ -596,3 +593,15 @@ def test_a_loss_is_named_although_the_set_up_fails(job, large, monkeypatch):
     job.said.clear()
     job.launchers.popitem()[1].close(is_finished=False)
     assert "out/model-1" in "".join(job.said)
+
+
+def test_the_open_lease_of_another_run_is_not_the_jobs(job):
+    os.mkdir("run-2")
+    Path("run-2/run.json").touch()
+    with open("run-2/writer.json", "w") as lease, job.start():
+        job.train()
+        lease.write("first")
+    with job.start():
+        natively(job, Path("run-2/writer.json").write_text, "second")
+        job.train()
+    assert Path("run-2/writer.json").read_text() == "second" and not job.said

@@ -12,23 +12,28 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from unbroken.core.errors import UnbrokenError
+from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.worker.attached_link import Clearing, Continuing
+from unbroken.worker.exits import uncatchable
+from unbroken.worker.job_files.classify import Kind, is_of_kind, is_recordable
+from unbroken.worker.job_files.process import JobFiles
+from unbroken.worker.job_files.side_effects import exists
+from unbroken.worker.job_files.undo import status_from
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Output
 from unbroken.worker.record.hook import Hook
-from unbroken.worker.record.launch_record import LaunchRecord
-from unbroken.worker.record.outputs import looks_like_checkpoint
-from unbroken.worker.record.side_effects import exists
 
 HIDDEN = (
     "{path} is hidden from the set-up, because the run continues from its own newest step. To go "
     "back to an older one, set UNBROKEN_START_FROM"
 )
-
-_NOT_FILES = ("/proc/", "/sys/", "/dev/fd/", "/dev/std", "/dev/null", "/dev/tty", "/dev/pts/")
+UNAVAILABLE = (
+    "a repeated step reads {path}, which the lost steps have overwritten or removed. Its old "
+    "content was too large to keep, or is on another node. To let the step find the file as it is "
+    "now, start the command again with UNBROKEN_IF_CHANGED=continue"
+)
 
 
 def absent(path: Any) -> FileNotFoundError:
@@ -54,23 +59,24 @@ class View(ExitStack):
         replaced: The files whose whole content is from this start's repeated code.
     """
 
-    def __init__(self, record: LaunchRecord) -> None:
+    def __init__(self, files: JobFiles) -> None:
         super().__init__()
-        self._record = record
+        self._files = files
+        self._record = files.record
         self._is_hooked = False
         self._has_announced = False
         self.aliases: dict[str, str] = {}
         self.replaced: set[str] = set()
-        record.on_phase = self._update_hooks
+        files.on_phase = self._update_hooks
         self._update_hooks()
 
     def _update_hooks(self) -> None:
-        record = self._record
+        record, files = self._record, self._files
         replays_inputs = record.inputs.is_restart and not record.phase
         is_needed = (
-            bool(record.outputs.hidden or self.aliases or record.versions)
-            or record.is_replaying
-            or bool(record.repeats.lost_saves or record.repeats.left_over)
+            bool(files.outputs.hidden or self.aliases or files.versions)
+            or files.is_replaying
+            or bool(files.undo.unavailable)
             or replays_inputs
             or record.process.is_standby
         )
@@ -95,7 +101,7 @@ class View(ExitStack):
             path = os.path.abspath(os.path.join(folder, os.fsdecode(file)))
         except (OSError, TypeError):
             return ""
-        if path.startswith(_NOT_FILES) or not path.isprintable():
+        if not is_recordable(path):
             return ""
         for alias, first in self.aliases.items():
             if path == alias or path.startswith(alias + os.sep):
@@ -107,59 +113,47 @@ class View(ExitStack):
 
         Raises FileNotFoundError for a hidden path.
         """
-        record = self._record
+        record, files = self._record, self._files
         if not self._is_hooked or record.is_inside:
             return file
         path = self.path_of(file)
-        if record.repeats.lost_saves and bool(record.call(self._is_yet_to_be_saved, path)):
-            raise absent(file)
-        may_be_left_over = path in record.repeats.left_over and not for_reading
-        if may_be_left_over and bool(record.call(self._is_left_over, path)):
-            raise absent(file)
-        if record.is_replaying and record.outputs.is_cache(path) and not exists(path):
+        if for_reading and path in files.undo.unavailable and job_caller() is not None:
+            self._refuse_to_read(path)
+        if files.is_replaying and files.outputs.is_cache(path) and not exists(path):
             record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
-        if not (record.outputs.hidden or self.aliases or record.versions):
+        if not (files.outputs.hidden or self.aliases or files.versions):
             return file
-        if record.versions and (version := record.call(self._version_of, path)):
+        if files.versions and (version := record.call(self._version_of, path)):
             return version
         # A cache that is visible may need a file beside it that looks like a description of the
         # run.
-        may_be_cache = for_reading and not record.outputs.is_from_later(path, record.phase)
+        may_be_cache = for_reading and not files.outputs.is_from_later(path, record.phase)
         if not may_be_cache and record.call(self.is_hidden, path):
             record.call(self._announce, path)
-            record.unseen.add(path)
+            files.unseen.add(path)
             raise absent(file)
         return path if path in self.aliases.values() else file
 
-    def _is_yet_to_be_saved(self, path: str) -> bool:
-        record = self._record
-        lost = record.repeats.lost_saves
-        if record.is_set_up() or record.completed() > max(lost.values(), default=0):
-            lost.clear()
-        if lost.get(path) != record.completed() or job_caller() is None:
-            return False
-        return path not in self._created_in_round()
-
-    def _is_left_over(self, path: str) -> bool:
-        record = self._record
-        is_jobs_step = not record.is_set_up() and job_caller() is not None
-        return is_jobs_step and record.repeats.is_left_over(path, record.completed())
+    def _refuse_to_read(self, path: str) -> None:
+        if not self._record.process.takes_edits:
+            with uncatchable():
+                raise Refused(UNAVAILABLE.format(path=path))
 
     def _version_of(self, path: str) -> str:
-        record = self._record
-        version = record.versions.get(os.path.realpath(path), "") if job_caller() else ""
+        record, files = self._record, self._files
+        version = files.versions.get(os.path.realpath(path), "") if job_caller() else ""
         if version and not record.phase:
-            record.unseen.add(path)
+            files.unseen.add(path)
         return version
 
     def _announce(self, path: str) -> None:
         """A script that resumes by itself looks just like a person who wants to go back."""
-        record = self._record
+        record, files = self._record, self._files
         if self._has_announced or record.storage.rank or not record.history.is_new_launch:
             return
         variables = (os.path.abspath(os.fsdecode(value)) for value in os.environb.values())
-        may_be_checkpoint = looks_like_checkpoint(path) or path in variables
-        if may_be_checkpoint and record.outputs.is_from_later(path, record.phase):
+        may_be_checkpoint = is_of_kind(path, Kind.CHECKPOINT) or path in variables
+        if may_be_checkpoint and files.outputs.is_from_later(path, record.phase):
             self._has_announced = True
             logger.warning(HIDDEN.format(path=path))
 
@@ -170,37 +164,37 @@ class View(ExitStack):
 
         With `if_exists`, the call changes nothing unless the path does, or does not, exist.
         """
-        record = self._record
-        if record.is_inside or not (record.process.is_standby or record.effects.postponed):
+        record, files = self._record, self._files
+        if record.is_inside or not (record.process.is_standby or files.effects.postponed):
             return
         path = self.path_of(file, dir_fd)
         if if_exists is None or exists(path) == if_exists:
-            record.effects.before_change(path)
+            files.effects.before_change(path)
 
     def is_hidden(self, path: str) -> bool:
-        record = self._record
-        record.outputs.looked_for(path, record.phase)
+        record, files = self._record, self._files
+        files.outputs.looked_for(path, record.phase)
         if (
-            not record.outputs.is_hidden(path, record.phase)
+            not files.outputs.is_hidden(path, record.phase)
             or not record.is_set_up()
             or job_caller() is None
         ):
             return False
         self._catch_up()
-        return record.outputs.is_hidden(path, record.phase)
+        return files.outputs.is_hidden(path, record.phase)
 
     def _catch_up(self) -> None:
         """Show what other ranks have created again in this round.
 
         A rank may wait at a barrier for the first one's folder.
         """
-        record = self._record
+        record, files = self._record, self._files
         if record.storage.is_paused:
             return
         if record.process.has_delegated():
-            record.outputs.hidden = set()
+            files.outputs.hidden = set()
             return
-        record.outputs.hidden -= self._created_in_round()
+        files.outputs.hidden -= self._created_in_round()
 
     def _created_in_round(self) -> set[str]:
         record = self._record
@@ -211,30 +205,26 @@ class View(ExitStack):
         of_round = [line.entry for line in lines if line.round == record.storage.round]
         return {entry.path for entry in of_round if isinstance(entry, Output)}
 
-    def pretends_to_remove(self, file: Any, dir_fd: int | None = None) -> bool:
-        """Return True if the set-up clears a path that now holds results.
+    def holds_result(self, path: str) -> bool:
+        """Return True if a path that the set-up clears holds results. At first, it held none."""
+        record, files = self._record, self._files
+        is_set_up = files.is_replaying and record.is_set_up()
+        # A replaced one may be a temporary name that training has used too.
+        is_replaced = path in self.replaced
+        return is_set_up and not is_replaced and files.outputs.holds_later(path, record.phase)
 
-        At the first start, there was nothing to lose.
-        """
-        record = self._record
-        if not record.is_replaying or not record.is_set_up():
-            return False
-        return bool(record.call(self._hide_instead, self.path_of(file, dir_fd)))
-
-    def _hide_instead(self, path: str) -> bool:
-        outputs = self._record.outputs
-        if not path or not outputs.holds_later(path, self._record.phase) or job_caller() is None:
-            return False
-        if path in self.replaced:  # such as a temporary name that training has used too
-            return False
-        outputs.hide_tree(path)
+    def hide_instead(self, path: str) -> None:
+        self._files.outputs.hide_tree(path)
         if os.path.isdir(path) and not self._record.process.is_standby:
             self._record.process.ask(Clearing(os.path.realpath(path)))
-        return True
 
     def _stat(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("dir_fd") is not None:
             return original(path, *args, **kwargs)
+        unavailable = self._files.undo.unavailable
+        is_jobs = unavailable and not self._record.is_inside
+        if is_jobs and (state := unavailable.get(self.path_of(path))):
+            return status_from(state)
         try:
             return original(self.find(path), *args, **kwargs)
         except FileNotFoundError:
@@ -264,23 +254,20 @@ class View(ExitStack):
             return _Listing([entry for entry in entries if os.fsdecode(entry.name) not in left_out])
 
     def _left_out(self, file: Any) -> set[str]:
-        record = self._record
+        record, files = self._record, self._files
         folder = self.path_of("." if file is None else file)
-        if self._is_yet_to_be_saved(folder) and os.path.isdir(folder):
-            return set(os.listdir(folder))
         if not record.is_set_up():
-            inside = record.repeats.left_over_in(folder, record.completed())
-            return set(map(os.path.basename, filter(self._is_left_over, inside)))
-        if folder not in record.outputs.listed_folders or job_caller() is None:
+            return set()
+        if folder not in files.outputs.listed_folders or job_caller() is None:
             return set()
         self._catch_up()
-        if not record.outputs.hidden:
+        if not files.outputs.hidden:
             return set()
         with suppress(OSError):  # the job's own call reports it
             return {
                 name
                 for name in os.listdir(folder)
-                if record.outputs.is_left_out_of_listing(os.path.join(folder, name), record.phase)
+                if files.outputs.is_left_out_of_listing(os.path.join(folder, name), record.phase)
             }
         return set()
 

@@ -14,7 +14,6 @@ import os
 import pathlib
 import shutil
 import sys
-import sysconfig
 import time
 import tokenize
 import uuid
@@ -26,15 +25,16 @@ from typing import Any
 
 from unbroken.core.os import memory_file
 from unbroken.core.patches import Patch
+from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.decide import Action
+from unbroken.worker.job_files.process import JobFiles
+from unbroken.worker.job_files.undo import MAX_READS
+from unbroken.worker.job_files.view import View, absent, hook_os
+from unbroken.worker.job_files.writes import Writes
 from unbroken.worker.modules import is_installed
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.hook import Hook
-from unbroken.worker.record.launch_record import LaunchRecord
-from unbroken.worker.record.view import View, absent, hook_os
-from unbroken.worker.record.writes import Writes
 
-_NOT_INPUTS = ("/site-packages/", "/dist-packages/", "/.cache/", "/torchinductor_")
-_SYSTEM = ("/etc/", "/usr/share/", "/usr/lib/", os.path.join(sysconfig.get_path("stdlib"), ""))
 _OPENER_POSITION = 5
 
 
@@ -44,18 +44,19 @@ class FileHooks(ExitStack):
     `View` has those that only a restart needs.
     """
 
-    def __init__(self, record: LaunchRecord) -> None:
+    def __init__(self, files: JobFiles) -> None:
         super().__init__()
-        self._record = record
-        self.view = self.enter_context(View(record))
-        self.writes = Writes(record, self.view)
+        self._files = files
+        self._record = record = files.record
+        self.view = self.enter_context(View(files))
+        self.writes = Writes(files, self.view)
 
         opening = Hook(io.open, self._open)
         self.enter_context(Patch(builtins, open=opening))
         self.enter_context(Patch(io, open=opening, open_code=Hook(io.open_code, self._open_code)))
         self._hook_imports()
         if record.process.is_standby:
-            self.enter_context(record.effects).watch()
+            self.enter_context(files.effects).watch()
         if record.has_outputs or record.process.is_standby:
             hook_os(
                 self,
@@ -132,16 +133,16 @@ class FileHooks(ExitStack):
         return original(path) if content is None else io.BytesIO(content)
 
     def _may_be_input(self, path: str) -> bool:
-        if not path or path.startswith(_SYSTEM) or any(part in path for part in _NOT_INPUTS):
+        if not path or is_of_kind(path, Kind.SYSTEM, Kind.LIBRARY):
             return False
-        return not self._record.outputs.is_own(path)
+        return not self._files.outputs.is_own(path)
 
     # Files
 
     def _open(
         self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any
     ) -> Any:
-        record = self._record
+        record, files = self._record, self._files
         has_opener = len(args) > _OPENER_POSITION or kwargs.get("opener") is not None
         if has_opener or not isinstance(file, str | os.PathLike) or record.is_inside:
             return original(file, mode, *args, **kwargs)
@@ -151,17 +152,23 @@ class FileHooks(ExitStack):
             )
         if "+" in mode:
             self.view.before_change(file)
-        if record.effects.postponed:
-            record.effects.before_read(self.view.path_of(file))
+        if files.effects.postponed:
+            files.effects.before_read(self.view.path_of(file))
         file = self.view.find(file, for_reading=True)
         if "/site-packages/" in os.fsdecode(file):  # transformers reads thousands of its own files
             return original(file, mode, *args, **kwargs)
-        is_repeating = record.is_replaying or record.logs.tallies.expected
-        if is_repeating and record.logs.is_known(path := self.view.path_of(file)):
-            record.logs.read_again(path)
+        name = os.path.basename(file)
+        if len(files.undo.reads) >= MAX_READS:
+            files.undo.reads.clear()
+        files.undo.reads.add(name)
+        if files.unfinished.in_new_folders:
+            record.call(files.unfinished.end_folders, parents(self.view.path_of(file)))
+        is_repeating = files.is_replaying or files.logs.tallies.expected
+        if is_repeating and files.logs.is_known(path := self.view.path_of(file)):
+            record.call(files.logs.read_again, path)
         if (
             record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))
-        ) or os.path.basename(file) in record.inputs.names:
+        ) or name in record.inputs.names:
             content = None if "+" in mode else record.call(self._read, file)
             if content is not None:
                 kwargs["opener"] = lambda *_: _in_memory(content)
@@ -195,43 +202,38 @@ class FileHooks(ExitStack):
         if kwargs.get("dir_fd") is None and self._record.call(self.writes.reuse_folder, path):
             return
         self.view.before_change(path, kwargs.get("dir_fd"), if_exists=False)
+        if kwargs.get("dir_fd") is None:
+            self._record.call(self.writes.before_new_folder, path)
         original(path, *args, **kwargs)
         if kwargs.get("dir_fd") is None:
             self._record.call(self.writes.made_folder, path)
 
     def _remove(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         dir_fd = kwargs.get("dir_fd")
-        if self.view.pretends_to_remove(path, dir_fd):
-            return
-        self.view.before_change(path, dir_fd, if_exists=True)
-        if dir_fd is not None or not self._record.call(self._is_removed_already, path):
+        action = self.writes.decide_removal(path, dir_fd)
+        if action is not Action.HIDE:
+            self.view.before_change(path, dir_fd, if_exists=True)
+        if action is Action.KEEP and dir_fd is None:  # otherwise its whole folder is being removed
+            self._record.call(self.writes.before_removal, path)
+        if action not in (Action.HIDE, Action.SKIP):
             original(path, *args, **kwargs)
 
-    def _is_removed_already(self, file: Any) -> bool:
-        """Record a coming removal. Returns True if its first attempt has left nothing to do."""
-        record = self._record
-        path = self.view.path_of(file)
-        if not path or os.getpid() != record.pid or job_caller() is None:
-            return False
-        exists = os.path.lexists(path)
-        is_repeated = not exists and record.repeats.was_removed(path, record.moment)
-        if exists or is_repeated:
-            record.repeats.removed(path, record.moment)
-        return is_repeated
-
     def _rename(self, original: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
-        record = self._record
+        record, files = self._record, self._files
         if kwargs or record.is_inside:
             original(src, dst, **kwargs)
             return
-        if os.path.lexists(src):
-            if self.view.pretends_to_remove(src):
-                record.outputs.show(self.view.path_of(dst))
-                return
-            self.view.before_change(src)
-            self.writes.prepare(dst, replaces=True, in_place=False)
-        if record.call(self._is_removed_already, src):
+        action = self.writes.decide_removal(src, is_rename=True)
+        if action is Action.HIDE:
+            files.outputs.show(self.view.path_of(dst))
+        if action in (Action.HIDE, Action.SKIP):
             return
+        if os.path.lexists(src):
+            self.view.before_change(src)
+            self.view.before_change(dst)
+            if action is Action.KEEP:
+                record.call(self.writes.before_removal, src, new_name=dst)
+            self.writes.prepare(dst, replaces=True, in_place=False)
         try:
             original(src, dst)
         except OSError as error:
@@ -241,7 +243,7 @@ class FileHooks(ExitStack):
 
     def _merge_folder(self, src: Any, dst: Any) -> bool:
         """Rename a folder to a name that the first attempt of this call has filled."""
-        if not self._record.repeats.was_created(self.view.path_of(dst), self._record.moment):
+        if not self._files.repeats.was_created(self.view.path_of(dst), self._record.moment):
             return False
         shutil.copytree(src, dst, symlinks=True, copy_function=os.replace, dirs_exist_ok=True)
         shutil.rmtree(src)
@@ -255,7 +257,7 @@ class FileHooks(ExitStack):
         if kwargs.get("dir_fd") is None and kwargs.get("dst_dir_fd") is None:
             target = self.writes.prepare(dst, replaces=False, is_exclusive=True)
         if target is not None and target.was_hidden:
-            if self._record.is_replaying:  # training may have pointed it elsewhere since
+            if self._files.is_replaying:  # training may have pointed it elsewhere since
                 return
             self._record.call(os.unlink, dst)
         original(src, dst, *args, **kwargs)

@@ -10,14 +10,15 @@ import os
 
 from unbroken.core.errors import Refused
 from unbroken.worker.attached_link import Answer, Request, Resumed, RunFinished, RunOpened
-from unbroken.worker.record.launch_record import LaunchRecord
+from unbroken.worker.job_files.process import JobFiles
 
 
-class KeptFiles:
+class KeeperClient:
     """One rank's part in one training, which was restored to `step`."""
 
-    def __init__(self, record: LaunchRecord, number: int, step: int, rank: int) -> None:
-        self._record = record
+    def __init__(self, files: JobFiles, number: int, step: int, rank: int) -> None:
+        self._files = files
+        self._record = files.record
         self._number = number
         self._step = step
         self._rank = rank
@@ -26,28 +27,28 @@ class KeptFiles:
 
     def opened(self, *, is_new: bool, has_one_node: bool) -> None:
         """Call before a collective, after which the other ranks see the files too."""
-        record = self._record
+        record, files = self._record, self._files
         if self._rank:
             return
         request = RunOpened(
             self._number,
             self._step,
             record.is_changed,
-            is_repeat=record.is_replaying or not is_new,
+            is_repeat=files.is_replaying or not is_new,
             has_one_node=has_one_node,
             folder=os.getcwd(),
         )
         answer = self._ask(request)
         self._is_finished = answer.is_finished
-        record.call(record.show_versions, answer.versions)
+        record.call(files.show_versions, answer.versions)
 
     def resumed(self) -> None:
         """Call after the last code that a restart repeats."""
-        record = self._record
-        is_last = record.resumes_outputs or not record.is_replaying
+        record, files = self._record, self._files
+        is_last = files.resumes_outputs or not files.is_replaying
         if is_last and not (self._rank or self._is_finished or self._has_resumed):
-            if record.is_replaying:
-                record.call(record.put_results_back)
+            if files.is_replaying:
+                record.call(files.put_results_back)
             self._resume(is_changed=record.is_changed)
 
     def reached(self, step: int) -> None:
@@ -61,7 +62,7 @@ class KeptFiles:
 
     def _resume(self, *, is_changed: bool) -> None:
         self._has_resumed = True
-        self._record.call(self._record.show_versions, {})
+        self._record.call(self._files.show_versions, {})
         self._ask(Resumed(self._number, self._step, is_changed))
 
     def _ask(self, request: Request) -> Answer:

@@ -8,10 +8,13 @@ by the time that it would overwrite one, begins at step 0 and is stopped.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import importlib
 import json
 import os
 import sys
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
@@ -22,11 +25,11 @@ from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment, unix_time
-from unbroken.worker.attach.checkpoint_files import SUFFIXES, is_checkpoint
-from unbroken.worker.attach.trial_files import before_native_save
 from unbroken.worker.exits import uncatchable
+from unbroken.worker.job_files.check import before_native_save
+from unbroken.worker.job_files.classify import Kind, is_of_kind
+from unbroken.worker.job_files.current import before_native_write, job_files
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
-from unbroken.worker.record.current import before_native_write
 
 OWN_CHECKPOINT = "UNBROKEN_OWN_CHECKPOINT"
 """Names a checkpoint of an earlier launch, which is guarded like one of an earlier attempt."""
@@ -41,8 +44,39 @@ it, or follow the warning at the job's first step"""
 
 _part = OptionalPart("the guard of the script's own checkpoints")
 
+_HEAD_BYTES = 1 << 16
+_COMPRESSORS = {b"\x1f\x8b": "gzip", b"BZ": "bz2", b"\xfd7": "lzma"}
+_ZIP = b"PK\x03\x04"
 
-class SavedFiles:
+
+def is_checkpoint(path: str) -> bool:
+    """Return True for a file with such a name, or an archive or compressed file that holds one."""
+    if not os.path.isfile(path):
+        return False
+    if _has_name(path):
+        return True
+    with contextlib.suppress(Exception):  # each format has its own errors for a torn file
+        with open(path, "rb") as file:
+            head = file.read(_HEAD_BYTES)
+        if head.startswith(_ZIP):
+            import zipfile
+
+            with zipfile.ZipFile(path) as archive:
+                return any(map(_has_name, archive.namelist()))
+        if head[:2] in _COMPRESSORS:
+            with importlib.import_module(_COMPRESSORS[head[:2]]).open(path) as file:
+                head = file.read(_HEAD_BYTES)
+        return _ZIP in head and b"/data.pkl" in head  # as `torch.save` begins
+    return False
+
+
+def _has_name(path: str) -> bool:
+    """A file such as `log-step5` is no checkpoint, although a folder of that name is."""
+    has_suffix = bool(os.path.splitext(path)[1])
+    return has_suffix and is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED)
+
+
+class OwnCheckpoints:
     """The list of one node's launch, as one attempt sees it.
 
     All processes of the node append to it.
@@ -99,7 +133,7 @@ class SavedFiles:
     def writing(self, path: str) -> None:
         """Record any other write. A restart tells by the content whether it was a checkpoint."""
         if path != os.fspath(self._path):
-            self.saving(path, is_sure=path.endswith(SUFFIXES))
+            self.saving(path, is_sure=_has_name(path))
 
     def renaming(self, old: str, new: str) -> None:
         """Follow a checkpoint that was written under a temporary name, or in a temporary folder."""
@@ -146,7 +180,7 @@ def _modified(path: str) -> float:
     return os.path.getmtime(path) if os.path.exists(path) else 0.0
 
 
-_files: SavedFiles | None = None
+_files: OwnCheckpoints | None = None
 _is_turned_off = False
 
 
@@ -183,6 +217,8 @@ def watch_restart() -> None:
 
 def stepped_unprotected() -> None:
     """Call at the first backward pass of a loop that has no run."""
+    if (files := job_files()) is not None:
+        files.record.call(files.stepped_without_run)
     if (path := _list_path()) is not None:
         with _part.guard():
             (_files or _watch(path)).stepped()
@@ -193,9 +229,9 @@ def _list_path() -> Path | None:
     return Path(link).with_name("own-checkpoints.jsonl") if link else None
 
 
-def _watch(path: Path) -> SavedFiles:
+def _watch(path: Path) -> OwnCheckpoints:
     global _files
-    _files = SavedFiles(path, int(environment(ATTEMPT_VARIABLE, "0")))
+    _files = OwnCheckpoints(path, int(environment(ATTEMPT_VARIABLE, "0")))
     sys.addaudithook(_audit)
     return _files
 
@@ -203,11 +239,11 @@ def _watch(path: Path) -> SavedFiles:
 def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event == "open":
         if not args[2] & (os.O_WRONLY | os.O_RDWR):
-            _tell(SavedFiles.reading, args[0])
+            _tell(OwnCheckpoints.reading, args[0])
         else:
-            _tell(SavedFiles.writing, args[0])
+            _tell(OwnCheckpoints.writing, args[0])
     elif event == "os.rename":
-        _tell(SavedFiles.renaming, *args[:2])
+        _tell(OwnCheckpoints.renaming, *args[:2])
 
 
 def _tell(method: Callable[..., None], *paths: Any) -> None:
@@ -226,22 +262,28 @@ def _report_calls(
     @functools.wraps(theirs, updated=())
     def reporting(*args: Any, **kwargs: Any) -> Any:
         target = args[position] if len(args) > position else kwargs.get("filename")
-        if method is SavedFiles.saving:
+        written: Callable[[], object] = bool
+        if method is OwnCheckpoints.saving:
             before_native_save(target)
-            before_native_write(target)
+            written = before_native_write(target)
         _tell(method, getattr(target, "name", None) if hasattr(target, "write") else target)
-        return theirs(*args, **kwargs)
+        result = theirs(*args, **kwargs)
+        if result is None:
+            written()
+        elif written is not bool:  # a writer, which `torch.save` holds until the file is complete
+            weakref.finalize(result, written).atexit = False
+        return result
 
     Patch(module, **{name: reporting})
 
 
 def patch_torch_save(module: ModuleType) -> None:
     """Patch what `torch.save` calls, because other modules hold that function itself."""
-    _report_calls(module, "_open_zipfile_writer", SavedFiles.saving, 0)
+    _report_calls(module, "_open_zipfile_writer", OwnCheckpoints.saving, 0)
     watch_restart()
 
 
 def patch_safetensors(module: ModuleType) -> None:
     """Patch what `save_file` and `load_file` call."""
-    _report_calls(module, "serialize_file", SavedFiles.saving, 1)
-    _report_calls(module, "safe_open", SavedFiles.reading, 0)
+    _report_calls(module, "serialize_file", OwnCheckpoints.saving, 1)
+    _report_calls(module, "safe_open", OwnCheckpoints.reading, 0)

@@ -19,10 +19,10 @@ from typing import IO, Any, TextIO, cast
 
 from msgspec import Struct, structs
 
+from unbroken.worker.job_files.tallies import Tallies
 from unbroken.worker.record.entries import Appended, Entry, Opened, Rewritten, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
-from unbroken.worker.record.tallies import Tallies
 
 MAX_LOGS = 64
 """A rank follows the logs that it has opened last. The others may get a step twice."""
@@ -139,8 +139,29 @@ class Logs:
     def is_known(self, path: str) -> bool:
         return path in self._earlier
 
+    def is_log(self, path: str) -> bool:
+        """Return True if any start has appended to this file, or had it open at a snapshot."""
+        return path in self._earlier or (
+            path in self._logs and self._logs[path].recorded_phase >= 0
+        )
+
     def read_again(self, path: str) -> None:
-        """A script that has seen its rows, as of a cache, will not write them again."""
+        """A script that has seen its rows, as of a cache, will not write them again.
+
+        If only set-ups add to the file, it is data, and this one must not see its rows twice.
+        """
+        found = _status(path)
+        if (
+            found
+            and path in self._before_set_up
+            and not any(one.phase for one in self._earlier[path])
+        ):
+            self.flush()
+            size = os.path.getsize(path)
+            before = self._size_without_set_up(path, size, size)
+            if self._cut(path, before, size, may_remove=False):
+                del self._before_set_up[path]
+                self.tallies.begin(path, before, before)
         self._is_read.add(path)
         self.tallies.expected.pop(path, None)
 

@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections import Counter
-from collections.abc import Iterator
 
 from msgspec import structs
 
 from unbroken.core.log import logger
 from unbroken.core.timestamps import without_time
+from unbroken.worker.job_files.classify import Kind, is_of_kind, numbered, parents
 from unbroken.worker.record.callers import is_loading_data
 from unbroken.worker.record.entries import Appended, Opened, Output, Removed, is_training
 from unbroken.worker.record.history import History
@@ -33,19 +32,6 @@ MAX_ALIKE = 256
 
 The rest must not use up `MAX_OUTPUTS`.
 """
-
-_DESCRIBES_RUN = re.compile(
-    r"(?i)(^|[._-])(logs?|config|cfg|args|h?params|opts?|options|hyp|settings|command|"
-    r"tfevents)([._-]|$)|\.(ya?ml|py|sh)$"
-)
-_CHECKPOINT = re.compile(
-    r"(?i)(checkpoint|ckpt|step|iter|epoch)[-_=]?\d+$|\.(ckpt|pth?|bin|safetensors)$"
-)
-_OF_ONE_STEP = re.compile(r"/(checkpoint-|step-|iter_)\d+$|(epoch|step)=\d[^/]*\.ckpt$")
-"""The trainers' names. In others, such as `checkpoint_0.pt`, the number may be a rank."""
-_OF_STEP_0 = re.compile(r"(?i)(step|iter|epoch)[-_=]?0+(\.ckpt|\.pth?)?$|/checkpoint-0$")
-"""A set-up may save the initial state, which is no cache."""
-_NUMBER = re.compile(r"\d+")
 
 
 class Outputs:
@@ -121,7 +107,7 @@ class Outputs:
         if not is_training(phase):
             kind = os.path.dirname(path) if is_folder else os.path.splitext(path)[1]
             self._num_alike[kind] += 1
-            if self._num_alike[kind] > MAX_ALIKE and not _describes_run(path):
+            if self._num_alike[kind] > MAX_ALIKE and not is_of_kind(path, Kind.DESCRIPTION):
                 return
         self._recorded.add((path, phase))
         self._own[path] = Output(path, phase, is_folder, existed, step, is_loading_data())
@@ -138,6 +124,18 @@ class Outputs:
             return True
         folders = (self._own.get(parent) or self.earlier.get(parent) for parent in parents(path))
         return any(folder is not None and is_training(folder.phase) for folder in folders)
+
+    def is_created(self, path: str) -> bool:
+        """Like `is_own`, but False for a file that was there before the job replaced it."""
+        first = self.earlier.get(path) or self._own.get(path)
+        return self.is_own(path) if first is None else not first.existed
+
+    def is_new_folder(self, path: str) -> bool:
+        """Return True if this process has created the folder."""
+        return path in self._own and self._own[path].is_folder
+
+    def paths(self) -> list[str]:
+        return [*self.earlier, *self._own]
 
     def is_cache(self, path: str) -> bool:
         return path in self.earlier and self.earlier[path].is_cache
@@ -182,7 +180,7 @@ class Outputs:
             if not output.existed and not output.is_cache and output.phase >= phase
         }
         self.hidden = {path for path in created if self._last_phase[path] > phase}
-        self._of_step_0 = set(filter(is_of_step_0, created))
+        self._of_step_0 = {path for path in created if is_of_kind(path, Kind.STEP_0)}
         self.hidden |= {
             path for path in created if not self._of_step_0.isdisjoint((path, *parents(path)))
         }
@@ -191,7 +189,7 @@ class Outputs:
         descriptions = {
             path
             for path, output in of_set_up.items()
-            if not output.is_folder and _describes_run(path)
+            if not output.is_folder and is_of_kind(path, Kind.DESCRIPTION)
         }
 
         # Inner folders come first, because an outer one is a cache if it holds one.
@@ -206,7 +204,7 @@ class Outputs:
 
         self.hidden -= self._inherited
         for path in self._named:
-            if not looks_like_checkpoint(path):
+            if not is_of_kind(path, Kind.CHECKPOINT):
                 self.hidden.discard(path)
             elif self.is_from_later(path, phase):  # an output folder may be called `step1` too
                 self.show(path)
@@ -228,10 +226,14 @@ class Outputs:
         self._shown.add(path)
         self.hidden -= {path, *(one for one in self.hidden if one.startswith(path + os.sep))}
 
+    def is_shown(self, path: str) -> bool:
+        return bool(self._shown) and not self._shown.isdisjoint((path, *parents(path)))
+
     def _holds_cache(self, folder: str) -> bool:
         with contextlib.suppress(OSError), os.scandir(folder) as entries:
             return any(
-                entry.path not in self.hidden and (entry.is_dir() or not _describes_run(entry.path))
+                entry.path not in self.hidden
+                and (entry.is_dir() or not is_of_kind(entry.path, Kind.DESCRIPTION))
                 for entry in entries
             )
         return False
@@ -240,7 +242,7 @@ class Outputs:
         """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
         if path in self.hidden:
             return True
-        if self._shown and not self._shown.isdisjoint((path, *parents(path))):
+        if self.is_shown(path):
             return False
         return any(self._hides_contents(parent, phase) for parent in parents(path))
 
@@ -258,7 +260,7 @@ class Outputs:
 
     def _show_checkpoint(self, path: str, phase: int) -> None:
         """A script that knows the step of an earlier launch's checkpoint was told to go there."""
-        for checkpoint in filter(_OF_ONE_STEP.search, (path, *parents(path))):
+        for checkpoint in (one for one in (path, *parents(path)) if is_of_kind(one, Kind.ONE_STEP)):
             recorded = [one for one in (checkpoint, *parents(checkpoint)) if one in self.earlier]
             if self.is_from_later(checkpoint, phase) and self._of_other_launches >= set(recorded):
                 self.show(checkpoint)
@@ -320,28 +322,3 @@ class Outputs:
             and not os.path.islink(old)
         ]
         return alike[0] if len(alike) == 1 else ""
-
-
-def looks_like_checkpoint(path: str) -> bool:
-    """Tell one checkpoint from an output folder, by its name."""
-    return _CHECKPOINT.search(path.rstrip(os.sep)) is not None
-
-
-def is_of_step_0(path: str) -> bool:
-    return _OF_STEP_0.search(path) is not None
-
-
-def _describes_run(path: str) -> bool:
-    return _DESCRIBES_RUN.search(os.path.basename(path)) is not None
-
-
-def numbered(path: str) -> tuple[str, list[int]]:
-    folder, name = os.path.split(path)
-    return os.path.join(folder, _NUMBER.sub("0", name)), [
-        int(number) for number in _NUMBER.findall(name)
-    ]
-
-
-def parents(path: str) -> Iterator[str]:
-    while path := path.rpartition(os.sep)[0]:
-        yield path

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.standing_by import standing_by
-from unbroken.worker.record.side_effects import _describe_program
+from unbroken.worker.job_files.side_effects import _describe_program
 
 
 class Waits(Exception):
@@ -100,7 +100,7 @@ def test_a_file_with_the_same_text_is_shown_to_the_other_ranks_and_never_rewritt
     os.utime(notes, (1, 1))
     with running.start(is_standby=True), standing_by() as standby:
         notes.write_text("new")
-        assert running.record.before_collective() == [str(notes.absolute())]
+        assert running.files.before_collective() == [str(notes.absolute())]
         assert notes.read_text() == "new" and not standby.waited
         standby.wait("at the run")
     assert (notes.read_text(), notes.stat().st_mtime) == ("new", 1)
@@ -111,7 +111,7 @@ def test_a_file_with_another_text_is_written_before_the_next_collective(running)
     with running.start(is_standby=True), standing_by() as standby:
         notes.write_text("newer")
         assert not standby.waited
-        running.record.before_collective()
+        running.files.before_collective()
         assert "notes.txt" in standby.waited[0]
         assert running.record.call(notes.read_text) == "newer"
 
@@ -119,7 +119,7 @@ def test_a_file_with_another_text_is_written_before_the_next_collective(running)
 def test_a_standbys_log_reaches_the_file_after_the_promotion_and_keeps_each_step_once(running):
     def promote():
         assert running.record.call(Path("log.txt").read_text).split() == ["set-up", "1", "2", "3"]
-        running.record.call(running.record.promoted, "next", 0)
+        running.record.call(running.files.promoted, "next", 0)
 
     Path("history.txt").write_text("header\n")
     with (

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from unbroken.worker.record import logs
+from unbroken.worker.job_files import logs
 
 SECONDS = itertools.count(1_700_000_000)
 
@@ -213,7 +213,7 @@ def test_the_log_of_two_trainings_is_cut_only_in_the_second(job):
                 job.train(first)
                 for step in job.steps(3 if name == "a" else last):
                     print(step, file=file)
-                job.record.call(job.record.closed)
+                job.record.call(job.files.closed)
     assert files()["rows"].split() == list("a123b123")
 
 
@@ -225,7 +225,7 @@ def test_the_best_model_survives_a_set_up_that_saves_the_initial_one_and_is_kill
             Path("best").write_text("trained")
     with job.start():
         Path("best").write_text("initial")
-        job.record.after_replay.pop_all()
+        job.files.after_replay.pop_all()
     assert "trained" in files().values()
     with job.start():
         Path("best").write_text("initial")
@@ -322,7 +322,7 @@ def test_a_log_that_was_written_anew_after_the_snapshot_is_not_cut(job):
 
 
 def test_unpacked_data_does_not_use_up_the_record(job, monkeypatch):
-    monkeypatch.setattr("unbroken.worker.record.outputs.MAX_OUTPUTS", 300)
+    monkeypatch.setattr("unbroken.worker.job_files.outputs.MAX_OUTPUTS", 300)
     with job.start():
         for number in range(300):
             Path(f"{number}.jpg").touch()

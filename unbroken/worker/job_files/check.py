@@ -8,25 +8,23 @@ stays as it is.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import os
-import re
 import shutil
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from unbroken.core.trial import PROGRESS, Trial
-from unbroken.worker.attach.checkpoint_files import SUFFIXES
-from unbroken.worker.attach.trainings import has_trained
-
-_CACHES = re.compile(r"/(__pycache__|\.cache|\.triton|\w+-packages|torchinductor_[^/]*)(/|$)")
-_NOT_OUTPUTS = re.compile(r"^/(dev|proc|sys|run)/|/(unbroken|torchelastic)")
-"""Only outside the working directory."""
+from unbroken.worker.job_files.classify import Kind, is_of_kind
+from unbroken.worker.job_files.decide import Action, Operation, PathFacts, Start, before_change
+from unbroken.worker.job_files.versions import VersionStore, put_back
 
 
 class Change(msgspec.Struct):
@@ -42,6 +40,7 @@ class ChangedFiles:
 
     def __init__(self, folder: str) -> None:
         self._folder = Path(folder)
+        self._store = VersionStore(folder)
 
     def before_change(self, path: str, *, destroys: bool, is_output: bool) -> None:
         """Call before a path is created or written, or with `destroys` before it is lost."""
@@ -51,7 +50,9 @@ class ChangedFiles:
             if change is None:
                 above = filter(None, (self._read(str(parent)) for parent in Path(path).parents))
                 existed = os.path.lexists(path) and all(folder.existed for folder in above)
-                if existed and not (destroys and self._keep(path)):
+                operation = Operation.OVERWRITE if destroys else Operation.WRITE
+                action = before_change(Start.CHECK, operation, PathFacts(existed))
+                if existed and not (action is Action.KEEP and self._keep(path)):
                     return
                 change = Change(os.fsencode(path), existed)
             change.is_output |= is_output
@@ -72,20 +73,19 @@ class ChangedFiles:
                 with contextlib.suppress(OSError):
                     (os.rmdir if _is_folder(path) else os.remove)(path)
         for path in (path for path, change in changes.items() if change.existed):
-            kept = self._entry(path, "kept")
-            has_copy = os.path.lexists(kept)
-            os.makedirs(os.path.dirname(path) if has_copy else path, exist_ok=True)
-            if has_copy:
-                if kept.is_symlink() or os.path.islink(path):
-                    Path(path).unlink(missing_ok=True)
-                shutil.copy2(kept, path, follow_symlinks=False)
+            kept = self._store.entry(path)
+            if os.path.lexists(kept.copy):
+                put_back(kept)
+            else:
+                os.makedirs(path, exist_ok=True)
         shutil.rmtree(self._folder)
 
     def _keep(self, path: str) -> bool:
         """Returns False for a pipe or a device."""
         if not os.path.isfile(path) and not os.path.islink(path):
             return os.path.isdir(path)
-        shutil.copy2(path, self._entry(path, "kept"), follow_symlinks=False)
+        if not self._store.add_copy(self._store.entry(path)):
+            raise OSError(errno.ENOSPC, "unbroken check cannot keep a copy of this file", path)
         return True
 
     def _read(self, path: str) -> Change | None:
@@ -99,7 +99,8 @@ class ChangedFiles:
 class _Watcher:
     """The audit hook of one process."""
 
-    def __init__(self, trial: Trial) -> None:
+    def __init__(self, trial: Trial, has_trained: Callable[[], bool]) -> None:
+        self._has_trained = has_trained
         self._files = ChangedFiles(trial.files)
         self._is_restart = not trial.copies
         ours = trial.files, os.path.dirname(trial.directory)
@@ -132,15 +133,19 @@ class _Watcher:
 
     def _note(self, path: str, *, destroys: bool) -> None:
         thread = threading.get_ident()
-        if thread in self._busy_threads or path.startswith(self._ours) or _CACHES.search(path):
+        if (
+            thread in self._busy_threads
+            or path.startswith(self._ours)
+            or is_of_kind(path, Kind.LIBRARY)
+        ):
             return
-        if not path.startswith(self._working) and _NOT_OUTPUTS.search(path):
+        if not path.startswith(self._working) and is_of_kind(path, Kind.RUNTIME):
             return
-        if path.endswith(SUFFIXES):
+        if is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED):
             PROGRESS.events.add("save")
         self._busy_threads.add(thread)
         try:
-            is_output = self._is_restart or has_trained()
+            is_output = self._is_restart or self._has_trained()
             self._files.before_change(path, destroys=destroys, is_output=is_output)
         finally:
             self._busy_threads.discard(thread)
@@ -149,11 +154,11 @@ class _Watcher:
 _watcher: _Watcher | None = None
 
 
-def watch_files(trial: Trial) -> None:
+def watch_files(trial: Trial, has_trained: Callable[[], bool]) -> None:
     """Call when a process starts. Idempotent."""
     global _watcher
     if _watcher is None and trial.files:
-        _watcher = _Watcher(trial)
+        _watcher = _Watcher(trial, has_trained)
         sys.addaudithook(_watcher.audit)
 
 

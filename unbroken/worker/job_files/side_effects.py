@@ -20,6 +20,8 @@ from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
 from unbroken.core.patches import Patch
+from unbroken.worker.job_files.classify import Kind, is_of_kind
+from unbroken.worker.job_files.decide import Action, Operation, PathFacts, Start, before_change
 from unbroken.worker.record.callers import CACHES, calling_module, is_importing_library
 from unbroken.worker.standby.parking import Parking, parking
 
@@ -105,8 +107,13 @@ class SideEffects(ExitStack):
             self._temporary += (path + os.sep,)
         if caller.startswith(CACHES) or (path + os.sep).startswith(self._temporary):
             return False
-        is_cache = "/.cache/" in path or caller.startswith("datasets.") or is_importing_library()
-        return not is_cache or exists(path)
+        is_cache = (
+            is_of_kind(path, Kind.LIBRARY)
+            or caller.startswith("datasets.")
+            or is_importing_library()
+        )
+        facts = PathFacts(exists(path), is_cache=is_cache)
+        return before_change(Start.STANDBY, Operation.WRITE, facts) is Action.WAIT
 
     def before_change(self, path: str) -> None:
         """Call before a path is created, written, renamed or removed."""

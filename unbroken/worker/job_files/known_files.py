@@ -1,0 +1,178 @@
+"""List the job's files: those that it was seen to write, and the others in its output folders.
+
+Native code and child processes write there too. What they write elsewhere is not kept, because it
+cannot be told from a neighbour's files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import itertools
+import math
+import os
+import stat
+from collections.abc import Iterable, Iterator
+
+from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.versions import CLOCK_SKEW_S, below, status_of
+from unbroken.worker.record.entries import Appended, Entry, Output, is_training
+
+MAX_FILES = 100_000
+
+_OF_A_RUN = ("run.json", "writer.json")
+
+
+class KnownFiles:
+    """What the launch records of some trainings say about their files.
+
+    Attributes:
+        streams: The job has had them open for writing while it trained.
+        logs: It has appended to them.
+        is_complete: False once `find` has stopped at `MAX_FILES`.
+    """
+
+    def __init__(self) -> None:
+        self.streams: set[str] = set()
+        self.logs: set[str] = set()
+        self.is_complete = True
+        self._outputs: dict[str, set[Output]] = {}
+        self._working: set[str] = set()
+        self._since_s = math.inf
+
+    def add(
+        self,
+        entries: Iterable[Entry],
+        streams: Iterable[str] = (),
+        working_folders: Iterable[str] = (),
+        launched_s: float = 0.0,
+    ) -> None:
+        self.streams.update(itertools.filterfalse(_is_in_run, streams))
+        self._working.update(working_folders)
+        self._since_s = min(self._since_s, launched_s or math.inf)
+        real: dict[str, str] = {}
+
+        def resolved(path: str) -> str:
+            folder, name = os.path.split(path)
+            if folder not in real:
+                real[folder] = os.path.realpath(folder)
+            return os.path.join(real[folder], name)
+
+        for entry in {one for one in entries if isinstance(one, Output | Appended)}:
+            if isinstance(entry, Output):
+                self._outputs.setdefault(resolved(entry.path), set()).add(entry)
+            else:
+                self.logs.add(resolved(entry.path))
+
+    def is_own(self, path: str) -> bool:
+        """Return True if the job has certainly written this file. Others may be another job's."""
+        return path in self._outputs or self.is_result(path)
+
+    def is_result(self, path: str) -> bool:
+        """Return True if the job has written this file after its first set-up."""
+        if path in self.streams or path in self.logs:
+            return True
+        if any(output.phase for output in self._outputs.get(path, ())):
+            return True
+        return any(self.is_from_steps(parent) for parent in parents(path))
+
+    def is_from_steps(self, path: str) -> bool:
+        """Return True if only training has created this path, so no set-up overwrites it."""
+        outputs = self._outputs.get(path, ())
+        is_created = any(not output.existed for output in outputs)
+        return is_created and all(is_training(output.phase) for output in outputs)
+
+    def find(self, skipped: set[str], since_s: float = 0.0) -> dict[str, os.stat_result]:
+        """Return the recorded files, and the newer ones in the output folders.
+
+        Args:
+            skipped: Folders to leave out.
+            since_s: Leave out all files that are older than this.
+        """
+        found: dict[str, os.stat_result] = {}
+        for path, status in self._candidates(skipped):
+            is_file = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
+            if is_file and status.st_ctime >= since_s - CLOCK_SKEW_S:
+                found[path] = status
+            if len(found) >= MAX_FILES:
+                self.is_complete = False
+                break
+        return found
+
+    def _candidates(self, skipped: set[str]) -> Iterator[tuple[str, os.stat_result]]:
+        named = {*self._outputs, *self.streams, *self.logs} - skipped
+        folders = set()
+        for path in sorted(named):
+            if (status := status_of(path)) is None:
+                continue
+            # A data set may be mapped for writing, and never change.
+            if path not in self.streams or status.st_mtime >= self._since_s - CLOCK_SKEW_S:
+                yield path, status
+                folders.add(path if stat.S_ISDIR(status.st_mode) else os.path.dirname(path))
+
+        # A folder that only holds the job's output folder may hold those of its neighbours too.
+        with_files = {os.path.dirname(path) for path in named - folders}
+        above = {parent for folder in folders for parent in parents(folder)} - with_files
+        waiting = sorted(filter(self._is_private, folders - above - skipped))
+        seen = {*skipped, *named, *folders}
+        yield from self._under_earlier_names(filter(self._is_from_set_up, folders))
+        while waiting:
+            folder = waiting.pop()
+            for path in _listed(folder):
+                if path in seen or (status := status_of(path)) is None:
+                    continue
+                if not self.is_result(path) and status.st_ctime < self._since_s - CLOCK_SKEW_S:
+                    continue
+                if not stat.S_ISDIR(status.st_mode):
+                    yield path, status
+                elif not is_of_kind(os.sep + os.path.basename(path), Kind.LIBRARY, Kind.TRACKER):
+                    waiting.append(path)
+
+    def _is_from_set_up(self, path: str) -> bool:
+        return not self.is_from_steps(path)
+
+    def _under_earlier_names(self, folders: Iterable[str]) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield what an output folder held before `mv out out.old`, which would run again."""
+        for folder in folders:
+            for other in glob.glob(f"{glob.escape(folder)}[._-]*"):
+                status = status_of(other)
+                if status and status.st_mtime < self._since_s - CLOCK_SKEW_S <= status.st_ctime:
+                    yield from ((path, one) for path in below(other) if (one := status_of(path)))
+
+    def _is_private(self, folder: str) -> bool:
+        """One output in the working directory or in /tmp does not make that an output folder."""
+        status = status_of(folder)
+        is_shared = status is None or status.st_mode & stat.S_ISVTX or folder == os.sep
+        holds_working = any(folder in (one, *parents(one)) for one in self._working)
+        return not (is_shared or (holds_working and folder not in self._outputs))
+
+
+def _is_in_run(path: str) -> bool:
+    """An agent below the job's processes has a run's lease open, which must never be put back."""
+    return any(
+        all(os.path.exists(os.path.join(folder, name)) for name in _OF_A_RUN)
+        for folder in parents(path)
+    )
+
+
+def _listed(folder: str) -> list[str]:
+    """List a folder, unless it is ours."""
+    with contextlib.suppress(OSError), os.scandir(folder) as entries:
+        names = {entry.name for entry in itertools.islice(entries, MAX_FILES)}
+        if not names.issuperset(_OF_A_RUN):
+            return [os.path.join(folder, name) for name in names if ".unbroken-kept" not in name]
+    return []
+
+
+def open_for_writing(pids: Iterable[int]) -> set[str]:
+    """Return the regular files that these processes may write through an open descriptor."""
+    paths = set()
+    for pid in pids:
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
+            for entry in entries:
+                with contextlib.suppress(OSError):
+                    path = os.readlink(entry.path)
+                    is_writable = os.lstat(entry.path).st_mode & stat.S_IWUSR
+                    if is_writable and not path.startswith("/dev/") and os.path.isfile(path):
+                        paths.add(path)
+    return paths

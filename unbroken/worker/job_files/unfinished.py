@@ -1,0 +1,196 @@
+"""Take back the writes that a failure has interrupted.
+
+A program that writes a file anew first empties it, and one that builds a cache only if it is absent
+would take the first rows for the whole. So a process lists the files that it has open, with their
+previous versions. The next start of that program on this host puts those back, and moves the new
+files aside until it has made them again.
+
+A cache may also be a folder. The files in a new folder therefore stay on the list of a training
+program's first set-up, until that reads one of them, goes on to write elsewhere or opens its run.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import fcntl
+import glob
+import os
+import sys
+from collections.abc import Callable, Iterable
+from typing import IO, Any
+
+from msgspec.structs import replace
+
+from unbroken.core.log import logger
+from unbroken.core.os import is_alive
+from unbroken.worker.job_files.classify import Kind, is_of_kind
+from unbroken.worker.job_files.versions import (
+    SMALL_BYTES,
+    Displaced,
+    VersionStore,
+    below,
+    remove_if_empty,
+    status_of,
+)
+
+MAX_FILES = 256
+"""Once a set-up has listed so many new files, their whole folder counts as unfinished."""
+
+
+class UnfinishedWrites:
+    """The list of one process.
+
+    Args:
+        folder: Has the lists of all processes of this program.
+        launch: Names this launch. Another's previous versions may be outdated.
+        call: Runs our own code past the hooks.
+    """
+
+    def __init__(self, folder: str, launch: str, call: Callable[..., Any]) -> None:
+        self._folder = folder
+        self._launch = launch
+        self._call = call
+        self._pid = os.getpid()
+        self._store: VersionStore | None = None
+        self._open: set[str] = set()
+        self._interrupted: set[str] = set()
+        self.in_new_folders: dict[str, set[str]] = {}
+        self._displaced: Displaced | None = None
+
+    def begin(self, path: str, new_folder: str = "") -> bool:
+        """Call before a file is created or emptied. Returns False if it is not listed.
+
+        Args:
+            new_folder: The outermost folder above it that this set-up has created, if that may be
+                a cache.
+        """
+        status = status_of(path)
+        if self._store is None:
+            folder = f"{self._folder}/{self._launch}-{self._pid}"
+            self._store = VersionStore(folder, is_lasting=True)
+            atexit.register(self._call, self._at_exit)
+        store = self._store
+        if not is_of_kind(path, Kind.DESCRIPTION):  # it may be the mark that a cache is complete
+            self.end_folders(self.in_new_folders.keys() - {new_folder})
+        if status is None and new_folder:
+            listed = self.in_new_folders.setdefault(new_folder, set())
+            # A final slash stands for a folder alone. Without one, all its files count too.
+            names = {new_folder + os.sep, path if len(listed) < MAX_FILES else new_folder}
+            store.note_absent(names)
+            listed |= names
+        elif status is None:
+            store.note_absent({path})
+        elif path not in store.files:
+            if not 0 < status.st_size <= SMALL_BYTES or os.path.islink(path):
+                return False
+            store.add_copy(store.describe(path, status))
+        self._open.add(path)
+        return True
+
+    def end_on_close(self, path: str, file: IO[Any]) -> None:
+        """An exception that closes the file has interrupted the write too."""
+        handled = sys.exc_info()[1]
+
+        def closed() -> None:
+            if sys.exc_info()[1] is handled:
+                self._call(self.end, path)
+            else:
+                self._interrupted.add(path)
+
+        buffer = getattr(file, "buffer", file)
+        # A raw file has nothing to flush, and its buffer never asks it to. Its `close` does.
+        vars(getattr(buffer, "raw", buffer))["flush"] = closed
+
+    def end(self, path: str) -> None:
+        """Call once a file is written."""
+        self._open.discard(path)
+        self._interrupted.discard(path)
+        if not any(path in listed for listed in self.in_new_folders.values()):
+            self._drop({path})
+        elif self._store is not None and path in self._store.files:
+            self._store.note([replace(self._store.files[path], is_closed=True)])
+
+    def end_folders(self, folders: Iterable[str]) -> None:
+        """Call when the set-up uses these folders, or has gone on. They are then complete."""
+        for folder in list(folders):
+            self._drop(self.in_new_folders.pop(folder, set()) - self._open)
+
+    def end_all(self) -> None:
+        """Call at a snapshot. A restart from there does not open these files again."""
+        if self._store is not None and self._store.files:
+            self._drop(set(self._store.files))
+            self.in_new_folders = {}
+            self._open = set()
+
+    def _drop(self, paths: set[str]) -> None:
+        if self._store is not None and os.getpid() == self._pid:
+            self._store.drop(paths)
+
+    def _at_exit(self) -> None:
+        if os.getpid() != self._pid or hasattr(sys, "last_value"):
+            return
+        self.put_back()
+        if self._store is not None:
+            self._drop(self._store.files.keys() - self._interrupted)
+            if not self._store.files:
+                self._store.remove()
+
+    def undo(self, store: str) -> None:
+        """Call at a start. Another process of the same program may be training meanwhile.
+
+        Args:
+            store: The folder for the unfinished files.
+        """
+        if os.path.isdir(store):  # the last start has failed before it made them again
+            self._displace(store)
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            stack.callback(remove_if_empty, self._folder)
+            lock = os.open(self._folder, os.O_RDONLY)
+            stack.callback(os.close, lock)
+            fcntl.flock(lock, fcntl.LOCK_EX)  # the other ranks wait until the files are right
+            for folder in glob.glob(f"{glob.escape(self._folder)}/*-*"):
+                launch, _, pid = os.path.basename(folder).rpartition("-")
+                if int(pid) == self._pid or not is_alive(int(pid)):
+                    self._undo(VersionStore(folder), store, is_recent=launch == self._launch)
+
+    def _undo(self, listed: VersionStore, store: str, *, is_recent: bool) -> None:
+        absent = [kept for kept in listed.files.values() if kept.is_absent]
+        new = {kept.path for kept in absent if not kept.is_closed}
+        folders = []
+        for root in [path.rstrip(os.sep) for path in new if path.endswith(os.sep)]:
+            tree = list(below(root))
+            inside = {path for path in tree if not os.path.isdir(path)}
+            ours = inside if root in new else inside & listed.files.keys()
+            # What native code or another job has added would be left without the rest.
+            if all(is_of_kind(path, Kind.DESCRIPTION) for path in inside - ours):
+                new |= ours
+                folders += [root, *filter(os.path.isdir, tree)]
+        old = [kept for kept in listed.files.values() if is_recent and kept.is_whole]
+        old = [kept for kept in old if not kept.is_at(kept.path)]
+        if torn := sorted(filter(os.path.isfile, {*new, *(kept.path for kept in old)})):
+            displaced = self._displace(store)
+            displaced.add(torn, set(torn))
+            for kept in old:
+                displaced.restore(kept)
+            for folder in sorted(folders, reverse=True):
+                remove_if_empty(folder)
+            more = f" and {len(torn) - 1} more" if len(torn) > 1 else ""
+            logger.info(
+                f"The job was writing {torn[0]}{more} when it failed. The unfinished version is "
+                f"in {displaced.folder}."
+            )
+        listed.remove()
+
+    def _displace(self, store: str) -> Displaced:
+        if self._displaced is None:
+            os.makedirs(os.path.dirname(store), exist_ok=True)  # the run may not exist yet
+            self._displaced = Displaced(store)
+            atexit.register(self._call, self._at_exit)
+        return self._displaced
+
+    def put_back(self) -> None:
+        """Call once the interrupted code has run again. It may not have made all files again."""
+        if self._displaced is not None and os.getpid() == self._pid:
+            self._displaced.put_back()
+            self._displaced = None
