@@ -29,6 +29,9 @@ DEFAULTS = {
     "faults": (),
     "shared_table": "",
     "private_file": "",
+    "neighbour": "",
+    "exit_code": 0,
+    "writes_in_set_up": False,
 }
 """`<name>` within a line stands for one of these. Alone on a line, it stands for a section."""
 
@@ -152,6 +155,9 @@ class Program:
                 fraction = 0.2 + 0.6 * fraction
             elif kind == "stop" and phase in ("step", "save"):
                 fraction *= 0.75  # a job in its last step finishes instead
+            elif self.values["writes_in_set_up"] and draws.random() < 0.6:
+                phase = "write"
+                rank = 0
             faults.append(Fault(kind, phase, round(fraction, 3), round(jitter_s, 5), rank))
         return faults
 

@@ -3,11 +3,12 @@
 import contextlib
 import hashlib
 import os
+import re
 import shutil
 import sys
 import tempfile
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -39,6 +40,14 @@ ENVIRONMENT = {
     # A program that cannot get through its restart would be tried for 30 minutes.
     "UNBROKEN_OUTAGE_TIMEOUT_S": "5",
 }
+
+
+def after_remedy(program, message):
+    """Return the program and the variables of the next launch, as a refusal advises them."""
+    if "remove that check" in message or "refuses its own earlier output" in message:
+        names = tuple(name for name in program.names if name != "shell_skips_existing")
+        return replace(program, names=names), {}
+    return program, dict(re.findall(r"(UNBROKEN_IF_CHANGED)=(continue)", message))
 
 
 @dataclass
@@ -90,11 +99,13 @@ class Runner(contextlib.ExitStack):
         if "person" in program.names:
             return self._check_person(program, folder)
         plain, marks = self.plain(program, folder / "plain")
-        if plain.code != 0:
+        if plain.code != program.values["exit_code"]:
             return Result(program, Verdict.INVALID, plain.output.splitlines()[-4:], [])
         with Trial(self, program, folder / "attached", is_attached=True) as trial:
             got = trial.run(plain, marks)
-        verdict, reasons = judge(plain, got, program.merged("compare"))
+            verdict, reasons = judge(plain, got, program.merged("compare"))
+            if verdict is Verdict.STOPPED:
+                verdict, reasons = self._follow_remedy(trial, program, reasons, folder)
         cpu_s = sum(process.cpu_s for process in trial.processes)
         result = Result(program, verdict, reasons, trial.struck, cpu_s)
         if verdict is Verdict.EQUAL and not result.has_missed:
@@ -105,6 +116,17 @@ class Runner(contextlib.ExitStack):
             (folder / "expected" / path).parent.mkdir(parents=True, exist_ok=True)
             (folder / "expected" / path).write_bytes(data)
         return result
+
+    def _follow_remedy(self, trial, program, reasons, folder):
+        """A refusal counts only if the job finishes once a person has done what it says."""
+        program, variables = after_remedy(program, reasons[0])
+        plain, _ = self.plain(program, folder / "plain")
+        got = trial.launch_again(program, variables)
+        verdict, found = judge(plain, got, program.merged("compare"))
+        if verdict.severity < Verdict.STOPPED.severity:
+            return Verdict.STOPPED, reasons
+        worst = max(verdict, Verdict.FAILED, key=lambda one: one.severity)
+        return worst, [f"after the remedy: {why}" for why in found] + reasons
 
     def _check_person(self, program, folder):
         with PersonTrial(self, program, folder / "attached") as trial:
@@ -131,10 +153,10 @@ class Runner(contextlib.ExitStack):
         path = self._cache / hashlib.sha256(key.encode()).hexdigest()
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
             files, marks = msgspec.msgpack.decode(path.read_bytes())
-            return Outcome(0, files), marks
+            return Outcome(program.values["exit_code"], files), marks
         with Trial(self, program, folder, is_attached=False) as trial:
             plain = trial.run()
-        if plain.code == 0:
+        if plain.code == program.values["exit_code"]:
             path.write_bytes(msgspec.msgpack.encode([plain.files, trial.marks]))
             shutil.rmtree(folder)
         return plain, trial.marks

@@ -83,6 +83,9 @@ def test_I29_a_person_never_gets_another_model_unwarned(runner, seed):
         "shell_script,kill,snapshot_every_3,to_file",
         "kill,rmtree,links_in_folder",
         "lightning,kill,system_rm",
+        "background,kill,starts_server,large_checkpoints",
+        "shell_script,kill,script_fails,preparation",
+        "kill,snapshot_every_3,neighbour_in_out,empties_oldest_folder,keeps_previous,counts_in_file",
     ],
 )
 def test_programs_that_were_once_harmed(runner, names):

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import psutil
 
+from tests.generator.neighbour import Neighbour
 from tests.generator.oracle import TOKEN, Outcome, Verdict, exposed_secrets, judge, read_files
 from tests.rigs.ports import reserve_port
 
@@ -21,6 +22,8 @@ STEP_S = 0.02
 STOPPING_MARK_S = 0.3
 """After a stop signal the program is slowed, so that it does not finish before that arrives."""
 
+SERVER = "sleep 3000"
+LEFTOVER_S = 15
 SILENCE_S = 240
 STANDBY_S = 90
 MAX_SETUP_MARKS = 60
@@ -66,6 +69,9 @@ class Trial(contextlib.ExitStack):
         self._listener.listen()
         self.callback(self._kill_all)
         self._write_files()
+        self._supervisors = []
+        name = program.values["neighbour"]
+        self._neighbour = Neighbour(self._work, name) if name and is_attached else None
         self._job = self._launch()
 
     def run(self, plain=None, plain_marks=()):
@@ -77,13 +83,64 @@ class Trial(contextlib.ExitStack):
                 if mark is not None and self._strike(fault, mark, plain):
                     self.struck.append(f"{fault.kind}@{where}")
             outcome.code = self._finish()
+            outcome.problems += self._wrong_leftovers(outcome.code)
         except Hang:
             outcome.code = None
         self._kill_all()
-        outcome.files = read_files(self._work)
+        outcome.files = self._files()
         outcome.output = self._output()
         outcome.problems += exposed_secrets(self._work)
+        if self._neighbour is not None:
+            outcome.problems += self._neighbour.problems()
         return outcome
+
+    def launch_again(self, program, variables):
+        """Run this program to its end in the same folder, and return the outcome."""
+        if program != self._program:
+            self._program = program
+            self._write_files()
+        self._outcome.earlier.append(self._files())
+        self._job = self._launch(**variables)
+        return self.run()
+
+    def _files(self):
+        files = read_files(self._work)
+        return files if self._neighbour is None else self._neighbour.without(files)
+
+    def _leftovers(self):
+        """Return the commands of the last launch's processes. Its supervisor adopts them."""
+        commands = []
+        with contextlib.suppress(psutil.Error):
+            for process in self._supervisors[-1].children(recursive=True):
+                with contextlib.suppress(psutil.Error):
+                    if process.status() != psutil.STATUS_ZOMBIE:
+                        commands.append(" ".join(process.cmdline()))
+        return commands
+
+    def _is_running(self):
+        """A plain script may leave its training in the background."""
+        if self._job.wait(0) is None:
+            return True
+        is_detached = "background" in self._program.names and not self._is_attached
+        return is_detached and bool(set(self._leftovers()) - {SERVER})
+
+    def _wrong_leftovers(self, code):
+        """Only the script's own server may outlive the job, and it must if the script has ended."""
+        deadline_s = time.monotonic() + LEFTOVER_S
+        # The relay passes on the output of a server for as long as that runs.
+        has_server = "starts_server" in self._program.names
+        while True:
+            left = self._leftovers()
+            others = [
+                one for one in left if one != SERVER and not (has_server and "relay.py" in one)
+            ]
+            if not others or time.monotonic() > deadline_s:
+                break
+            time.sleep(0.05)
+        yield from (f"a process is left: {command[-200:]}" for command in others)
+        has_ended = code == self._program.values["exit_code"] and not self._was_stopped
+        if has_server and has_ended and SERVER not in left:
+            yield "the script's server was killed"
 
     def _write_files(self):
         self._work.mkdir(parents=True, exist_ok=True)
@@ -118,6 +175,9 @@ class Trial(contextlib.ExitStack):
                 self._program, self._is_attached, env | variables, self._work, fds
             )
         self.processes.append(process)
+        self._was_stopped = False
+        with contextlib.suppress(psutil.Error):  # it has ended already
+            self._supervisors.append(psutil.Process(process.pid).parent())
         return process
 
     def _stdin(self):
@@ -158,10 +218,12 @@ class Trial(contextlib.ExitStack):
     def _each_mark(self):
         """Yield the marks until the job ends. Each is released when the next is asked for."""
         deadline_s = time.monotonic() + SILENCE_S
-        while self._job.wait(0) is None:
+        while self._is_running():
             if time.monotonic() > deadline_s or self.marks.count(["setup", 0]) > MAX_SETUP_MARKS:
                 raise Hang
-            if mark := self._accept(1):
+            if mark := self._accept(1 if self._job.code is None else 0.1):
+                if self._neighbour is not None and (mark.phase, mark.rank) == ("setup", 0):
+                    self._neighbour.save()
                 if self._is_attached and (mark.phase, mark.rank) == ("step", 0):
                     time.sleep(STEP_S)
                 yield mark
@@ -195,7 +257,7 @@ class Trial(contextlib.ExitStack):
         self._note(f"{fault.kind} at a {mark.phase} mark of rank {mark.rank}")
         if fault.kind not in ("stop", "kill_all"):  # the other job then runs between the launches
             self._add_foreign_row()
-        self._outcome.earlier.append(read_files(self._work))
+        self._outcome.earlier.append(self._files())
         with mark.connection:
             if fault.kind == "standby":
                 return self._wait_for_standby()
@@ -224,10 +286,11 @@ class Trial(contextlib.ExitStack):
                 print(f"another job,{len(self._outcome.earlier)}", file=file)
 
     def _stop(self, mark, plain):
+        self._was_stopped = True
         os.kill(self._job.pid, signal.SIGTERM)
         self._job.wait(1)
         mark.connection.close()
-        stopped = Outcome(self._finish(STOPPING_MARK_S), read_files(self._work))
+        stopped = Outcome(self._finish(STOPPING_MARK_S), self._files())
         if judge(plain, stopped, self._program.merged("compare"))[0] is Verdict.EQUAL:
             return False
         if "SLURM_JOB_ID" in self._program.merged("env"):
@@ -238,11 +301,12 @@ class Trial(contextlib.ExitStack):
     def _relaunch(self):
         self._note(f"exit code {self._job.code}")
         self._add_foreign_row()
-        self._outcome.earlier.append(read_files(self._work))
+        self._outcome.earlier.append(self._files())
         self._job = self._launch()
 
     def _launch_twice(self):
         code = self._launch(PROGRESS_SOCKET="").wait(SILENCE_S)
+        del self._supervisors[1:]
         self._note(f"exit code {code}")
         if not code:
             self._outcome.problems.append("the second launch was not refused")

@@ -70,6 +70,30 @@ habit(
     files={"job.sh": SHELL},
     values={"command": "bash job.sh", "seeds": "1 2"},
 )
+habit(
+    "parent",
+    "background",
+    4,
+    tags="shell",
+    excludes="nproc person",
+    files={"job.sh": SHELL.replace("for seed", "(for seed").replace("done", "done) &")},
+    values={"command": "bash job.sh"},
+)
+habit(
+    "parent",
+    "parallel",
+    4,
+    tags="shell several",
+    # With these, the plain command's result depends on which training is faster.
+    excludes="""
+    ranks nproc person appended tee_a shell_evaluates numbered_folder caches_data caches_rows
+    caches_shards starts_from_last_stage shared_table shared_best appends_result paid_answers
+    """,
+    files={
+        "job.sh": SHELL.replace("; do\n", "; do (\n").replace("done", ") & done\nwait"),
+    },
+    values={"command": "bash job.sh", "seeds": "1 2"},
+)
 DRIVEN = {
     "tags": "several",
     "excludes": "nproc",
@@ -208,6 +232,7 @@ habit(
     8,
     "CoOp",
     needs="shell",
+    excludes="parallel",
     shell_before="[ -d out/$seed ] && continue",
 )
 habit(
@@ -239,3 +264,51 @@ habit(
     shell_after="mv out/$seed/model.txt model-$seed.txt",
 )
 habit("shell", "shell_cleans_up", 40, "LM-BFF", needs="shell_mv", shell_after="rm -r out/$seed")
+habit(
+    "shell",
+    "shell_archives",
+    15,
+    needs="shell",
+    excludes="other_folder person shell_mv",
+    shell_after="cat out/$seed/model.txt > result-$seed.txt\nrm -r out/$seed",
+)
+habit(
+    "shell",
+    "script_fails",
+    25,
+    needs="shell",
+    excludes="person background",
+    values={"exit_code": 1},
+    shell_end="echo sent >> mails.txt\npython plot.py",
+    files={"plot.py": 'raise ValueError("x and y must have the same length")'},
+)
+habit(
+    "shell",
+    "starts_server",
+    15,
+    needs="shell",
+    excludes="person",
+    shell_start="sleep 3000 > /dev/null 2>&1 &\ndisown",
+)
+habit(
+    "shell",
+    "preparation",
+    25,
+    needs="shell",
+    excludes="person",
+    values={"writes_in_set_up": True},
+    shell_start="python prepare.py || exit",
+    build='data = data * len(Path("prepared.txt").read_text().split()) / 4',
+    files={
+        "prepare.py": """
+        import os
+        from progress import mark
+
+        if not os.path.exists("prepared.txt"):
+            with open("prepared.txt", "w") as file:
+                for row in range(4):
+                    print(row, file=file, flush=True)
+                    mark("write")
+        """
+    },
+)

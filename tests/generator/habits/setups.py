@@ -85,6 +85,44 @@ habit(
     data = torch.load("corpus.pt")
     """,
 )
+CACHE = {"excludes": "ranks person", "values": {"writes_in_set_up": True}}
+habit(
+    "setup",
+    "caches_rows",
+    8,
+    **CACHE,
+    setup="""
+    if not os.path.exists("tokens.txt"):
+        with open("tokens.txt", "w") as file:
+            for row in range(4):
+                print(row, file=file, flush=True)
+                mark("write")
+    data = data * len(Path("tokens.txt").read_text().split()) / 4
+    """,
+)
+habit(
+    "setup",
+    "caches_shards",
+    6,
+    **CACHE,
+    setup="""
+    if not os.path.isdir("shards"):
+        os.mkdir("shards")
+        for shard in range(4):
+            np.save(f"shards/{shard}.npy", shard)
+            mark("write")
+    data = data * len([np.load(path) for path in glob.glob("shards/*")]) / 4
+    """,
+)
+for name, folder in {"neighbour": "other", "neighbour_in_out": "out/other"}.items():
+    habit(
+        "setup",
+        name,
+        7,
+        tags="has_neighbour",
+        excludes="has_neighbour person shell_rm numbered_folder",
+        values={"neighbour": folder},
+    )
 habit(
     "setup",
     "saves_before_training",

@@ -278,6 +278,54 @@ habit(
     Path(f"{out}/step{step}/complete").touch()
     """,
 )
+habit(
+    "writes",
+    "large_checkpoints",
+    8,
+    # Above the size up to which unbroken copies a file.
+    epoch="""
+    with open(f"{out}/large-{epoch}.bin", "wb") as file:
+        file.write(weights(model).encode())
+        file.truncate(17 << 20)
+    mark("save")
+    if epoch:
+        os.remove(f"{out}/large-{epoch - 1}.bin")
+    """,
+    excludes="person",
+)
+habit(
+    "writes",
+    "empties_oldest_folder",
+    7,
+    setup='rotation = {"folders": []}',
+    epoch="""
+    os.makedirs(f"{out}/saves/{epoch}", exist_ok=True)
+    Path(f"{out}/saves/{epoch}/weights.txt").write_text(weights(model))
+    rotation["folders"].append(f"{out}/saves/{epoch}")
+    if len(rotation["folders"]) > 1:
+        for old in Path(rotation["folders"][0]).iterdir():
+            old.unlink()
+        os.rmdir(rotation["folders"].pop(0))
+    """,
+)
+habit(
+    "writes",
+    "keeps_previous",
+    7,
+    epoch="""
+    if os.path.exists(f"{out}/newer.txt"):
+        os.replace(f"{out}/newer.txt", f"{out}/older.txt")
+    mark("save")
+    Path(out, "newer.txt").write_text(weights(model))
+    """,
+)
+habit(
+    "writes",
+    "counts_in_file",
+    5,
+    setup='Path(out, "count.txt").write_text("0")',
+    step='Path(out, "count.txt").write_text(str(int(Path(out, "count.txt").read_text()) + 1))',
+)
 BEST = {
     "tags": "best",
     "excludes": "best",
