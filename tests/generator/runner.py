@@ -44,7 +44,8 @@ ENVIRONMENT = {
 
 def after_remedy(program, message):
     """Return the program and the variables of the next launch, as a refusal advises them."""
-    if "remove that check" in message or "refuses its own earlier output" in message:
+    is_about_check = "remove that check" in message or "refuses its own earlier output" in message
+    if is_about_check and "shell_skips_existing" in program.names:
         names = tuple(name for name in program.names if name != "shell_skips_existing")
         return replace(program, names=names), {}
     return program, dict(re.findall(r"(UNBROKEN_IF_CHANGED)=(continue)", message))

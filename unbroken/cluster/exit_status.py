@@ -10,6 +10,12 @@ from unbroken.cluster.launcher.evidence import NOT_REOPENED
 from unbroken.core.errors import Refused
 from unbroken.core.failures import describe
 
+CUT_SHORT = (
+    "the run in {directory} was not opened, although its program was interrupted after that "
+    "training. If the script skips it because its output exists, remove that check. If nothing is "
+    "missing, set UNBROKEN_IF_CHANGED=continue"
+)
+
 
 class ExitStatus(Struct, frozen=True):
     """An exit code, its reason, and the name of the signal that has stopped the job."""
@@ -32,6 +38,7 @@ class EndFacts(Struct, frozen=True, kw_only=True):
         inner: How the last of those has ended, or None if it has died.
         awaited: An unfinished run that a restart has not opened again.
         skipped: An unfinished run of an earlier launch that the command has left out.
+        cut_short: One that it has left out, whose program was interrupted after the training.
     """
 
     leader: ExitStatus | None
@@ -44,6 +51,7 @@ class EndFacts(Struct, frozen=True, kw_only=True):
     inner: ExitStatus | None = None
     awaited: str = ""
     skipped: str = ""
+    cut_short: str = ""
 
 
 def exit_status(facts: EndFacts) -> ExitStatus:
@@ -68,6 +76,8 @@ def exit_status(facts: EndFacts) -> ExitStatus:
     if facts.skipped:
         reason = f"the run in {facts.skipped} was not opened. {NOT_REOPENED}"
         return ExitStatus(Refused.exit_code, reason)
+    if facts.cut_short:
+        return ExitStatus(Refused.exit_code, CUT_SHORT.format(directory=facts.cut_short))
     return training
 
 

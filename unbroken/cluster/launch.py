@@ -264,7 +264,7 @@ def _run(
         pool.before_start = attached.restart
     job: JobState | None = None
     gave_up: Surrender | None = None
-    skipped = ""
+    skipped = cut_short = ""
     try:
         try:
             job = launcher.run()
@@ -296,7 +296,8 @@ def _run(
                     has_trained=bool(links.launch.num_trained),
                     has_opened=_has_opened_run(links, around),
                 )
-            attached.close(is_finished=is_finished and not skipped)
+                cut_short = attached.cut_short_run()
+            attached.close(is_finished=is_finished and not (skipped or cut_short))
         directory = around.monitor.directory
         unprotected = around.monitor.progress().unprotected
         around.monitor.close()
@@ -317,6 +318,7 @@ def _run(
             inner=ExitStatus(inner.exit_code, inner.reason, inner.end_signal) if inner else None,
             awaited=links.launch.awaited,
             skipped=skipped,
+            cut_short=cut_short,
         )
     )
     if is_delegated:  # that launcher has recorded the end, and has waited for the agents

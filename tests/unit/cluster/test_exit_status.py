@@ -22,6 +22,7 @@ INSIDE = {"has_inner_launcher": True}
         ({"script_code": 7, "skipped": "x"}, 7, None),
         ({"script_code": -9}, 137, None),
         ({"skipped": "x"}, 4, None),
+        ({"cut_short": "x"}, 4, None),
         ({"end_signal": TERM, "skipped": "x"}, 0, "SIGTERM"),
         ({"end_signal": TERM, "stop_is_failure": True}, 143, "SIGTERM"),
         ({"end_signal": TERM, "leader": None}, 143, "SIGTERM"),

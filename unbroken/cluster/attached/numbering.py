@@ -179,6 +179,15 @@ class Numbering:
             if not self._runs.is_finished(number)
         ]
 
+    def cut_short(self) -> list[str]:
+        """Like `skipped`, for the runs whose program was interrupted, perhaps after their end."""
+        return [
+            self._runs.directory_of(number)
+            for number, note in self._notes().items()
+            if number not in self._taken and note.command == self.command
+            if note.is_running and not self._takes_edits
+        ]
+
     def _nearest(self, words: frozenset[str]) -> int:
         """Return the free run whose program was most alike, or else a new number."""
         used = self._taken | self._of_tasks()

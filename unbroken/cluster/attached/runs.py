@@ -35,6 +35,7 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
         launched_s, opened_s: When its first launch began, and when the run was created.
         folders: The working directories of its processes.
         streams: The files that the job had open for writing when the run was opened.
+        is_running: Its program, below a shell or a driver, has not been seen to end by itself.
     """
 
     words: frozenset[str] = frozenset()
@@ -45,6 +46,7 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     opened_s: float = 0.0
     folders: frozenset[str] = frozenset()
     streams: frozenset[str] = frozenset()
+    is_running: bool = False
 
 
 class Runs:

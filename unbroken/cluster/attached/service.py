@@ -104,6 +104,8 @@ class AttachedCommand:
             while self._restarted:
                 self._numbering.restart(self._restarted.pop(0))
             try:
+                if isinstance(request, messages.Exited):
+                    self._program_ended(request.placeholder)
                 if isinstance(request, messages.AboutTraining):
                     return self._answer_about_training(pid, request)
                 return self._keeping.call(lambda: self._try_files(pid, request)) or Answer()
@@ -151,6 +153,16 @@ class AttachedCommand:
                 if note.has_one_node:  # otherwise the other nodes may be repeating those steps
                     folder = local_folder(self._runs.directory_of(number), FOLDER)
                     put_back_displaced(os.path.realpath(f"{folder}/{FOLDER}/kept"), self._say)
+
+    def cut_short_run(self) -> str:
+        """Return a run that the command has left out, although its program was interrupted."""
+        return next(iter(self._numbering.cut_short()), "")
+
+    def _program_ended(self, placeholder: int) -> None:
+        program = self._numbering.program(placeholder)
+        for number in self._runs.notes().keys() & {*program.numbers, *program.tasks}:
+            note = self._runs.notes()[number]
+            self._runs.write_note(number, structs.replace(note, is_running=False))
 
     def _answer_about_training(self, pid: int, request: messages.AboutTraining) -> Answer:
         numbering = self._numbering
@@ -289,6 +301,7 @@ class AttachedCommand:
             words=before.words if is_same else words,
             command=self._numbering.command,
             is_task=before.is_task,
+            is_running=bool(request.placeholder),
             has_one_node=request.has_one_node,
             launched_s=before.launched_s or self._launched_s,
             opened_s=before.opened_s or unix_time(self._clock),

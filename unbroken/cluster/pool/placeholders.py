@@ -81,7 +81,7 @@ class Placeholders:
     """The placeholders of one start of the command, by pid.
 
     Args:
-        others: Answers all requests but `Exited`.
+        others: Answers the other requests, and learns of a program that has ended by itself.
         wake: Makes the launcher's loop look at them.
     """
 
@@ -107,7 +107,10 @@ class Placeholders:
         if isinstance(request, Exited) and known is not None:
             known.exited = request
             self._wake()
-            return known.answers.get()
+            answer = known.answers.get()
+            if answer.variables is None and (0 <= request.code < 128 or request.is_wanted):
+                self._others(pid, request)
+            return answer
         if isinstance(request, MayTrain):
             if known is not None:
                 known.is_expected = True
