@@ -54,6 +54,9 @@ _WRAPPERS = (
     "fsspec.",
 )
 
+_OWN_WRITER = "unbroken.worker.job_files.check."
+"""Its audit hook keeps copies in the middle of the job's calls."""
+
 
 def job_caller() -> FrameType | None:
     """Return the innermost frame outside the standard library, or None if the call is not the
@@ -76,7 +79,8 @@ def _caller(skipped: tuple[str, ...]) -> tuple[FrameType | None, str]:
     while frame is not None:
         module = f"{frame.f_globals.get('__name__')}."
         is_standard = module.partition(".")[0] in sys.stdlib_module_names
-        if not module.startswith(skipped) and (not is_standard or module.startswith(_SELF_MANAGED)):
+        is_skipped = module.startswith(skipped) and module != _OWN_WRITER
+        if not is_skipped and (not is_standard or module.startswith(_SELF_MANAGED)):
             return frame, module
         frame = frame.f_back
     return None, ""
