@@ -5,6 +5,7 @@ torchrun with the Trainer's resume.
         [--layers 19] [--seed 0]
     python -m bench.random_kills --layouts zero3 --arms nodes
     python -m bench.random_kills --layouts zero3 --throughput 3
+    python -m bench.random_kills --layouts zero3 --saves 3
 
 Two CPU ranks train a GPT-2 with 38 MB of state per layer. Each step sleeps for 1.5 s, which
 simulates an accelerator. This process kills each rank equally often, at a random moment within
@@ -24,6 +25,8 @@ kills all processes of a node.
 step by step. The speed of a shared machine drifts by more between two launches than the overhead. A
 turn has all of a step's snapshot. Checkpoints come twice as often per step as in a job that runs
 alone.
+
+`--saves` times the Trainer's own checkpoints under torchrun, without kills.
 """
 
 from __future__ import annotations
@@ -109,7 +112,7 @@ class Job:
             str(folder),
             layout,
             str(layers),
-            str(SAVE_S * (arm == "torchrun")),
+            str({"torchrun": SAVE_S, "saving": 1e-6}.get(arm, 0)),
         ]
         self._start(arm)
 
@@ -377,7 +380,17 @@ def throughput(layout: str, options: argparse.Namespace) -> dict[str, Any]:
     }
 
 
+def saves(layout: str, options: argparse.Namespace) -> dict[str, Any]:
+    """Return how long training waits for each of the Trainer's checkpoints after the first."""
+    with running("saving", layout, options.layers) as job:
+        job.until(lambda steps: len(steps) > options.saves + 1)
+        found = (job.folder / "saves-0").read_text().split()[1 : options.saves + 1]
+    return {"save_s": sorted(round(float(seconds), 2) for seconds in found)}
+
+
 def measure(layout: str, options: argparse.Namespace) -> dict[str, Any]:
+    if options.saves:
+        return saves(layout, options)
     if options.throughput:
         return throughput(layout, options)
     draw = random.Random(options.seed)
@@ -414,6 +427,7 @@ def main() -> None:
         "--span", type=float, default=SAVE_S, help="in seconds, except for torchrun"
     )
     parser.add_argument("--throughput", type=int, default=0, metavar="ROUNDS")
+    parser.add_argument("--saves", type=int, default=0)
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     found = {layout: measure(layout, options) for layout in options.layouts}

@@ -44,6 +44,7 @@ class Progress(transformers.TrainerCallback):
         )
         torch.distributed.broadcast(wishes, 0)
         control.should_training_stop, control.should_save = map(bool, wishes)
+        self._ended_s = time.time()
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         torch.distributed.barrier()  # only a complete checkpoint is named
@@ -51,6 +52,8 @@ class Progress(transformers.TrainerCallback):
             f"{args.output_dir}/checkpoint-{state.global_step}"
         )
         self._saved_s = time.time()
+        with (self._folder / f"saves-{os.environ['RANK']}").open("a") as file:
+            print(self._saved_s - self._ended_s, file=file)
 
 
 def sleep_like_a_device(module: Any, inputs: Any, output: torch.Tensor) -> None:
