@@ -270,6 +270,8 @@ class CommandPool(WorkerPool):
         ended = wait_any(list(self._members.values()), 0)
         for pid in [pid for pid, fd in self._members.items() if fd in ended]:
             os.close(self._members.pop(pid))
+        # A pool reaps its workers at once, so one may be gone before it has got a pidfd.
+        for pid in self._known - self._members.keys():
             if self.links.pool_workers.pop(pid, False) and not self._is_asked_to_end:
                 self._pool_worker_ended(pid)
         if not any(role == "launcher" for _, role in joined):

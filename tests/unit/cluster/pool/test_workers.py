@@ -4,6 +4,7 @@ Whole launchers are in tests/sim/test_launcher.py and tests/e2e/launcher.
 """
 
 import json
+import signal
 import sys
 from types import SimpleNamespace
 from unittest import mock
@@ -22,6 +23,7 @@ from unbroken.cluster.pool.torchrun import Assignment, variables
 from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.core.devices import Devices
 from unbroken.core.ports import SystemClock
+from unbroken.worker import link
 from unbroken.worker.forkserver.server import Order
 
 THREADS = {"OMP_NUM_THREADS": "1"}
@@ -115,6 +117,23 @@ def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_com
         "${other}",
     )
     assert CommandPool(setup, SystemClock(), print, grace_s=1)._argv(0) == argv
+
+
+@pytest.mark.parametrize(("is_training", "codes"), [(True, {0: -signal.SIGKILL}), (False, {})])
+def test_a_pools_worker_that_is_gone_before_the_first_look_fails_the_command(
+    tmp_path, links, monkeypatch, is_training, codes
+):
+    config = parse(["-m", "train"], str(tmp_path)).config
+    pool = CommandPool(
+        Setup(config=config, python="", argv=(), links=links), SystemClock(), print, grace_s=1
+    )
+    pool.processes = {0: SimpleNamespace(pid=1, exit_code=lambda: None)}
+    monkeypatch.setattr(pool, "kill", lambda: None)
+    gone = 1 << 22  # above any pid_max
+    links.take(gone, link.Joined("trainer"))
+    links.take(gone, link.InPool(is_training))
+    pool._watch_members()
+    assert pool.codes == codes
 
 
 def test_a_hot_standby_with_its_local_rank_in_its_arguments_becomes_no_other_rank():
