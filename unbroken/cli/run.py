@@ -76,10 +76,9 @@ def _run(args: list[str] | None, keyboard: Keyboard) -> None:
         print_json(outcome)
     if outcome.gave_up is not None and outcome.gave_up.cause is not None:
         say_on_own_line(f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}")
-    if outcome.exit_code and outcome.failures and outcome.failures[-1].message:
-        say_on_own_line(
-            f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}"
-        )
+    last = outcome.failures[-1] if outcome.exit_code and outcome.failures else None
+    if last is not None and last.message and last.kind != "refused":  # the reason has its text
+        say_on_own_line(f"the full error of rank {last.rank}:\n{last.message}")
     if outcome.exit_code or outcome.end_signal:
         say_on_own_line(
             outcome.reason

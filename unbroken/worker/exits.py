@@ -17,7 +17,14 @@ from datetime import datetime, timezone
 from types import TracebackType
 from typing import Any, NoReturn
 
-from unbroken.core.errors import BelowFloor, HeldByTask, SaveFailed, StepLost, UnbrokenError
+from unbroken.core.errors import (
+    BelowFloor,
+    HeldByTask,
+    Refused,
+    SaveFailed,
+    StepLost,
+    UnbrokenError,
+)
 from unbroken.core.optional_part import PACKAGE
 from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
@@ -114,7 +121,7 @@ def report_error(error: BaseException) -> None:
         return
     frames = programs_frames(error.__traceback__)
     write_error_file(error, frames)
-    says_nothing_new = _is_consequence(error) or not is_first_report(error, frames)
+    says_nothing_new = _needs_no_traceback(error) or not is_first_report(error, frames)
     if says_nothing_new and not has_own_hook():
         error.__cause__, frames = None, None  # this also hides its context
     sys.last_type, sys.last_value, sys.last_traceback = (
@@ -125,8 +132,12 @@ def report_error(error: BaseException) -> None:
     sys.excepthook(type(error), error, frames)
 
 
-def _is_consequence(error: BaseException) -> bool:
-    """Return True for an error that another process has caused, and whose text says all."""
+def _needs_no_traceback(error: BaseException) -> bool:
+    """Return True for an error whose text says all: our refusal, or the consequence of another
+    process's error.
+    """
+    if isinstance(error, Refused) and error.__cause__ is None:
+        return True
     if isinstance(error, StepLost):
         return error.__cause__ is not None
     # A worker that does not fail need not import it.
