@@ -74,7 +74,7 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     if memory.num_slots < MAX_SLOTS and context.config.snapshot_every != "off" and not is_explained:
         logger.info(
             "Host memory is short, so a node keeps two snapshots instead of three. A failure "
-            "during a checkpoint may then repeat more steps."
+            f"during a checkpoint may then repeat more steps. The run {describe_memory(memory)}."
         )
     is_restart = (
         bool(attempt())

@@ -20,6 +20,7 @@ from unbroken.training.snapshots.memory_plan import (
     plan_memory,
     rank_memory,
     tensor_item,
+    with_third_slot,
 )
 
 GIB = 1 << 30
@@ -112,3 +113,15 @@ def test_slots_move_to_disk_until_training_has_room(
     )
     plan = plan_memory([rank, rank], available * GIB)
     assert (plan.snapshot_bytes // GIB, plan.disk_bytes // GIB) == (in_memory, on_disk)
+
+
+@pytest.mark.parametrize(
+    ("frozen_bytes", "changing_bytes", "host_gb", "free_gb"),
+    [(6.74e9 * 2, 40e6 * 12, 15, 19), (0, 8.03e9 * 14, 340, 425)],
+    ids=["LoRA", "ZeRO 3"],
+)
+def test_the_manuals_two_jobs_on_8_gpus(frozen_bytes, changing_bytes, host_gb, free_gb):
+    ranks = [RankMemory(slot_bytes=int(changing_bytes / 8), frozen_bytes=int(frozen_bytes / 8))] * 8
+    plan = with_third_slot(plan_memory(ranks, int((free_gb + 0.5) * 1e9)))
+    assert round(plan.host_bytes / 1e9) == host_gb
+    assert with_third_slot(plan_memory(ranks, int((free_gb - 0.5) * 1e9))) is None
