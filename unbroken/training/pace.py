@@ -102,8 +102,8 @@ class PaceMeter:
 
     def _report(self, window_s: float, device: torch.device, steps_left: int | None) -> None:
         if device.type != "cpu":
-            # No memory, or no timing. A broken device fails in the next step.
-            with contextlib.suppress(RuntimeError):
+            # No memory, timing or autocast. A broken device fails in the next step.
+            with contextlib.suppress(RuntimeError, AssertionError):
                 self._time_device(device)
         pace = Pace(
             window_s=window_s,

@@ -68,6 +68,9 @@ class Module(ModuleType):
     def reset_peak_memory_stats(self) -> None:
         torch.ops.standin.reset_peak()
 
+    def get_amp_supported_dtype(self) -> list[torch.dtype]:
+        return [torch.float16, torch.bfloat16]
+
     def is_available(self) -> bool:
         return True
 
