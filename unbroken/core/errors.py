@@ -102,6 +102,10 @@ class Refused(UnbrokenError):
     exit_code = 4
 
 
+class MissingNames(Refused):
+    """An installed library lacks something that its integration relies on."""
+
+
 class Fenced(Refused):
     """Another writer holds the run, or a newer generation has been opened."""
 

@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from torch._utils import ExceptionWrapper
 from torch.utils.data import get_worker_info
-from torch.utils.data._utils.fetch import _MapDatasetFetcher
+from torch.utils.data._utils import fetch as fetching
 
 from unbroken.core.patches import Patch
 
@@ -66,7 +66,7 @@ def tolerate_in_worker() -> None:
     """Make this worker of a DataLoader pass a `FailedBatch` to its `collate_fn` instead
     of raising.
     """
-    fetch, info = _MapDatasetFetcher.fetch, get_worker_info()
+    fetch, info = fetching._MapDatasetFetcher.fetch, get_worker_info()
     assert info is not None
 
     def tolerant(fetcher: Any, indices: Any) -> Any:
@@ -80,4 +80,4 @@ def tolerate_in_worker() -> None:
                 )
             )
 
-    Patch(_MapDatasetFetcher, fetch=tolerant)
+    Patch(fetching._MapDatasetFetcher, fetch=tolerant)

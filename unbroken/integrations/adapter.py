@@ -47,6 +47,7 @@ from unbroken.data.foreign import num_samples
 from unbroken.data.kept_batch import KeptBatch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
+from unbroken.integrations.library_changes import fits_libraries, live_objects
 from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.resume_order import ResumeOrder
 from unbroken.integrations.versions import check_version, require_attributes
@@ -209,6 +210,7 @@ class Adapter:
         untested: The first version that is not tested. It causes a warning.
         may_train_unprotected: Whether `open` may return False. A script that calls the run itself
             cannot do without it.
+        is_unfit: A library lacks a name that is needed, so the job trains without a run.
         original: What `wrap` has replaced, by name.
         run_options: The options. They may be changed until `open`.
         exit_stack: What is undone when the run is closed.
@@ -231,6 +233,7 @@ class Adapter:
             check_version(self.package, self.lowest, self.untested)
         self.trainer = trainer
         self.directory = directory
+        self.is_unfit = False
         self.original: dict[str, Any] = {}
         self.run_options = options
         self.exit_stack = ExitStack()
@@ -317,8 +320,8 @@ class Adapter:
         """Restore the newest snapshot into the objects of `describe`, or create the run from them.
 
         Returns:
-            False if a bug has prevented an attached job's run from being created. `wrap` is undone,
-            and the job trains without a run.
+            False if a bug or a changed library has prevented the run from being created. `wrap` is
+            undone, and the job trains without a run.
 
         Raises:
             NoCheckpoint: A checkpoint is required, and none is usable.
@@ -327,7 +330,7 @@ class Adapter:
         if not self.may_train_unprotected:
             self._open()
             return True
-        if try_to_open(self.directory, self._open):
+        if not self.is_unfit and try_to_open(self.directory, self._open) and self.is_open:
             return True
         self.abandon()
         self.loop_phase = LoopPhase.UNOPENED
@@ -355,10 +358,12 @@ class Adapter:
 
     def __enter__(self) -> Self:
         try:
-            self.install()
+            self._require_fit([self.trainer], self.install)
         except BaseException:
             self._release()
             raise
+        if self.is_unfit:
+            self._release()
         return self
 
     def __exit__(
@@ -620,8 +625,18 @@ class Adapter:
 
     # -- opening -----------------------------------------------------------------------------------
 
+    def _require_fit(self, objects: list[Any], prepare: Callable[[], None] = do_nothing) -> None:
+        self.is_unfit = not fits_libraries(
+            self.directory, objects, prepare=prepare, options=self.run_options
+        )
+
     def _open(self) -> None:
         setup = self._described = self.describe()
+        if self.may_train_unprotected:  # the others have checked before
+            given = setup.model, setup.wrapper, setup.optimizer, setup.scaler, setup.loader
+            self._require_fit(live_objects(*given))
+            if self.is_unfit:
+                return
         order = self.resume_order
         if setup.seed is not None:
             self.run_options.setdefault("seed", setup.seed)

@@ -17,6 +17,7 @@ from typing import Any
 from unbroken.core.attachment import attachment_in_force
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
+from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.versions import SHORTCUTS_BELOW, untested_for_shortcuts
 from unbroken.integrations.without_trainer import skip_training
 from unbroken.worker.attach.outputs import give_way_to
@@ -44,9 +45,9 @@ def patch_transformers(module: ModuleType) -> None:
             return train(trainer, **given)
         own = _own_directory(trainer.callback_handler.callbacks)
         with training(trainer_name(trainer), rank, own_directory=own) as directory:
-            return (
-                train(trainer, **given) if own else train_with_callback(trainer, directory, given)
-            )
+            if own or not _fits(directory, "huggingface", trainer):
+                return train(trainer, **given)
+            return train_with_callback(trainer, directory, given)
 
     def train_with_callback(trainer: Any, directory: str, given: dict[str, Any]) -> Any:
         from unbroken.integrations.fast_start.weight_sync import skipping_weight_sync
@@ -112,7 +113,7 @@ def patch_lightning(module: ModuleType) -> None:
             return fit(trainer, *args, **kwargs)
         own = _own_directory(trainer.callbacks)
         with training("Lightning's Trainer", rank, own_directory=own) as directory:
-            if own:
+            if own or not _fits(directory, "lightning", trainer, *trainer.callbacks):
                 return fit(trainer, *args, **kwargs)
             from unbroken.integrations.lightning import UnbrokenCallback
 
@@ -147,7 +148,7 @@ def patch_torchtitan(module: ModuleType) -> None:
             return train(trainer)
         own = _managers_directory(trainer.checkpointer)
         with training(trainer_name(trainer), process_rank(), own_directory=own) as directory:
-            if own:
+            if own or not _fits(directory, "torchtitan.loop", trainer, trainer.checkpointer):
                 return train(trainer)
             from unbroken.integrations.torchtitan.loop import TitanLoop
 
@@ -171,16 +172,22 @@ def patch_megatron(module: ModuleType) -> None:
                 process_rank(),
             )
             return pretrain(*args, **kwargs)
-        from unbroken.integrations.megatron.loop import MegatronLoop
+        with training("Megatron-LM", process_rank()) as directory:
+            if not _fits(directory, "megatron.loop"):
+                return pretrain(*args, **kwargs)
+            from unbroken.integrations.megatron.loop import MegatronLoop
 
-        with (
-            training("Megatron-LM", process_rank()) as directory,
-            MegatronLoop(module, directory) as loop,
-        ):
-            return loop.pretrain(pretrain, args, kwargs)
+            with MegatronLoop(module, directory) as loop:
+                if loop.is_unfit:
+                    return pretrain(*args, **kwargs)
+                return loop.pretrain(pretrain, args, kwargs)
 
     Patch(module, pretrain=attached_pretrain)
     give_way_to(module, "save_checkpoint")
+
+
+def _fits(directory: str, adapter: str, *objects: object) -> bool:
+    return fits_libraries(directory, objects, adapter=f"unbroken.integrations.{adapter}")
 
 
 def _adopt_num_nodes(strategy: Any) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -34,6 +34,8 @@ from unbroken.data.plain import PlainLoader
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.batch import current as current_batch
 from unbroken.integrations.adapter import Adapter, Roots, TrainingSetup
+from unbroken.integrations.library_changes import fits_libraries, live_objects
+from unbroken.integrations.unprotected_run import UnprotectedRun
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
@@ -99,6 +101,9 @@ def follow(
         NoCheckpoint: A checkpoint is required, and none is usable.
         Refused: The folder is in use, or its state does not fit the objects.
     """
+    live = live_objects(model, optimizer, scaler)
+    if not fits_libraries(directory, [*live, loader], options=options):
+        return cast("FollowedRun", UnprotectedRun(live, loader))
     models, stages = unpack_stages(keyed_parts(model, "model"))
     parts = Parts(
         models=models,

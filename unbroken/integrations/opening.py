@@ -13,7 +13,7 @@ from collections.abc import Callable
 from datetime import timedelta
 
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import _get_default_store
+from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.failures import FINAL_EXIT_CODES
 from unbroken.core.optional_part import OptionalPart, warn_of
@@ -35,7 +35,7 @@ def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None])
     with uncatchable(has_trained()):
         is_open = _open_unless_faulty(directory, open_run)
     is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
-    if is_open and is_first_rank and trial_in_force() is None:
+    if is_open and is_first_rank and trial_in_force() is None and has_run(os.fspath(directory)):
         start_record(os.fspath(directory))
     return is_open
 
@@ -53,7 +53,7 @@ def _open_unless_faulty(directory: str | os.PathLike[str], open_run: Callable[[]
         if configure(None, None, Options()).if_unprotected == "stop":
             return False
         if is_own_fault(error):
-            is_first = not dist.is_initialized() or _get_default_store().add(notice, 1) == 1
+            is_first = not dist.is_initialized() or c10d._get_default_store().add(notice, 1) == 1
             return True
         # The other ranks see only that one has dropped out.
         return getattr(error, "exit_code", 1) not in FINAL_EXIT_CODES and _is_posted(notice)
@@ -72,6 +72,6 @@ def _open_unless_faulty(directory: str | os.PathLike[str], open_run: Callable[[]
 def _is_posted(notice: str) -> bool:
     if dist.is_initialized():
         with contextlib.suppress(RuntimeError):
-            _get_default_store().wait([notice], timedelta(seconds=STORE_WAIT_S))
+            c10d._get_default_store().wait([notice], timedelta(seconds=STORE_WAIT_S))
             return True
     return False

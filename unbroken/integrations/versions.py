@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from unbroken.core.errors import MissingExtra, Refused
+from unbroken.core.errors import MissingExtra, MissingNames, Refused
 from unbroken.core.floors import FLOORS, installed, numbers, require_floor
 
 Version = tuple[int, ...]
@@ -77,19 +77,19 @@ def untested_for_shortcuts(*packages: str) -> list[str]:
 def require_hooks(
     owner: str, missing: Sequence[str], package: str, below: Version, lowest: Version = ()
 ) -> None:
-    """Raise Refused if `owner`, a part of the framework, lacks something that the integration
+    """Raise MissingNames if `owner`, a part of the framework, lacks something that the integration
     relies on.
     """
     if not missing:
         return
-    remedy = f": unbroken supports {_range(package, lowest, below)}" if package else ""
-    raise Refused(f"{owner} has no {', '.join(missing)}{remedy}")
+    remedy = f" (unbroken supports {_range(package, lowest, below)})" if package else ""
+    raise MissingNames(f"{owner} has no {', '.join(missing)}{remedy}")
 
 
 def require_attributes(
     owner: Any, names: Iterable[str], package: str, lowest: Version, below: Version
 ) -> None:
-    """Raise Refused if an object of the framework lacks one of these attributes."""
+    """Raise MissingNames if an object of the framework lacks one of these attributes."""
     missing = [name for name in names if not hasattr(owner, name)]
     require_hooks(f"this {type(owner).__name__}", missing, package, below, lowest)
 

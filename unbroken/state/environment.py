@@ -50,6 +50,8 @@ _VARIABLES = (
     "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE",
 )
 
+_CUDA: Any = torch.backends.cuda
+
 
 def versions(device: torch.device) -> dict[str, str]:
     """Return the versions of the interpreter, packages and kernel libraries, and the model of the
@@ -91,9 +93,9 @@ def kernel_settings(device: torch.device) -> dict[str, Any]:
         "cudnn_deterministic": backends.cudnn.deterministic,
         "mkldnn_enabled": backends.mkldnn.enabled,
         "mkldnn_deterministic": bool(getattr(backends.mkldnn, "deterministic", False)),
-        "flash_attention": torch._C._get_flash_sdp_enabled(),
-        "memory_efficient_attention": torch._C._get_mem_efficient_sdp_enabled(),
-        "math_attention": torch._C._get_math_sdp_enabled(),
+        "flash_attention": _CUDA.flash_sdp_enabled(),
+        "memory_efficient_attention": _CUDA.mem_efficient_sdp_enabled(),
+        "math_attention": _CUDA.math_sdp_enabled(),
         "autocast": torch.is_autocast_enabled(device.type),
         "autocast_dtype": str(torch.get_autocast_dtype(device.type)),
         "autocast_cache": torch.is_autocast_cache_enabled(),
@@ -250,7 +252,7 @@ def _cuda_settings() -> dict[str, Any]:
     )
     # torch 2.6 lacks the last.
     flags = {name: getattr(torch.backends.cuda.matmul, name, False) for name in names}
-    return flags | {"cudnn_attention": torch._C._get_cudnn_sdp_enabled()}
+    return flags | {"cudnn_attention": _CUDA.cudnn_sdp_enabled()}
 
 
 def _processor() -> str:

@@ -11,6 +11,7 @@ rank, with the scalar attributes of its module.
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
@@ -18,8 +19,6 @@ from typing import Any, Literal, NamedTuple
 import torch
 from msgspec import structs
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
-from torch.nn.modules.dropout import _DropoutNd
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
 
@@ -54,8 +53,15 @@ _CACHES = "/caches"
 _RANK_BUFFERS = "/rank_buffers"
 
 Option = bool | int | float | None
-_OPTIONS = {_DropoutNd: ("p",), _NormBase: ("momentum", "track_running_stats")}
-"""Plain attributes of torch's layers that scripts schedule or freeze during training."""
+
+
+@functools.cache
+def _options() -> dict[type, tuple[str, ...]]:
+    """Return the plain attributes of torch's layers that scripts schedule or freeze."""
+    return {
+        torch.nn.modules.dropout._DropoutNd: ("p",),
+        torch.nn.modules.batchnorm._NormBase: ("momentum", "track_running_stats"),
+    }
 
 
 class Slot(NamedTuple):
@@ -132,7 +138,7 @@ class ModelState:
         self._options = [
             (name, module, option, vars(module).get(option))
             for name, module in self.modules().items()
-            for kind, options in _OPTIONS.items()
+            for kind, options in _options().items()
             if isinstance(module, kind)
             for option in options
         ]

@@ -186,8 +186,11 @@ def test_a_newer_version_gets_one_warning_and_an_older_one_is_refused(trainings,
 
 def test_a_missing_hook_is_named_before_a_run_is_created(trainings, tmp_path):
     hook = trainings.stack.hook or pytest.skip("it has no stack")
-    refusal = trainings.run(tmp_path / "job", attached=True, without=hook)["refusal"]
-    assert f"has no {hook[1]}" in refusal and f"{trainings.stack.package}>=" in refusal
+    # The stack itself cannot train without that method.
+    env = {"UNBROKEN_IF_UNPROTECTED": "stop"}
+    assert (
+        hook[1] in trainings.run(tmp_path / "job", attached=True, without=hook, env=env)["refusal"]
+    )
     assert not (tmp_path / "job/run/run.json").exists()
 
 

@@ -70,10 +70,20 @@ def test_a_loop_that_runs_its_epochs_itself_is_refused_before_its_first_update(d
         scripts.hugging_face(directory, Loading(), trainer_type=own)
 
 
-def test_a_trainer_whose_epoch_takes_other_arguments_is_refused_by_name(directory, monkeypatch):
-    monkeypatch.setattr(Trainer, "_run_epoch", lambda self, epoch, train_dataloader: None)
-    with pytest.raises(unbroken.Refused, match=r"has no _run_epoch\(steps_in_epoch=\)"):
-        scripts.hugging_face(directory, Loading())
+def test_a_trainer_whose_epoch_takes_other_arguments_gets_no_run(directory, monkeypatch, capsys):
+    epochs = []
+
+    def run_epoch(self, epoch, train_dataloader):
+        epochs.append(epoch)
+
+    def tolerant(self, **given):
+        run_epoch(self, given["epoch"], given["train_dataloader"])
+
+    tolerant.__signature__ = inspect.signature(run_epoch)
+    monkeypatch.setattr(Trainer, "_run_epoch", tolerant)
+    scripts.hugging_face(directory, Loading())
+    assert "has no _run_epoch(steps_in_epoch=)" in capsys.readouterr().err
+    assert epochs and not (directory / "run.json").exists()
 
 
 @pytest.mark.long

@@ -15,6 +15,7 @@ import inspect
 import sys
 from typing import Any
 
+from unbroken.compat.private_names import missing_names
 from unbroken.compat.transformers import is_split, split_epochs
 from unbroken.core.errors import Refused
 from unbroken.core.patches import Patch
@@ -24,6 +25,7 @@ from unbroken.integrations.huggingface.kept_batch import TrainerBatch
 from unbroken.integrations.huggingface.legacy import LegacyLoop
 from unbroken.integrations.huggingface.loop import TrainerLoop
 from unbroken.integrations.huggingface.state import NEEDED
+from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.named_checkpoints import of_trainer
 from unbroken.integrations.versions import require, require_hooks
 from unbroken.worker.job_files.current import show_output
@@ -88,6 +90,8 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         begun.
         """
         split_epochs(type(trainer))
+        if missing_names([trainer]):  # `on_train_begin` reports it
+            return resume_from_checkpoint
         run = ExistingRun(self._directory, self._options, trainer.args.device)
         # A subclass's `train` comes here twice, and has lost its checkpoint the second time if the
         # run takes precedence.
@@ -117,8 +121,12 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
             self._loop.abandon()
         trainer = _trainer_of(self)
         batch = self._batch or TrainerBatch(trainer)
+        refuse = functools.partial(_refuse, trainer)
+        if not fits_libraries(self._directory, [trainer], prepare=refuse, options=self._options):
+            batch.close()
+            self._loop = None
+            return
         batch.begin()
-        _refuse(trainer)
         kind = LegacyLoop if _is_legacy(trainer) else TrainerLoop
         options = must_resume(self._options) if self._must_resume else self._options
         self._loop = kind(

@@ -28,6 +28,7 @@ from unbroken.integrations.best_model import restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
 from unbroken.integrations.leaving import is_leaving, save_and_exit
+from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.lightning.kept_batch import LightningBatch
 from unbroken.integrations.lightning.own_checkpoint import save_own_checkpoint
 from unbroken.integrations.lightning.repeated_saves import replacing_lost_saves
@@ -138,9 +139,14 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         is_search = any(_classes(one) & _TRIES for one in trainer.callbacks)
         if stage != "fit" or trainer.fast_dev_run or is_search:
             return
-        loop = FittedLoop(trainer, self._directory, self._extras, self._options)
-        loop.install()
-        self._loop = loop
+
+        def install() -> None:
+            loop = FittedLoop(trainer, self._directory, self._extras, self._options)
+            loop.install()
+            self._loop = loop
+
+        objects = [trainer, *trainer.callbacks]
+        fits_libraries(self._directory, objects, prepare=install, options=self._options)
         # Lightning passes over a hook that is not callable, and profiles an empty one.
         for name in _UNUSED_STEP_HOOKS:
             if getattr(type(self), name) is getattr(Callback, name):

@@ -19,6 +19,7 @@ from unbroken.core.attachment import attachment_in_force
 from unbroken.core.patches import Patch
 from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.integrations.loops.sites import SOURCES, Site, has_training_site
+from unbroken.worker.attach.trainings import next_directory
 from unbroken.worker.exits import uncatchable
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ def leaving(line: int, number: int, condition: Any) -> bool:
 
 def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     """Return `iter(iterable)`, in a form that a restart can create again if it is a loader's."""
-    if function is not iter or not _is_wanted() or (_run is None and not has_training_site()):
+    if function is not iter or not _is_wanted() or (_run is None and not _will_train()):
         return function(iterable)
     from unbroken.integrations.loops.cursors import iterate
 
@@ -82,11 +83,7 @@ def patch_data_loader(module: ModuleType) -> None:
 
     @functools.wraps(plain_iter)
     def early_iter(loader: Any) -> Any:
-        if (
-            not is_constructor_of(loader, sys._getframe(1))
-            or not _is_wanted()
-            or not has_training_site()
-        ):
+        if not is_constructor_of(loader, sys._getframe(1)) or not _is_wanted() or not _will_train():
             return plain_iter(loader)
         from unbroken.integrations.loops.passes import LOADERS
 
@@ -108,9 +105,11 @@ class _Entered:
             _run.enter(self._site, self._frame)
             self._is_level = True
             return
-        from unbroken.integrations.loops.run import open_run
-
         with uncatchable():
+            if not _fits():
+                return
+            from unbroken.integrations.loops.run import open_run
+
             _run, _owner = open_run(self._site, self._frame), os.getpid()
         self._is_root = _run is not None
 
@@ -131,6 +130,22 @@ class _Entered:
                 run.end(error)
         elif self._is_level:
             run.leave_level(has_failed=error is not None)
+
+
+def _will_train() -> bool:
+    with uncatchable():
+        return has_training_site() and _fits()
+
+
+@functools.cache
+def _fits() -> bool:
+    """Loaders are tracked before any run is opened, so this comes before that too."""
+    from unbroken.integrations.library_changes import fits_libraries
+
+    attachment = attachment_in_force()
+    assert attachment is not None, "the hooks check this first"
+    directory = functools.partial(next_directory, attachment)
+    return fits_libraries(directory, adapter="unbroken.integrations.loops.run")
 
 
 def _is_wanted() -> bool:

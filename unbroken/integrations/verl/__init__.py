@@ -17,7 +17,8 @@ from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment
 from unbroken.core.restart_policy import OUTAGE_S
-from unbroken.worker.attach.trainings import nearest_training
+from unbroken.integrations.library_changes import fits_libraries
+from unbroken.worker.attach.trainings import nearest_training, next_directory
 from unbroken.worker.link import ATTEMPT_VARIABLE, Preparing, tell
 
 RETRY_S = 5.0
@@ -31,6 +32,9 @@ def patch_trainer(module: ModuleType) -> None:
     def attached_load(trainer: Any) -> None:
         attachment = attachment_in_force()
         if attachment is None or trainer.config.trainer.get("val_only"):
+            load(trainer)
+            return
+        if not fits_libraries(next_directory(attachment), adapter=f"{__name__}.controller"):
             load(trainer)
             return
         from unbroken.integrations.verl.controller import Controller

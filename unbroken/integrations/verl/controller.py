@@ -223,7 +223,8 @@ def _unsupported(trainer: Any) -> str:
         return f"the strategy {others.pop()}"
     if len(ray.nodes()) > 1 and not environment(DRIVER):
         return "several nodes, unless `unbroken run` comes after `ray job submit --`"
-    if not all(hasattr(trainer, name) for name in _SEAMS):
+    has_seams = all(hasattr(trainer, name) for name in _SEAMS)
+    if not has_seams or not hasattr(trainer.replay_buffer, "_wait_for_next_poll"):
         return "this version of its trainer"
     return ""
 

@@ -23,8 +23,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader, Dataset
-from torch.utils.data.dataloader import _BaseDataLoaderIter
+from torch.utils.data import DataLoader, Dataset, dataloader
 
 from unbroken.state import generators
 from unbroken.state.discovery import origins
@@ -73,7 +72,7 @@ def _is_external(cls: type) -> bool:
 
 def _is_native_iterator(cls: Any) -> bool:
     has_attributes = cls.__dictoffset__ or hasattr(cls, "__slots__")
-    return issubclass(cls, _BaseDataLoaderIter) or (
+    return issubclass(cls, dataloader._BaseDataLoaderIter) or (
         issubclass(cls, Iterator) and not has_attributes
     )
 

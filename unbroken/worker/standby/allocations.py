@@ -15,7 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
+from torch.utils import _python_dispatch
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from unbroken.core.patches import Patch
@@ -23,8 +24,6 @@ from unbroken.worker.standby.parking import Parking
 
 BUDGET_BYTES = 32 << 20
 """For the tensors of barriers and small broadcasts. Freed ones still count."""
-
-_storage_to: Any = torch._utils._to
 
 
 class AllocationLimit:
@@ -66,7 +65,8 @@ class AllocationLimit:
         """`torch.load` allocates here, without an operator."""
         if device.type == self._device_type and not self.parking.is_promoted.is_set():
             self._reserve(device, storage.nbytes())
-        return _storage_to(storage, device, *args, **kwargs)
+        move: Any = torch._utils._to
+        return move(storage, device, *args, **kwargs)
 
     def _reserve(self, device: torch.device, num_bytes: int) -> None:
         self.parking.free_device_share = functools.partial(free_share, device)
@@ -109,7 +109,8 @@ class _Mode(TorchDispatchMode):
 
     def leave(self, *_: Any) -> None:
         # The end of `inference_mode` restores the dispatch keys, which would then lack their mode.
-        if _get_current_dispatch_mode() is self and not torch.is_inference_mode_enabled():
+        is_current = _python_dispatch._get_current_dispatch_mode() is self
+        if is_current and not torch.is_inference_mode_enabled():
             torch._C._pop_torch_dispatch_stack(None)
             if sys.getprofile() == self.leave:
                 sys.setprofile(None)

@@ -1,0 +1,26 @@
+"""No new job ends because a library has renamed a private name, and none fails at its restore."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.rigs.paths import SCRIPTS
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+
+@pytest.mark.parametrize("stack", ["ddp", "fsdp2", "trainer", "lightning", "follow"])
+def test_I23_each_name_that_a_job_uses_may_go(stack, tmp_path):
+    command = [sys.executable, SCRIPTS / "renamed_names.py", tmp_path, stack]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    outcomes = dict(map(json.loads, filter(lambda line: line[:2] == '["', done.stdout.split("\n"))))
+    assert outcomes["_nothing_at_all"] == "protected"
+    assert "unprotected" in outcomes.values()
+    assert {
+        name: outcome
+        for name, outcome in outcomes.items()
+        if not str(outcome).endswith("protected")
+    } == {}, f"each trial has a log in {tmp_path}"

@@ -1,0 +1,85 @@
+"""The check for private names. tests/e2e/trainers/test_renamed_names.py has whole jobs."""
+
+import importlib
+
+import pytest
+import torch
+from torch import nn
+
+import unbroken
+from unbroken.compat import private_names
+from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
+from unbroken.integrations.follow import FollowedRun
+from unbroken.integrations.unprotected_run import UnprotectedRun
+from unbroken.worker.attach import own_checkpoints
+
+pytestmark = pytest.mark.usefixtures("runtime")
+
+MODULES = {
+    "torch.DistributedDataParallel": "torch.nn.parallel",
+    "torch.DTensor": "torch.distributed.tensor",
+    "torch.FSDPModule": "torch.distributed.fsdp",
+    "torch.FullyShardedDataParallel": "torch.distributed.fsdp",
+    "torch.GradScaler": "torch.amp",
+    "torch.LazyModuleMixin": "torch.nn.modules.lazy",
+    "torchdata.StatefulDataLoader": "torchdata.stateful_dataloader",
+    "accelerate.Accelerator": "accelerate",
+    "transformers.Trainer": "transformers",
+    "lightning.Trainer": "lightning.pytorch",
+    "lightning.StochasticWeightAveraging": "pytorch_lightning.callbacks",
+    "lightning.ModelPruning": "pytorch_lightning.callbacks",
+    "torchtitan.CheckpointManager": "torchtitan.components.checkpointer.dcp",
+}
+
+
+@pytest.mark.parametrize("key", BY_CLASS)
+def test_each_name_is_there_and_its_loss_is_noticed(key, monkeypatch):
+    pytest.importorskip(MODULES[key].partition(".")[0])
+    kind = getattr(importlib.import_module(MODULES[key]), key.partition(".")[2])
+    assert private_names.missing_for([kind]) == []
+    for table in (TORCH, BY_CLASS[key]):
+        for owner, names in list(table.items()):
+            for name in names.split():
+                monkeypatch.setitem(table, owner, f"{name}_gone")
+                (missing,) = private_names.missing_for([kind])
+                assert missing.endswith(f".{name}_gone")
+            monkeypatch.setitem(table, owner, names)
+
+
+def test_a_name_counts_only_for_a_job_that_needs_it(monkeypatch):
+    monkeypatch.setitem(BY_CLASS["torch.DTensor"], "", "_gone")
+    assert missing_names([nn.Linear(1, 1)]) == []
+
+
+def train(directory, **options):
+    torch.manual_seed(0)
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    run = unbroken.follow(directory, model=model, optimizer=optimizer, **options)
+    for step in run.steps(4):
+        loss = model(torch.ones(2)).sum()
+        loss.backward()
+        if step % 2:
+            optimizer.step()
+        assert run.step(loss) == step % 2
+    return run.completed, model.weight.tolist()
+
+
+def test_a_new_job_trains_unprotected_and_a_run_is_not_started_afresh(
+    directory, monkeypatch, capsys
+):
+    expected = train(directory)
+    monkeypatch.setitem(TORCH, "torch:Tensor", "_gone")
+    monkeypatch.setattr(own_checkpoints, "_is_turned_off", False)
+    new = directory.with_name("new")
+    assert train(new) == expected and not new.exists()
+    assert capsys.readouterr().err.count("have no torch.Tensor._gone") == 1
+    with pytest.raises(unbroken.Refused, match="holds a run"):
+        train(directory)
+    with pytest.raises(unbroken.Refused, match="cannot be protected"):
+        train(new, if_unprotected="stop")
+
+
+def test_the_unprotected_run_has_all_members_of_the_real_one():
+    public = {name for name in dir(FollowedRun) if not name.startswith("_")}
+    assert public <= set(dir(UnprotectedRun([], None)))

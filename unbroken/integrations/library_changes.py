@@ -1,0 +1,95 @@
+"""Let a new job train unprotected if an installed library lacks a name that we need (I23).
+
+Every entry point asks `fits_libraries` before it changes anything. All ranks have the same
+libraries, so they decide alike without a message.
+
+This file needs no private name itself.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from unbroken.compat.private_names import missing_names
+from unbroken.core.errors import MissingNames, Refused, describe
+from unbroken.core.log import logger
+from unbroken.core.trial import trial_in_force
+from unbroken.worker.attach.own_checkpoints import train_without_run
+from unbroken.worker.attach.trainings import has_run
+from unbroken.worker.attach.wrapping import process_rank
+
+
+def fits_libraries(
+    directory: str | os.PathLike[str] | Callable[[], str],
+    objects: Iterable[object] = (),
+    *,
+    adapter: str = "",
+    prepare: Callable[[], object] = lambda: None,
+    options: Mapping[str, Any] | None = None,
+) -> bool:
+    """Return True if a job can be protected. Otherwise warn, and return False.
+
+    Args:
+        directory: The run folder, or a function that finds it if it is needed.
+        objects: The job's objects that are known so far. Their classes decide what is needed.
+        adapter: A module of ours that must be importable.
+        prepare: Is called last, and may raise MissingNames too.
+        options: Those that the script has passed.
+
+    Raises:
+        Refused: The folder holds a run, or the user has ruled out training without one.
+    """
+    try:
+        _require_names(objects, adapter)
+        prepare()
+    except MissingNames as error:
+        folder = directory() if callable(directory) else os.fspath(directory)
+        _go_on_unprotected(folder, error, (options or {}).get("if_unprotected"))
+        return False
+    return True
+
+
+def live_objects(*given: Any) -> list[object]:
+    """Return these objects and the members of these lists and dicts, layers and weights too."""
+    from torch.nn import Module
+
+    found: list[object] = []
+    for value in given:
+        if isinstance(value, dict | list | tuple):
+            found += live_objects(*(value.values() if isinstance(value, dict) else value))
+        elif isinstance(value, Module):
+            found += [*value.modules(), *value.parameters()]
+        else:
+            found.append(value)
+    return found
+
+
+def _require_names(objects: Iterable[object], adapter: str) -> None:
+    if missing := missing_names(objects):
+        raise MissingNames(f"the installed libraries have no {', '.join(missing)}")
+    try:
+        if adapter:
+            importlib.import_module(adapter)
+    except (ImportError, AttributeError) as error:
+        raise MissingNames(f"{adapter} cannot be imported ({describe(error)})") from error
+
+
+def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) -> None:
+    # Each process that imports a trainer imports this file too, and this one takes long.
+    from unbroken.training.config import Options, configure
+
+    if has_run(directory):
+        raise Refused(
+            f"{directory} holds a run that cannot be resumed, because {error}. Install the "
+            "versions that it was trained with, or a newer unbroken"
+        ) from error
+    remedy = "Install a newer unbroken, or an earlier version of that library"
+    wish = wish or configure(None, None, Options()).if_unprotected
+    if trial_in_force() is not None or wish == "stop":
+        raise Refused(f"the job cannot be protected, because {error}. {remedy}") from error
+    train_without_run()
+    if process_rank() == 0:
+        logger.warning(f"WARNING: the job trains without snapshots, because {error}. {remedy}.")
