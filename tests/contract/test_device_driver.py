@@ -1,5 +1,6 @@
 """Unchanged jobs on a device whose driver frees memory late, and makes links in /dev/char."""
 
+import json
 import os
 import random
 import re
@@ -59,9 +60,26 @@ def test_kills_end_in_the_plain_bits_and_evict_nothing(kind, tmp_path):
         os.kill(victim, signal.SIGKILL)
 
     assert weights(job) == expected and len(expected) == RANKS
-    assert job.outcome["restarts"] == KILLS
+    assert job.outcome["restarts"] == KILLS and "not protected" not in job.errors, job.errors
     assert set(re.findall(r" on devices (\S+)", job.output)) == {"0,1,2,3"}, "no rank has moved"
     assert job.errors.count("to release their devices: GPU-standin-") == KILLS, job.errors
+
+
+def test_the_self_test_shows_the_late_release(kind, tmp_path):
+    env = {
+        "STANDIN_DRIVER": str(tmp_path),
+        "STANDIN_MEMORY_BYTES": str(200 << 20),
+        "STANDIN_FREES_AFTER_S": "4",
+    }
+    flags = ["--json", "--small", "--job", "full", "--fill", "2", "--ranks", "2", "--steps", "20"]
+    command = [sys.executable, "-m", "unbroken", "selftest", *flags]
+    done = subprocess.run(command, env=os.environ | env, capture_output=True, check=False)
+    result = json.loads(done.stdout)
+    os.remove(result["file"])
+    (job,) = result["jobs"]
+    assert (job["verdict"], job["state_bytes"]) == ("exact", 4 << 20), job["detail"]
+    assert job["stages_s"]["release"] > 1
+    assert sum(job["stages_s"].values()) == pytest.approx(job["restart_s"])
 
 
 def test_pinned_memory_delays_the_release(kind, tmp_path):

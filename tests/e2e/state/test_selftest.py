@@ -55,6 +55,7 @@ def selftest(folder, path, *flags):
         "PYTHONPATH": os.pathsep.join(filter(None, [path, os.environ.get("PYTHONPATH")]))
     }
     done = subprocess.run(command, env=env, cwd=folder, capture_output=True, text=True)
+    os.remove(json.loads(done.stdout)["file"])
     return done.returncode, json.loads(done.stdout)["jobs"][0]
 
 
@@ -64,6 +65,7 @@ def selftest(folder, path, *flags):
         ("ddp", ""),
         ("fsdp2", ""),
         ("bf16", ""),
+        ("full", ""),
         ("zero3", "deepspeed"),
         ("qlora", "peft bitsandbytes"),
     ],

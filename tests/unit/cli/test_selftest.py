@@ -4,6 +4,9 @@ tests/e2e/state/test_selftest.py has real ones.
 """
 
 import json
+import socket
+import tempfile
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
@@ -28,7 +31,9 @@ def measured(weights, resumed_at=None):
 
 
 @pytest.fixture
-def selftest(monkeypatch, tmp_path):
+def selftest(monkeypatch, tmp_path, tmp_path_factory):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path_factory.mktemp("results")))
+
     def invoke(launches, *flags):
         def launch(self, name):
             if isinstance(outcome := launches.pop(0), Exception):
@@ -102,8 +107,33 @@ def test_the_realistic_job_is_judged_by_its_noise_and_its_costs(
     monkeypatch.setattr(main, "choose_device", lambda requested: "cuda")
     monkeypatch.setattr(main, "device_count", lambda: 1)
     monkeypatch.setattr(main, "MAX_ADDED_DEVICE_BYTES", most_bytes)
+    monkeypatch.setattr("unbroken.cli.selftest.result_file._describe_host", lambda device: {})
     attached = measured(weights, 6)
     attached.step_s = step_s
     done = selftest([measured("a"), attached, measured("b")], "--job", "bf16", "--json")
     assert json.loads(done.stdout)["jobs"][0]["verdict"] == verdict
     assert done.exit_code == (verdict != "close")
+
+
+def test_the_result_file_has_the_evidence_and_no_secret(selftest, monkeypatch):
+    secrets = ["plain-words", "user:hunter2@", "hf_" + "a1" * 17, "10.1.2.3", "/home/alice"]
+    monkeypatch.setenv("MY_TOKEN", secrets[0])
+    monkeypatch.setenv("NCCL_PROXY", f"http://{secrets[1]}proxy")
+    monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
+    monkeypatch.setenv("HOME", secrets[4])
+    monkeypatch.setenv("UNRELATED", "unrelated")
+    said = "\n".join(
+        ["CUDA error on " + socket.gethostname(), *map("at http://{}x/ ".format, secrets[:3])]
+    )
+    said += f"\n{secrets[3]} {secrets[4]}/file"
+    done = selftest([measured("a"), GaveUp(said)], "--job", "ddp", "--json")
+    text = Path(json.loads(done.stdout)["file"]).read_text()
+    assert not [secret for secret in (*secrets, "unrelated") if secret in text]
+    content = json.loads(text)
+    assert "CUDA error on HOST" in content["jobs"][0]["detail"]
+    assert "NCCL_P2P_DISABLE=1" in content["variables"] and content["host"]["packages"]["torch"]
+
+
+def test_a_state_that_the_host_cannot_hold_is_skipped(selftest, monkeypatch):
+    monkeypatch.setattr(main, "available_memory_bytes", lambda: 1 << 20)
+    assert "Lower --fill" in " ".join(selftest([], "--job", "full").stdout.split())

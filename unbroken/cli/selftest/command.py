@@ -10,6 +10,7 @@ import typer
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.cli.planning import print_rows
 from unbroken.cli.progress import showing_progress
+from unbroken.core.amounts import size
 from unbroken.core.errors import MissingExtra
 from unbroken.core.floors import require_torch
 
@@ -17,6 +18,15 @@ if TYPE_CHECKING:
     from unbroken.cli.selftest.main import JobResult, SelfTestResult
 
 HEADER = ("job", "equal bits", "device memory", "host memory", "throughput", "repeated", "restart")
+
+STAGES = {
+    "exit": "until all workers had exited",
+    "release": "until their devices were free",
+    "start": "until the new ones ran",
+    "set_up": "for the script's set-up",
+    "restore": "to restore",
+    "first_step": "for the first step",
+}
 
 
 def command(
@@ -27,7 +37,7 @@ def command(
     jobs: Annotated[
         list[str] | None,
         typer.Option(
-            "--job", metavar="NAME", help="ddp, fsdp2, bf16, zero3 or qlora. May be repeated."
+            "--job", metavar="NAME", help="ddp, fsdp2, bf16, full, zero3 or qlora. Repeatable."
         ),
     ] = None,
     ranks: Annotated[
@@ -44,6 +54,12 @@ def command(
     scratch: Annotated[
         str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")
     ] = None,
+    fill: Annotated[
+        int,
+        typer.Option(
+            min=1, max=60, metavar="PERCENT", help="Of each device, for the state of the job full."
+        ),
+    ] = 15,
     as_json: JsonOption = False,
 ) -> None:
     """Run small unchanged jobs on this machine's devices, plainly and attached with a kill.
@@ -58,7 +74,14 @@ def command(
             from unbroken.cli.selftest.main import run_selftest
 
             result = run_selftest(
-                device, jobs or (), say, ranks=ranks, steps=steps, is_small=small, scratch=scratch
+                device,
+                jobs or (),
+                say,
+                ranks=ranks,
+                steps=steps,
+                is_small=small,
+                scratch=scratch,
+                fill=fill,
             )
     (print_json if as_json else _print)(result)
     raise typer.Exit(0 if result.passed else 1)
@@ -72,6 +95,12 @@ def _print(result: SelfTestResult) -> None:
         "cost the repeated steps and the restart."
     )
     for job in result.jobs:
+        if job.stages_s:
+            stages = ", ".join(
+                f"{time:.1f} s {STAGES[name]}" for name, time in job.stages_s.items()
+            )
+            state = size(job.state_bytes or 0)
+            out.print(f"{job.job}, with {state} of state on each device, took {stages}.")
         if job.detail:
             out.print(
                 styled(
@@ -89,6 +118,7 @@ def _print(result: SelfTestResult) -> None:
         out.print(
             styled("failed", "bold red", f"{where} The output and the runs are in {result.folder}")
         )
+    out.print(styled("For a bug report, attach ", "", str(result.file)))
 
 
 def _row(job: JobResult) -> list[str]:

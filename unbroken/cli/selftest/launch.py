@@ -11,6 +11,7 @@ import secrets
 import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from pathlib import Path
 
 import msgspec
@@ -18,9 +19,11 @@ import psutil
 
 from unbroken.cli.demo.job import TAIL_BYTES, Job
 from unbroken.cli.selftest.workload import MARK, Report
+from unbroken.cluster.pool.leftovers import Leftovers
 from unbroken.core import progress
 from unbroken.core.errors import GaveUp
 from unbroken.core.os import signal_process
+from unbroken.worker.link import Occupied
 
 WARM_UP_SHARE = 0.1
 KILL_SHARE = 0.6
@@ -38,13 +41,16 @@ class Measured:
     """One launch.
 
     `reports` are in the order of the output, and `host_bytes` is the proportional set size of all
-    its processes.
+    its processes. `exited_s` and `released_s` are when the killed attempt's workers were gone, and
+    when NVML showed their devices as free.
     """
 
     reports: list[Report] = field(default_factory=list)
     step_s: float = 0.0
     host_bytes: int = 0
     killed_s: float = 0.0
+    exited_s: float = 0.0
+    released_s: float = 0.0
 
     @property
     def weights(self) -> dict[int, str]:
@@ -76,6 +82,25 @@ class Measured:
         before = [report for report in steps if report.pid == steps[0].pid]
         return (before[-1], steps[len(before)]) if len(before) < len(steps) else None
 
+    def stages(self) -> dict[str, float]:
+        """Return the seconds from the kill to the next step, by stage, if the script reports them.
+
+        If rank 0 was started more than once, "start" includes the attempts that have failed.
+        """
+        if (restart := self.around_restart()) is None:
+            return {}
+        first = restart[1]
+        ends = {"exit": self.exited_s, "release": self.released_s}
+        for report in self.reports:
+            if report.pid == first.pid and report.stage:
+                ends.setdefault(report.stage, report.time_s)
+        if "start" not in ends:
+            return {}
+        ends["first_step"] = first.time_s
+        # Polling may see an end only after the next stage has begun.
+        times = [*accumulate(reversed([self.killed_s, *ends.values()]), min)][::-1]
+        return {name: end - begin for name, (begin, end) in zip(ends, pairwise(times), strict=True)}
+
 
 class Launch(Job):
     """A command in a new folder, which is its working directory."""
@@ -104,6 +129,7 @@ class Launch(Job):
         if kills:
             self._clock.sleep(secrets.randbelow(100) / 100 * measured.step_s)
             self._kill_a_rank()
+            self._time_release()
         self._wait_for_step(self._steps)
         self.finish()
         return measured
@@ -138,6 +164,24 @@ class Launch(Job):
             with contextlib.suppress(psutil.Error):
                 total += psutil.Process(pid).memory_full_info().pss
         return total
+
+    def _time_release(self) -> None:
+        measured, left = self._measured, Leftovers()
+        newest = {one.pid: one for one in measured.reports if one.step}
+
+        def is_over(is_held: object) -> bool:
+            return not is_held or measured.around_restart() is not None
+
+        self.callback(left.clear)
+        left.add(newest)
+        left.expect(
+            Occupied(one.rank, None, one.device, one.reserved_bytes) for one in newest.values()
+        )
+        with contextlib.suppress(GaveUp):  # the next wait reports it, unless the job has finished
+            self.until("the killed workers' exit", lambda: is_over(left.processes()))
+            measured.exited_s = self._clock.monotonic()
+            self.until("the release of the devices", lambda: is_over(left.describe()))
+            measured.released_s = self._clock.monotonic()
 
     def _kill_a_rank(self) -> None:
         victim = secrets.choice(

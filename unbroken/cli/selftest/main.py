@@ -17,12 +17,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.cli.selftest.launch import Launch, Measured
-from unbroken.cli.selftest.workload import Workload
+from unbroken.cli.selftest.result_file import write_result
+from unbroken.cli.selftest.workload import MARK, Workload, memory_bytes
 from unbroken.cluster.device_check import usable_accelerator
 from unbroken.compat.pytorch import device_count
 from unbroken.core.amounts import size
 from unbroken.core.errors import CheckFailed, GaveUp
 from unbroken.core.floors import numbers
+from unbroken.core.limits import NUM_SLOTS
+from unbroken.core.os import available_memory_bytes
 from unbroken.core.rounding import is_rounding
 
 CPU_RANKS = 3
@@ -34,6 +37,10 @@ LARGE = {"steps": 200, "width": 1024, "depth": 8, "context": 512, "batch": 8, "p
 
 The pause stands for a device's work, and makes a small job last until its first snapshots.
 """
+
+FULL_STEPS = 40
+FULL_VARIABLES = {"UNBROKEN_SNAPSHOT_EVERY": "5 steps", "UNBROKEN_KEEP": "1"}
+"""All slots are in use by the time of the kill, as they are in a long job."""
 
 _VARIABLES = {
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
@@ -60,6 +67,7 @@ JOBS = {
     "ddp": JobKind("loop_script.py", flags=("--loops",)),
     "fsdp2": JobKind("loop_script.py", flags=("--loops",)),
     "bf16": JobKind("bf16_script.py", flags=("--loops",), is_realistic=True),
+    "full": JobKind("full_script.py", flags=("--loops",)),
     "zero3": JobKind("trainer_script.py", packages=("transformers", "accelerate", "deepspeed")),
     "qlora": JobKind(
         "trainer_script.py", packages=("transformers", "accelerate", "peft", "bitsandbytes")
@@ -96,6 +104,8 @@ class JobResult(Struct, frozen=True, kw_only=True):
         throughput: Steps per second before the kill, divided by those of the plain launch.
         steps_repeated: Finished steps that were computed again.
         restart_s: From the kill to the end of the next step.
+        stages_s: For the job "full", the parts of `restart_s` in their order.
+        state_bytes: For that job, the state on each device.
     """
 
     job: str
@@ -107,10 +117,17 @@ class JobResult(Struct, frozen=True, kw_only=True):
     throughput: float | None = None
     steps_repeated: int | None = None
     restart_s: float | None = None
+    stages_s: dict[str, float] = {}
+    state_bytes: int | None = None
 
 
 class SelfTestResult(Struct, frozen=True, kw_only=True):
-    """The outcome of all jobs. `folder` keeps their output and runs if the test has not passed."""
+    """The outcome of all jobs.
+
+    Attributes:
+        folder: Keeps their output and runs if the test has not passed.
+        file: Has this result with the host's facts, for a bug report.
+    """
 
     passed: bool
     device: str
@@ -118,6 +135,7 @@ class SelfTestResult(Struct, frozen=True, kw_only=True):
     torch_version: str
     jobs: list[JobResult]
     folder: str | None = None
+    file: str | None = None
 
 
 def choose_device(requested: str) -> str:
@@ -145,6 +163,7 @@ def run_selftest(
     steps: int | None,
     is_small: bool,
     scratch: str | None,
+    fill: int,
 ) -> SelfTestResult:
     """Run the named jobs, or all that are installed. The arguments are the command's options."""
     device = choose_device(device)
@@ -161,24 +180,26 @@ def run_selftest(
     if scratch is not None and not Path(scratch).is_dir():
         raise ValueError(f"--scratch {scratch!r}: name a folder that exists")
     sizes = SMALL if is_small or device == "cpu" else LARGE
-    sizes = sizes | {"steps": steps or sizes["steps"]}
 
     with ExitStack() as cleanup:
         root = Path(tempfile.mkdtemp(prefix="unbroken-selftest-", dir=scratch)).resolve()
         cleanup.callback(shutil.rmtree, root, ignore_errors=True)
         results = []
-        usual = [name for name, kind in JOBS.items() if device != "cpu" or not kind.is_realistic]
+        outputs: dict[str, str] = {}
+        usual = [name for name in JOBS if device != "cpu" or name not in ("bf16", "full")]
         for name in dict.fromkeys(names or usual):
-            workload = Workload(
-                job=name, device=device, pretrained=str(root / name / "pretrained"), **sizes
-            )
-            results.append(JobTest(root / name, workload, ranks, say).run())
+            pretrained = str(root / name / "pretrained")
+            workload = Workload(job=name, device=device, pretrained=pretrained, fill=fill, **sizes)
+            usual_steps = FULL_STEPS if name == "full" else workload.steps
+            test = JobTest(root / name, replace(workload, steps=steps or usual_steps), ranks, say)
+            results.append(test.run())
+            outputs |= test.outputs
             say(f"{name}: {results[-1].verdict}")
         passed = all(result.verdict in PASSING for result in results)
         if not passed:
             cleanup.pop_all()
     folder = None if passed else str(root)
-    return SelfTestResult(
+    result = SelfTestResult(
         passed=passed,
         device=device,
         ranks=ranks,
@@ -186,11 +207,12 @@ def run_selftest(
         jobs=results,
         folder=folder,
     )
+    return replace(result, file=write_result(msgspec.to_builtins(result), outputs, device))
 
 
 def _missing(name: str, device: str) -> str:
     """Return what a job needs and does not have here, or ""."""
-    if name == "fsdp2" and device == "cpu" and numbers(torch.__version__) < (2, 8):
+    if name in ("fsdp2", "full") and device == "cpu" and numbers(torch.__version__) < (2, 8):
         return "needs torch 2.8 on CPUs"
     packages = [package for package in JOBS[name].packages if find_spec(package) is None]
     return f"needs `pip install {' '.join(packages)}`" if packages else ""
@@ -200,11 +222,15 @@ class JobTest:
     """The launches of one job.
 
     Its script is copied out of the package, so that it is treated as a user's.
+
+    Attributes:
+        outputs: What each launch has printed, without its steps.
     """
 
     def __init__(
         self, folder: Path, workload: Workload, ranks: int, say: Callable[[str], None]
     ) -> None:
+        self.outputs: dict[str, str] = {}
         self._folder = folder
         self._workload = workload
         self._ranks = ranks
@@ -215,6 +241,8 @@ class JobTest:
             if workload.device == "cpu"
             else {}
         )
+        if workload.job == "full":
+            self._variables |= FULL_VARIABLES
         self._script = [
             "--nproc-per-node",
             str(ranks),
@@ -226,7 +254,7 @@ class JobTest:
     def run(self) -> JobResult:
         """Run the job plainly and attached. If the weights differ, find out whose fault that is."""
         job = self._workload.job
-        if missing := _missing(job, self._workload.device):
+        if missing := _missing(job, self._workload.device) or self._missing_room():
             return JobResult(job=job, verdict="skipped", detail=f"It {missing}.")
         self._folder.mkdir()
         shutil.copy(Path(__file__).with_name(self._kind.script), self._folder)
@@ -261,7 +289,12 @@ class JobTest:
                 "127.0.0.1",
                 *self._script,
             ]
-            measured = launch.measure(arguments, self._variables, kills=is_attached)
+            try:
+                measured = launch.measure(arguments, self._variables, kills=is_attached)
+            finally:
+                lines = launch.output.read_bytes().splitlines(keepends=True)
+                said = b"".join(line for line in lines if line.strip() and MARK not in line)
+                self.outputs[label] = said.decode(errors="replace")
         if len(measured.weights) != self._ranks:
             raise GaveUp(
                 f"Only {len(measured.weights)} of {self._ranks} ranks have reported their weights "
@@ -285,6 +318,21 @@ class JobTest:
             ]
             return launch.output_of(arguments, self._variables)
 
+    @property
+    def _state_bytes(self) -> int | None:
+        if self._workload.job != "full":
+            return None
+        return memory_bytes(torch.device(self._workload.device, 0)) * self._workload.fill // 100
+
+    def _missing_room(self) -> str:
+        """Like `_missing`, for two snapshots in memory and two checkpoints on disk."""
+        needed_bytes = NUM_SLOTS * self._ranks * (self._state_bytes or 0)
+        if needed_bytes > available_memory_bytes():
+            return f"needs {size(needed_bytes)} of host memory. Lower --fill"
+        if needed_bytes > shutil.disk_usage(self._folder.parent).free:
+            return f"needs {size(needed_bytes)} on disk. Lower --fill, or pass --scratch"
+        return ""
+
     def _compare_with(self, plain: Measured) -> JobResult:
         try:
             attached = self.launch("attached")
@@ -295,6 +343,7 @@ class JobTest:
                 detail=f"The job fails only when it is attached. {error}",
             )
         result = _figures(self._workload.job, plain, attached)
+        result = replace(result, stages_s=attached.stages(), state_bytes=self._state_bytes)
         if not result.equal_bits:
             result = self._explain_difference(result, plain, attached)
         if result.verdict not in PASSING:

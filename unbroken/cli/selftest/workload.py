@@ -14,12 +14,21 @@ import msgspec
 import torch
 from msgspec import Struct
 
+from unbroken.worker.standby.allocations import reservation
+
 MARK = b"selftest: "
 MAX_SAMPLED = 128
+CPU_BYTES = 64 << 20
+"""Stands for the memory of a device, on CPUs."""
 
 
 class Workload(Struct, frozen=True, kw_only=True):
-    """A script's only argument, as JSON. `pretrained` is a folder that all launches share."""
+    """A script's only argument, as JSON.
+
+    Attributes:
+        pretrained: A folder that all launches share.
+        fill: The percentage of each device that the state of the job "full" takes.
+    """
 
     job: str
     device: str
@@ -30,6 +39,7 @@ class Workload(Struct, frozen=True, kw_only=True):
     context: int
     batch: int
     pause_ms: int
+    fill: int
 
 
 class Report(Struct, frozen=True, kw_only=True):
@@ -39,6 +49,8 @@ class Report(Struct, frozen=True, kw_only=True):
         device_bytes: All memory in use on its device, as the driver counts it. That includes NCCL's
             buffers and torch's cache.
         sample: Some of the final weights.
+        stage: Instead of a step, the stage of a restart that has ended.
+        device, reserved_bytes: As in `Occupied`.
     """
 
     rank: int
@@ -48,6 +60,9 @@ class Report(Struct, frozen=True, kw_only=True):
     device_bytes: int | None = None
     weights: str = ""
     sample: list[float] = []
+    stage: str = ""
+    device: str = ""
+    reserved_bytes: int = 0
 
 
 def set_up(*, is_deterministic: bool = True) -> tuple[Workload, torch.device]:
@@ -76,7 +91,22 @@ def report_step(step: int, device: torch.device) -> None:
         _print(step=step)
         return
     free_bytes, total_bytes = module.mem_get_info(device)
-    _print(step=step, device_bytes=total_bytes - free_bytes)
+    uuid, reserved_bytes = reservation(device)
+    _print(
+        step=step, device_bytes=total_bytes - free_bytes, device=uuid, reserved_bytes=reserved_bytes
+    )
+
+
+def report_stage(stage: str) -> None:
+    """Print that a stage of the start has ended. Only a process's first such line counts."""
+    _print(stage=stage)
+
+
+def memory_bytes(device: torch.device) -> int:
+    """Return the size of a device, without creating a context on it."""
+    if device.type == "cpu":
+        return CPU_BYTES
+    return int(torch.get_device_module(device).get_device_properties(device).total_memory)
 
 
 def report_weights(model: torch.nn.Module) -> None:
