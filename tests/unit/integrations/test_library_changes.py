@@ -11,7 +11,7 @@ from unbroken.compat import private_names
 from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
 from unbroken.integrations.follow import FollowedRun
 from unbroken.integrations.unprotected_run import UnprotectedRun
-from unbroken.worker.attach import own_checkpoints
+from unbroken.worker.job_files import own_checkpoints
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
