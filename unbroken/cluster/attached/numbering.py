@@ -185,7 +185,8 @@ class Numbering:
             self._runs.directory_of(number)
             for number, note in self._notes().items()
             if number not in self._taken and note.command == self.command
-            if note.is_running and not self._takes_edits
+            # A spare of a job with several nodes opens no run.
+            if note.is_running and note.has_one_node and not self._takes_edits
         ]
 
     def _nearest(self, words: frozenset[str]) -> int:

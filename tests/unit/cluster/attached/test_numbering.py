@@ -7,7 +7,7 @@ import pytest
 
 from tests.rigs.recorded import attached_command
 from unbroken.core.errors import Fenced
-from unbroken.worker.attached_link import RunOpened, Starting, Training
+from unbroken.worker.attached_link import Exited, RunOpened, Starting, Training
 
 PIDS = itertools.count(1 << 23)
 
@@ -116,3 +116,12 @@ def test_the_tasks_of_a_pool_find_their_runs_in_any_order(sweep, tmp_path):
     assert [begin("c"), begin("b"), begin("a")] == [3, 2, 1]
     sweep.launch()
     assert [begin("b"), sweep.launcher.answer(1, Training(None, True, True)).number] == [2, 4]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_script_may_skip_only_a_program_that_has_ended(sweep, has_ended):
+    sweep.train("1")
+    if has_ended:
+        sweep.launcher.answer(0, Exited(0, placeholder=next(PIDS) - 1))
+    sweep.launch()
+    assert bool(sweep.launcher.cut_short_run()) != has_ended
