@@ -78,7 +78,8 @@ def _run(args: list[str] | None, keyboard: Keyboard) -> None:
         say_on_own_line(f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}")
     last = outcome.failures[-1] if outcome.exit_code and outcome.failures else None
     if last is not None and last.message and last.kind != "refused":  # the reason has its text
-        say_on_own_line(f"the full error of rank {last.rank}:\n{last.message}")
+        whose = f" of rank {last.rank}" if last.rank >= 0 else ""
+        say_on_own_line(f"the full error{whose}:\n{last.message}")
     if outcome.exit_code or outcome.end_signal:
         say_on_own_line(
             outcome.reason

@@ -27,6 +27,12 @@ NCCL reports a dead peer as a fault of the network.
 
 Part = Literal["", "device", "node"]
 
+Moment = Literal["", "computing", "after_update", "between_steps"]
+"""When a worker has raised its error, or "" if it has not said.
+
+Only "computing", which lasts from a step's loading to its update, can be due to the step's data.
+"""
+
 FINAL_EXIT_CODES = (3, 4, 5)
 """The exit codes of NoCheckpoint, Refused and GaveUp. A restart would fail in the same way."""
 
@@ -118,10 +124,11 @@ class Failure(Struct, frozen=True, kw_only=True):
         is_run_full: The run folder has no space. Only rank 0 may notice, but no other node would
             fare better.
         is_skippable: The script allows `step` to be left out.
+        moment: With "between_steps", `step` is the one that was to come next.
         ran_s: How long the attempt has lasted.
         failed_test: How `place` has failed the test that followed.
         way_out: For an error that has appeared only after a restore, how to go on without one.
-        move, culprit, skips: See `restart_policy.Verdict`.
+        move, culprit, follows_data, skips: See `restart_policy.Verdict`.
         simplifies: Always False. It is a key of the released JSON output.
     """
 
@@ -154,12 +161,21 @@ class Failure(Struct, frozen=True, kw_only=True):
     skips: bool = False
     way_out: str = ""
     simplifies: bool = False
+    moment: Moment = ""
+    follows_data: bool = False
 
     @property
     def what(self) -> str:
         """The failure, as a clause."""
         who = f"rank {self.rank}" if self.rank >= 0 else "the workers"
         return f"{who} ended with {self.error}"
+
+    @property
+    def stage(self) -> str:
+        """The work that has failed, as the subject of a sentence. Needs a `step`."""
+        if self.moment != "between_steps" or not self.step:
+            return f"step {self.step}"
+        return f"the code after step {self.step - 1}" if self.step > 1 else "the code before step 1"
 
     @property
     def is_node_lost(self) -> bool:

@@ -11,6 +11,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.failures import FINAL_EXIT_CODES, OUTAGES, Failure, Move, Place
 from unbroken.core.isolation import Finding, Room, excluded, investigate, streaks
 
@@ -72,6 +73,7 @@ class Verdict(Struct, frozen=True):
     Attributes:
         move: Changes where ranks run, after the moves in `undone` have been taken back.
         culprit: The part that the failure is known to follow.
+        follows_data: The job stops for an error that skipping its step would get past.
         skips: The failure follows the data, so the workers may leave its step out.
     """
 
@@ -82,6 +84,7 @@ class Verdict(Struct, frozen=True):
     culprit: Place | None = None
     skips: bool = False
     outage: Outage | None = None
+    follows_data: bool = False
 
     def applied_to(self, failure: Failure) -> Failure:
         """Return the failure as the history must have it."""
@@ -94,6 +97,7 @@ class Verdict(Struct, frozen=True):
             evicted=is_eviction,
             culprit=self.culprit,
             skips=self.skips,
+            follows_data=self.follows_data,
         )
 
 
@@ -285,8 +289,9 @@ def _judge_repeats(
     if last.step is not None:
         return Verdict(
             "stop",
-            f"step {last.step} failed {len(alike)} times with the same error{_on_places(alike)}: "
+            f"{last.stage} failed {len(alike)} times with the same error{_on_places(alike)}: "
             f"{last.what}",
+            follows_data=last.moment == "computing" and last.kind in SKIPPABLE,
         )
     if all(code > 0 for _, code in last.codes):  # a signal comes from outside, and may not recur
         return Verdict(

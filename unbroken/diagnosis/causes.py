@@ -10,10 +10,16 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.bad_steps import SKIPPABLE
 from unbroken.core.failures import HANGS, OUTAGES, CauseKind, Failure, describe
 from unbroken.core.os import HANG_EXIT_CODE
-from unbroken.diagnosis.error_rules import LOCKED_MEMORY, NO_SPACE, SHARED_MEMORY
+from unbroken.diagnosis.error_rules import (
+    LOADER_FAULT,
+    LOCKED_MEMORY,
+    NO_SPACE,
+    OPEN_FILES,
+    SHARED_MEMORY,
+    THREADS,
+)
 
 Record = TypeVar("Record")
 
@@ -80,6 +86,21 @@ _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
         "memlock=-1.",
     ),
     (
+        "unknown",
+        OPEN_FILES,
+        "Raise the limit on open files with `ulimit -n`, or use fewer DataLoader workers.",
+    ),
+    (
+        "unknown",
+        THREADS,
+        "Raise the limit on processes (`ulimit -u`, or the container's), or use fewer threads.",
+    ),
+    (
+        "unknown",
+        LOADER_FAULT,
+        "A worker of the DataLoader has died or stalled. With num_workers=0, its error shows.",
+    ),
+    (
         "node",
         "support bf16/gpu",
         "If that node's GPUs have bfloat16, check their driver with `unbroken preflight`. Else "
@@ -119,6 +140,11 @@ EVERY_BATCH = (
     "set, the tokenizer and the collator."
 )
 
+MEMORY_BETWEEN_STEPS = (
+    "No training step was running. Use smaller batches in the evaluation, or keep fewer of its "
+    "results on the device."
+)
+
 SKIP = (
     "To leave out up to N such steps instead, start the job again with UNBROKEN_SKIP_BAD_STEPS=N "
     "(in a script: skip_bad_steps=N)."
@@ -130,13 +156,13 @@ class Cause(Struct, frozen=True, kw_only=True):
 
     Attributes:
         rank: -1 if the evidence singles out none.
-        step: The step in progress, if known.
+        step: The step in progress, if known. With `is_after_step`, the last one that had ended.
         error: One line. For a hang, the whole diagnosis.
         line: The script's innermost line.
         batch: The batch in progress, and the sample if the error came from one.
         part: The device or node that was found to be at fault.
         message: The whole error of a refusal, if `error` lacks its advice.
-        way_out: See `Failure`.
+        way_out, follows_data: See `Failure`.
     """
 
     kind: CauseKind = "unknown"
@@ -149,22 +175,30 @@ class Cause(Struct, frozen=True, kw_only=True):
     part: str = ""
     message: str = ""
     way_out: str = ""
+    is_after_step: bool = False
+    follows_data: bool = False
 
     @classmethod
     def of(cls, failure: Failure, own_node: str) -> Cause:
         """Describe a failure. `own_node` stands in where a job has only one node."""
         node = (failure.node or own_node) if failure.rank >= 0 else ""
+        step = failure.step
+        is_after_step = False
+        if step and failure.moment == "between_steps":
+            step, is_after_step = step - 1, True
         return cls(
             kind=failure.kind,
             rank=failure.rank,
             node=node,
-            step=failure.step,
+            step=step,
             error=failure.summary or failure.error,
             line=failure.line,
             batch=failure.batch,
             part=str(failure.culprit or ""),
             message=failure.message if failure.kind == "refused" else "",
             way_out=failure.way_out,
+            is_after_step=is_after_step,
+            follows_data=failure.follows_data,
         )
 
     @property
@@ -183,7 +217,9 @@ class Cause(Struct, frozen=True, kw_only=True):
         words.append("failed")
         if self.line:
             words.append(f"at {self.line}")
-        if self.step is not None:
+        if self.is_after_step:
+            words.append(f"after step {self.step:,}" if self.step else "before the first step")
+        elif self.step is not None:
             words.append(f"in step {self.step:,}")
         if self.batch:
             words.append(f"({self.batch})")
@@ -199,9 +235,12 @@ class Cause(Struct, frozen=True, kw_only=True):
             return f"Repair or replace {self.part}, or give the job a spare."
         if self.way_out:
             return f"{AFTER_RESTORE} {self.way_out}"
+        if self.is_after_step:
+            is_memory = self.kind == "device_memory" and self.step
+            return MEMORY_BETWEEN_STEPS if is_memory else REMEDIES[self.kind]
         if self.kind == "data" and self.step == 1:
             return EVERY_BATCH
-        can_skip = self.kind in SKIPPABLE and (self.step or 0) > 1 and bool(self.line)
+        can_skip = self.follows_data and (self.step or 0) > 1
         return f"{REMEDIES[self.kind]} {SKIP}" if can_skip else REMEDIES[self.kind]
 
 

@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from unbroken.core.errors import Damaged
 from unbroken.core.pickles import describe_pickle
@@ -54,6 +55,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
         number: The position among the group's collectives.
         size: Such as "1,024 Float", or "" where ranks may differ.
         line: The script's line, if the recorder was asked for it.
+        group_size: The number of the group's ranks, or 0 if it is unknown.
     """
 
     group: str
@@ -63,6 +65,7 @@ class Call(Struct, frozen=True, omit_defaults=True):
     is_pending: bool = False
     has_started: bool = False
     line: str = ""
+    group_size: int = 0
 
 
 class Recording(Struct, frozen=True):
@@ -120,7 +123,16 @@ def read_recorders() -> Recording:
             recording = parse(dumped, unfinished_lines(partial(getattr(c10d, name), **arguments)))
         calls += recording.calls
         count += recording.count
+    sizes = _group_sizes()
+    calls = [replace(call, group_size=sizes.get(call.group.partition(":")[2], 0)) for call in calls]
     return Recording(tuple(calls), count)
+
+
+def _group_sizes() -> dict[str, int]:
+    """Return the size of each of this rank's process groups, by its name."""
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    names = dict(getattr(world, "pg_names", {}))
+    return {name: group.size() for group, name in names.items()}
 
 
 def parse(dumped: bytes, lines: Mapping[int, str] | None = None) -> Recording:

@@ -37,6 +37,24 @@ NO_SPACE = (
 NO_SPACE += r"|unexpected pos \d+ vs \d+"  # torch.save
 LOCKED_MEMORY = r"ibv_(reg_\w*mr\w*|create_[cq][qp]) failed.*Cannot allocate memory"
 
+OPEN_FILES = r"Too many open files|received 0 items of ancdata"
+THREADS = r"can't start new thread|(fork|pthread_create).*Resource temporarily unavailable"
+LOADER_FAULT = (
+    r"DataLoader worker \(pid.*(killed by signal|exited unexpectedly)|DataLoader timed out|Pin "
+    r"memory thread exited"
+)
+
+KERNEL_FAULT = (
+    r"illegal (memory access|instruction) was encountered|unspecified launch failure|misaligned "
+    r"address$|invalid program counter|hardware stack error|launch timed out and was terminated|"
+    r"not supported on global/shared|(cuda|hip)Error(Illegal|Launch(Failure|Timeout)|Misaligned|"
+    r"InvalidPc|InvalidAddressSpace|HardwareStack|Unknown)"
+)
+"""The runtime's texts and names for a kernel that has crashed.
+
+The next call of any operator gets that error, and puts its own words around it.
+"""
+
 KERNEL_ASSERTION = re.compile(r"(thread: \[[\d,]+\] A|Device-side a)ssertion `.{0,500}[`'] failed")
 """What a kernel prints under CUDA and under ROCm."""
 
@@ -121,10 +139,16 @@ _MEMORY = (
         rf"OUT_OF_HOST_MEMORY|{SHARED_MEMORY}",
     ),
     Rule("host_memory", rf"{LOCKED_MEMORY}|Failed to CUDA host alloc"),
+    # These libraries use the words of a device's allocator for the host's memory.
+    Rule(
+        "host_memory",
+        r"\b(ray\.[\w.]+|java\.lang)\.(Ray)?OutOfMemoryError|running low on memory|"
+        r"^(sqlite3|_?duckdb|psycopg2?)\..*[oO]ut of [mM]emory|^cv2\.error.*Insufficient memory",
+    ),
     Rule(
         "device_memory",
-        r"OutOfMemoryError|out of memory|_STATUS_ALLOC_FAILED|OUT_OF_DEVICE_MEMORY|"
-        r"hipErrorOutOfMemory|\bEL0004\b",
+        r"OutOfMemoryError|out of memory|(_STATUS|FFT)_ALLOC(ATION)?_FAILED|OUT_OF_DEVICE_MEMORY|"
+        r"hipErrorOutOfMemory|cudaErrorMemoryAllocation|CUDA_ERROR_OUT_OF_MEMORY|\bEL0004\b",
     ),
     Rule("device_memory", r"Failed to CUDA (c|m)alloc|HSA_STATUS_ERROR_OUT_OF_RESOURCES"),
     Rule("device_memory", r"RESOURCE_EXHAUSTED", context=r"^(?!(google|grpc)\.)"),
@@ -176,11 +200,8 @@ _DEVICE = (
     ),
     Rule("node", r"Failed to bind NVLink SHARP"),  # Fabric Manager or the NVSwitches
     Rule("script", KERNEL_ASSERTION.pattern),
-    Rule(
-        "script",
-        r"device-side assert triggered|(cuda|hip)ErrorAssert\b|Assertion `.*` failed\.$",
-        context=r"CUDA|HIP|[cC]uda|block: \[",
-    ),
+    Rule("script", r"device-side assert triggered|(cuda|hip)ErrorAssert\b|CUDA_ERROR_ASSERT\b"),
+    Rule("script", r"Assertion `.*` failed\.$", context=r"CUDA|HIP|[cC]uda|block: \["),
     *(Rule(kind, "|".join(texts), _RUNTIME) for kind, texts in _CUDA_TEXTS.items()),
     Rule(
         "script",
@@ -241,6 +262,8 @@ _AMBIGUOUS = (
         r"\b(CUDA|HIP|XPU|NPU|cuDNN|CUDA driver|MIOpen) error|Triton Error \[(CUDA|HIP)\]|Cuda "
         r"failure|ncclUnhandledCudaError",
     ),
+    Rule("device", rf"^(\w+\.)*AcceleratorError\b|{KERNEL_FAULT}"),
+    Rule("device", r"FFT_(EXEC_FAILED|INTERNAL_ERROR)|RAND_STATUS_(LAUNCH|PREEXISTING)_FAILURE"),
     Rule("device", r"\b(CUDA|HIP) Error: "),  # Transformer Engine
     Rule("device", r"\bCUDA (runtime|driver) exception \("),  # DeepEP
     Rule(
@@ -268,6 +291,8 @@ _AMBIGUOUS = (
         r"ncclInternalError|HCCL (function )?error|oneCCL: .*EXCEPTION|watchdog got stuck",
     ),
     Rule("host_memory", r"Cannot allocate memory"),
+    # These strike whichever sample is next, so they say nothing about the data.
+    Rule("unknown", rf"{OPEN_FILES}|{THREADS}|{LOADER_FAULT}"),
 )
 
 RULES = (*_MEMORY, *_DEVICE, *_COLLECTIVES, *_AMBIGUOUS)
@@ -283,6 +308,9 @@ PLAIN = re.compile(
     r"support bf16/gpu)|(\w+\.)*ArrowInvalid\b"
 )
 """Types whose text is about the program's own values, whatever it quotes."""
+
+IN_CODE = re.compile(r"(\w+\.)*(Name|Syntax|Import|ModuleNotFound|Pickling)Error\b")
+"""Types for which the code must change, even if they are raised below a loader."""
 
 FILE_ERRNOS = frozenset(
     {

@@ -63,7 +63,8 @@ def read_error(message: str, stack: Stack = (), trace: str = "") -> Reading:
             return reading
     if any(rules.COMMUNICATION.search(_own_words(link)) for link in causes):
         return Reading("unknown")
-    return Reading("data" if is_in(stack, *_LOADER_FILES) else "script")
+    is_about_sample = is_in(stack, *_LOADER_FILES) and not rules.IN_CODE.match(chain[0].text)
+    return Reading("data" if is_about_sample else "script")
 
 
 def with_kernel_output(reading: Reading, output: str) -> Reading:

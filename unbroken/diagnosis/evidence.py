@@ -7,6 +7,7 @@ from __future__ import annotations
 import linecache
 import re
 import time
+import traceback
 from itertools import takewhile
 from typing import Literal
 
@@ -28,6 +29,7 @@ State = Literal["stuck", "waiting", "working", "frozen", "debugged"]
 Task = Literal["", "compiling", "saving", "evaluating"]
 
 STEP_COLLECTIVE = "the step's collective"
+OWN_COLLECTIVE = "a collective of unbroken"
 
 _DEBUGGERS = (
     "/pdb.py",
@@ -51,6 +53,9 @@ _COMPILERS = (
 
 _WRITERS = ("/torch/serialization.py", "/torch/distributed/checkpoint/", "/safetensors/")
 _EVALUATES = re.compile(r"_*(run_|do_)?(eval|validat)(?!.*train)")
+_ONLY_EVALUATES = re.compile(
+    r"_*(run_|do_)?(eval(uate|uation)?|validat(e|ion))(_(model|loop|step|epoch))?"
+)
 _SAVES = re.compile(r"_*(run_|do_)?save(?!.*train|_for_backward)|save_pretrained")
 _COLLECTIVE_FILES = (
     "torch/distributed/distributed_c10d.py",
@@ -58,7 +63,6 @@ _COLLECTIVE_FILES = (
 )
 _TRANSFER_FILES = (
     "torch/distributed/pipelining/",
-    "unbroken/training/collectives/exchange.py",
     "unbroken/training/run_loop/step/comm_thread.py",
 )
 _CONNECTING = {
@@ -153,6 +157,20 @@ def examine(
     )
 
 
+def is_from_evaluation(error: BaseException) -> bool:
+    """Return True if the code that has caught an error had called an evaluation, which raised it.
+
+    Below a model or a loader, such a function may only be checking its input.
+    """
+    for frame, _ in list(traceback.walk_tb(error.__traceback__))[1:]:
+        code = frame.f_code
+        if "/torch/nn/" in code.co_filename or "/torch/utils/data/" in code.co_filename:
+            break
+        if _ONLY_EVALUATES.fullmatch(code.co_name):
+            return True
+    return False
+
+
 def _stays_behind_device(before: Sample, now: Sample) -> bool:
     """Return True if the host has stayed at one line while its device had work.
 
@@ -197,6 +215,8 @@ def _waits_in(sample: Sample, *, reads_device: bool) -> str:
     pending = [call for call in sample.recording.calls if call.is_pending]
     if pending and any(frame.function == BACKWARD for frame in stack):
         return "backward"
+    if innermost.module == "unbroken/training/collectives/exchange.py":
+        return OWN_COLLECTIVE
     if pending:
         return pending[0].name
     if innermost.module.startswith(_COLLECTIVE_FILES):

@@ -6,12 +6,13 @@ A rank is named only if the evidence singles it out (I20).
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from itertools import combinations
 from typing import Literal, TypeVar
 
 from msgspec import Struct
 
 from unbroken.diagnosis.collectives import Call
-from unbroken.diagnosis.evidence import STEP_COLLECTIVE, Evidence
+from unbroken.diagnosis.evidence import OWN_COLLECTIVE, STEP_COLLECTIVE, Evidence
 from unbroken.diagnosis.ranks import name_ranks, subject
 
 Kind = Literal["stuck", "frozen", "device", "storage", "mismatch", "working", "unknown"]
@@ -19,6 +20,9 @@ Ranks = Mapping[int, Evidence]
 Key = TypeVar("Key", bound=Hashable)
 
 MAX_GROUPS_NAMED = 3
+MAX_GROUPS_COMPARED = 16
+
+_OF_ALL_RANKS = (STEP_COLLECTIVE, OWN_COLLECTIVE)
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
@@ -178,16 +182,17 @@ def _different_calls(ranks: Ranks) -> Diagnosis | None:
 def _deadlock(ranks: Ranks) -> Diagnosis | None:
     """Find two sets of ranks that each wait in a collective which the other has not called."""
     sides = list(_grouped(ranks, lambda rank: (ranks[rank].place, ranks[rank].waits_in)).values())
-    if len(sides) != 2:
-        return None
-    usual, odd = sides
-    first, second = ranks[odd[0]], ranks[usual[0]]
-    if not (_waits_for(first, second) and _waits_for(second, first)):
+    uncalled = _groups_with_absent_ranks(ranks, has_two_sides=len(sides) == 2)
+    for usual, odd in combinations(sides[:MAX_GROUPS_COMPARED], 2):
+        first, second = ranks[odd[0]], ranks[usual[0]]
+        if _waits_for(first, second, uncalled) and _waits_for(second, first, uncalled):
+            break
+    else:
         return None
     others = f"{subject(usual, 'waits', 'wait')} in {_awaited(second)}{_at(_awaited_line(second))}"
     return Diagnosis(
         kind="mismatch",
-        ranks=tuple(odd) if len(usual) > len(odd) else (),
+        ranks=tuple(odd) if len(usual) > len(ranks) / 2 and len(sides) == 2 else (),
         opening=f"{subject(odd, 'is', 'are')} in {_awaited(first)}",
         place=_awaited_line(first),
         rest=(
@@ -197,10 +202,29 @@ def _deadlock(ranks: Ranks) -> Diagnosis | None:
     )
 
 
-def _waits_for(one: Evidence, other: Evidence) -> bool:
-    if one.waits_in == STEP_COLLECTIVE and other.waits_in != STEP_COLLECTIVE:
+def _groups_with_absent_ranks(ranks: Ranks, *, has_two_sides: bool) -> set[str]:
+    """Return the process groups for which a missing record means that a member has not called.
+
+    Otherwise the rank may not belong to the group.
+    """
+    members: dict[str, set[int]] = {}
+    sizes = {}
+    for rank, evidence in ranks.items():
+        for call in evidence.calls:
+            members.setdefault(call.group, set()).add(rank)
+            sizes[call.group] = call.group_size
+    return {
+        group
+        for group, size in sizes.items()
+        if len(members[group]) < size and (has_two_sides or size == len(ranks))
+    }
+
+
+def _waits_for(one: Evidence, other: Evidence, uncalled: set[str]) -> bool:
+    if one.waits_in in _OF_ALL_RANKS and other.waits_in not in _OF_ALL_RANKS:
         return True
-    reached = {call.group: call.number for call in other.calls if call.group}
+    reached = dict.fromkeys(uncalled, -1) if other.calls else {}
+    reached |= {call.group: call.number for call in other.calls if call.group}
     return any(
         call.is_pending and reached.get(call.group, call.number) < call.number for call in one.calls
     )

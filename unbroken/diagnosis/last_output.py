@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 
+from unbroken.diagnosis.error_rules import KERNEL_FAULT
 from unbroken.diagnosis.errors import Reading, read_error, with_kernel_output
 from unbroken.diagnosis.tracebacks import HEADER, parse_links, parse_traceback
 
@@ -44,6 +45,8 @@ def _read_last_report(output: str) -> Reading | None:
     lines = [line for line in lines if not _WARNING.match(line)]
     recent = [number for number, line in enumerate(lines) if not _FRAME.match(line)][-MAX_LINES:]
     starts = [number for number in recent if _REPORT.search(lines[number])]
+    # An extension prints the runtime's error in its own words, and exits.
+    starts = starts or [number for number in recent[-3:] if re.search(KERNEL_FAULT, lines[number])]
     if not starts:
         return None
     if lines[starts[-1]].startswith(HEADER):

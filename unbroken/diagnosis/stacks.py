@@ -22,7 +22,13 @@ LOADER_WORKER = "_worker_loop"
 
 _OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + "/"
 _COMMAND_FOLDERS = {sysconfig.get_path("scripts"), sysconfig.get_path("scripts", "posix_user")}
-_INSTALLED = re.compile(r".*/(?:site|dist)-packages/")
+_LIBRARIES = "torch|deepspeed|accelerate|transformers|lightning|pytorch_lightning|peft|trl"
+_SEARCH_PATH = "|".join(re.escape(entry.rstrip("/")) for entry in sys.path if os.path.isabs(entry))
+_INSTALLED = re.compile(rf".*/(?:site|dist)-packages/|(?:{_SEARCH_PATH})/(?=(?:{_LIBRARIES})/)")
+"""A library may also be a checkout, or installed with `--target`. Its name tells that without a
+look at the disk, which may be what hangs.
+"""
+
 _STANDARD = re.compile(r"<frozen |.*/lib(?:64)?/python3\.\d+t?/")
 _DUMPED_FRAME = re.compile(r'  File "(.*)", line (\d+) in (.*)')
 

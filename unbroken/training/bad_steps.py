@@ -27,7 +27,7 @@ from torch.utils._pytree import keystr, tree_flatten_with_path
 from unbroken.core.bad_steps import SKIPPABLE, Skip, StepError, covering, refusal, repeated
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, StoreError, UnbrokenError
-from unbroken.core.failures import fingerprint
+from unbroken.core.failures import HEARSAY, Moment, fingerprint
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
 from unbroken.core.ports import Tier, environment
@@ -41,7 +41,7 @@ from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.together import on_rank_0
 from unbroken.training.config import RunConfig
 from unbroken.training.stream_probe import sticky_error
-from unbroken.worker.link import LAUNCH_FILE, Ask, Skippable, tell
+from unbroken.worker.link import LAUNCH_FILE, Ask, Raised, Skippable, tell
 
 MAX_KEPT_BYTES = 256 << 20
 """The most that a rank keeps of a skipped step's batches."""
@@ -73,6 +73,7 @@ class BadSteps:
             config.lineage if config.replay is None else config.replay.source
         )
         self._generation = self._rank = 0
+        self._has_reported = False
 
     @cached_property
     def _tier(self) -> Tier:
@@ -106,6 +107,7 @@ class BadSteps:
         self._generation = generation
         self._rank = exchange.rank
         self.computing = 0
+        self._has_reported = False
         self._known = exchange.share(
             on_rank_0(exchange, lambda: self._decide(step)), _Known | None
         )[0]
@@ -121,24 +123,33 @@ class BadSteps:
         return refusal(self.skips, step, self._limit)
 
     def failed(self, error: BaseException) -> None:
-        """Record the exception with which this rank exits, if the step in progress may be its
-        cause.
+        """Report the exception with which this rank exits, and record it if the step in progress
+        may be its cause.
         """
         step = self.computing
         self.computing = 0
-        if (
-            not (step and self._limit)
-            or not isinstance(error, Exception)
-            or isinstance(error, UnbrokenError)
-        ):
+        if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
+            return
+        kind = kind_of_exception(error)
+        if kind not in HEARSAY:
+            self.report("computing" if step else "between_steps")
+        if not (step and self._limit):
             return
         message = original_error(f"{type(error).__name__}: {error}")
-        kind = kind_of_exception(error)
         # cuBLAS has its own words for a kernel's failed assertion.
         if kind == "device" and (sticky := sticky_error()) is not None:
             kind = kind_of_exception(sticky)
         if kind in SKIPPABLE and not re.search(SHARED_MEMORY, message):
             self.suspect(step, message)
+
+    def report(self, moment: Moment) -> None:
+        """Tell the launcher when this rank's error has happened.
+
+        The first call counts, because code that is nearer to the error knows more.
+        """
+        if not self._has_reported:
+            self._has_reported = True
+            tell(Raised(moment))
 
     def suspect(self, step: int, message: str) -> None:
         """Record that this rank is about to exit with an error that the data of this step may have

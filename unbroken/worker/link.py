@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.messages import Note
+from unbroken.core.failures import Moment
 from unbroken.core.os import short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.ports import environment
@@ -92,6 +93,12 @@ class Skippable(Struct, frozen=True, tag=True):
     """A worker is about to exit with an error in a step that the script allows to leave out."""
 
     step: int
+
+
+class Raised(Struct, frozen=True, tag=True):
+    """A worker is about to exit with an error of its own, from this part of its loop."""
+
+    moment: Moment
 
 
 class Doubted(Struct, frozen=True, tag=True):
@@ -283,6 +290,7 @@ Request = (
     | Stopped
     | Ended
     | Blamed
+    | Raised
     | Doubted
     | Staged
     | Sampled

@@ -6,6 +6,7 @@ import signal
 
 import pytest
 from msgspec import to_builtins
+from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
 from unbroken.cluster.launcher.progress import Progress
@@ -187,7 +188,9 @@ def test_I20_only_a_hang_on_the_device_is_the_devices(tmp_path, kind, rank, coun
 @pytest.mark.parametrize("prefix", ["", "node 1 (n1): "])
 def test_giving_up_says_the_rule_and_the_cause_once(tmp_path, prefix):
     failure = explained(tmp_path, {1: "KeyError: 'dog'"})
-    reason = decide(0, [failure] * 3, Options()).reason
+    failure = replace(failure, moment="computing")
+    verdict = decide(0, [failure] * 3, Options())
+    reason, failure = verdict.reason, verdict.applied_to(failure)
     gave_up = parse(to_builtins(Surrender.of(prefix + reason, failure, "n1")), Surrender)
     assert (
         gave_up.text

@@ -1,6 +1,7 @@
 """From the ranks' stacks and collectives to one or two sentences."""
 
 import json
+import os
 import random
 import sys
 from types import SimpleNamespace
@@ -366,3 +367,37 @@ def test_each_live_group_gives_its_first_unfinished_call_and_the_one_before():
         ("nccl:0", 3, "barrier", True),
     ]
     assert collectives.parse(b'{"entries": [{"new": 1}]}') == Recording()
+
+
+def in_first_barrier(group_size):
+    """The other ranks have no record of this group, as when an engine reduces in its own."""
+    call = Call("other", 1, "barrier", is_pending=True, group_size=group_size)
+    return seen(c10d_call("barrier"), script(44), call=call)
+
+
+OWN_EXCHANGE = Frame(SITE + "unbroken/training/collectives/exchange.py", 90, "share")
+IN_OWN_COLLECTIVE = seen(OWN_EXCHANGE, script(45))
+
+
+@pytest.mark.parametrize("usual", [IN_STEP, IN_OWN_COLLECTIVE])
+@pytest.mark.parametrize("group_size", [2, 3])
+def test_a_collective_that_the_others_have_never_called_is_a_mismatch(usual, group_size):
+    found = among(usual, in_first_barrier(group_size))
+    assert (found.kind, found.ranks, found.place) == ("mismatch", (1,), "train.py:44")
+
+
+def test_a_mismatch_is_found_among_ranks_in_three_places():
+    elsewhere = seen(script(60), is_in_step_collective=True)
+    found = diagnose({0: in_first_barrier(3), 1: IN_STEP, 2: elsewhere}, 3)
+    assert (found.kind, found.ranks) == ("mismatch", ())
+
+
+def test_a_slow_collective_that_all_its_members_have_called_is_no_mismatch():
+    ranks = {0: in_first_barrier(2), 1: in_first_barrier(2), 2: IN_STEP}
+    assert diagnose(ranks, 3).kind == "unknown"
+
+
+def test_a_library_on_the_search_path_is_not_the_script():
+    library = Frame(f"{os.path.dirname(os.__file__)}/deepspeed/comm/torch.py", 594, "barrier")
+    assert library.module == "deepspeed/comm/torch.py"
+    assert Frame("/srv/deepspeed/train.py", 1, "main").is_script

@@ -20,6 +20,8 @@ from unbroken.core.failures import Failure
 from unbroken.diagnosis.causes import Cause
 from unbroken.diagnosis.errors import kind_of_exception, read_error
 from unbroken.diagnosis.hangs import Late
+from unbroken.diagnosis.last_output import read_output
+from unbroken.diagnosis.stacks import Frame
 from unbroken.worker.last_words import OUTPUT_SUFFIX, RECORDER_SUFFIX
 
 HINT = (
@@ -593,3 +595,54 @@ def test_memory_that_cannot_be_pinned_is_the_hosts(message, kind, wrap):
     with pytest.raises(RuntimeError) as raised:
         pin_memory()
     assert kind_of_exception(wrap(raised.value)) == kind
+
+
+BELOW_LOADER = (Frame("/env/site-packages/torch/utils/data/dataloader.py", 732, "__next__"),)
+WHEREVER_RAISED = {
+    "unknown": [
+        "RuntimeError: Too many open files. Communication with the workers is no longer possible.",
+        "OSError: [Errno 24] Too many open files: 'a.jpg'",
+        "RuntimeError: received 0 items of ancdata",
+        "RuntimeError: can't start new thread",
+        "RuntimeError: DataLoader worker (pid(s) 7) exited unexpectedly",
+        "RuntimeError: DataLoader timed out after 60 seconds",
+    ],
+    "script": [
+        "ModuleNotFoundError: No module named 'soundfile'",
+        "NameError: name 'transform' is not defined",
+        "RuntimeError: scatter kernel failed: device-side assert triggered",
+    ],
+    "host_memory": [
+        "ray.exceptions.OutOfMemoryError: Task was killed due to the node running low on memory.",
+        "sqlite3.OperationalError: out of memory",
+    ],
+    "device_memory": [
+        "ray.exceptions.RayTaskError(OutOfMemoryError): CUDA out of memory.",
+        "RuntimeError: cuFFT error: CUFFT_ALLOC_FAILED",
+    ],
+    "device": [
+        "RuntimeError: merge_sort: failed to synchronize: cudaErrorIllegalAddress",
+        "RuntimeError: Error in scatter kernel: unspecified launch failure",
+        "RuntimeError: rasterize failed : an illegal memory access was encountered",
+        "RuntimeError: cuFFT error: CUFFT_EXEC_FAILED",
+        "torch.AcceleratorError: a text that no release has yet",
+    ],
+    "data": ["KeyError: 'unspecified launch failure'", "OSError: image file is truncated"],
+}
+
+
+@pytest.mark.parametrize("kind", WHEREVER_RAISED)
+def test_an_errors_type_and_code_count_before_its_place(kind):
+    found = {message: read_error(message, BELOW_LOADER).kind for message in WHEREVER_RAISED[kind]}
+    assert found == dict.fromkeys(found, kind)
+
+
+def test_an_extension_that_prints_a_kernels_fault_and_exits_reports_the_device():
+    said = "Error an illegal memory access was encountered at line 117 in file ops.cu\n"
+    assert read_output(f"step 7\n{said}").kind == "device"
+    assert read_output(said + 5 * "step 8\n") is None
+
+
+def test_too_many_open_files_name_the_limit(tmp_path):
+    failure = ended(tmp_path, {0: WHEREVER_RAISED["unknown"][0]})
+    assert "ulimit -n" in Cause.of(failure, "n1").remedy

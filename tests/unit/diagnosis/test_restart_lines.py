@@ -1,7 +1,10 @@
 """The log of a restart says what to do, if the restart alone may not be enough."""
 
+import pytest
+
 from unbroken.core.failures import Failure
-from unbroken.diagnosis.causes import Cause, restart_line
+from unbroken.core.restart_policy import Options, decide
+from unbroken.diagnosis.causes import Cause, Surrender, restart_line
 
 
 def line(error, kind, *, is_first=True):
@@ -25,8 +28,42 @@ def test_a_full_disk_asks_for_space_once_while_the_job_waits():
 
 def test_an_error_before_any_step_has_succeeded_is_not_blamed_on_a_sample():
     def remedy(kind, step):
-        return Cause(kind=kind, step=step, line="data.py:16 (collate)", error="ValueError").remedy
+        return Cause(kind=kind, step=step, error="ValueError", follows_data=True).remedy
 
     assert "that sample" in remedy("data", 90) and "SKIP_BAD_STEPS" in remedy("data", 90)
     assert "every batch" in remedy("data", 1) and "that sample" not in remedy("data", 1)
     assert "SKIP_BAD_STEPS" not in remedy("data", 1) + remedy("script", 1)
+
+
+def last_words(steps, moment, **options):
+    error = {"error": "exit code 1: OutOfMemoryError", "kind": "device_memory", "line": "a.py:9"}
+    history = [
+        Failure(at_s=0, codes=((0, 1),), rank=0, step=step, moment=moment, **error)
+        for step in steps
+    ]
+    verdict = decide(0, history, Options(**options))
+    assert verdict.decision == "stop"
+    gave_up = Surrender.of(verdict.reason, verdict.applied_to(history[-1]), "n1")
+    return f"{gave_up.text} {gave_up.remedy}"
+
+
+def test_an_error_between_steps_is_not_blamed_on_the_next_one():
+    text = last_words([13] * 3, "between_steps")
+    assert "the code after step 12 failed 3 times" in text and "a.py:9 after step 12" in text
+    assert "step 13" not in text and "in the evaluation" in text
+
+
+@pytest.mark.parametrize(
+    ("steps", "moment", "options", "is_advised"),
+    [
+        ([13] * 3, "computing", {}, True),
+        ([13] * 3, "after_update", {}, False),
+        ([13] * 3, "between_steps", {}, False),
+        ([13] * 3, "", {}, False),
+        ([13, 17, 15], "computing", {"max_restarts": 2}, False),
+    ],
+)
+def test_I22_skipping_is_advised_only_for_an_error_that_follows_the_data(
+    steps, moment, options, is_advised
+):
+    assert ("SKIP_BAD_STEPS" in last_words(steps, moment, **options)) == is_advised

@@ -267,3 +267,21 @@ def test_every_time_format(form):
     assert (
         worst(Predictor().assess(0, parse(form.format("EDAC MC0: 1 UE on DIMM_A1")))) == "failing"
     )
+
+
+def lockup(seconds, cpu=3, task="python"):
+    return f"[{seconds}.2] watchdog: BUG: soft lockup - CPU#{cpu} stuck for 23s! [{task}:77]"
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_suspect"),
+    [
+        ([lockup(100), lockup(128), lockup(156)], True),
+        ([lockup(100, task="cuda-EvtHandlr")], True),
+        ([lockup(100, cpu) for cpu in range(8)], False),
+        ([lockup(100), lockup(9000), lockup(20000)], False),
+    ],
+)
+def test_a_lockup_is_suspect_if_it_lasts_or_is_in_a_thread_of_cuda(lines, is_suspect):
+    events = parse("\n".join(lines)).events
+    assert any(event.severity == "suspect" for event in events) == is_suspect

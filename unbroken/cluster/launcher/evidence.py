@@ -214,6 +214,9 @@ class Evidence:
 
     def _with_workers_reports(self, failure: Failure) -> Failure:
         attempt, ranks = self._pool.links.attempt, self._pool.assignment.ranks
+        # The script may have caught that error, and ended in another way.
+        if failure.summary and failure.kind not in HANGS:
+            failure = replace(failure, moment=attempt.moment)
         if attempt.has_driver and failure.kind not in HANGS:
             failure = replace(failure, rank=-1)
         # All ranks exit with the same error.

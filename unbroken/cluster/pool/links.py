@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from unbroken.core.failures import Moment
 from unbroken.core.os import peer_credentials, short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.platforms import Copy
@@ -30,6 +31,7 @@ class Attempt:
     Attributes:
         skippable: The step in which one has failed, if it may be left out.
         blamed: The step in which one has failed, if the journal does not end there.
+        moment: The part of its loop in which one has raised an error.
         doubted: The report of one whose restore may have caused its error.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         paces, occupied: By rank.
@@ -39,6 +41,7 @@ class Attempt:
 
     skippable: int | None = None
     blamed: int | None = None
+    moment: Moment = ""
     doubted: link.Doubted | None = None
     corrupt: dict[int, str] = field(default_factory=dict)
     has_stepped: bool = False
@@ -185,6 +188,8 @@ class WorkerLinks:
                 self.attempt.skippable = step
             case link.Blamed(step):
                 self.attempt.blamed = step
+            case link.Raised(moment):
+                self.attempt.moment = moment
             case link.Doubted():
                 self.attempt.doubted = request
             case link.Staged(stage):

@@ -11,6 +11,7 @@ import time
 
 from unbroken.health.formats.call_traces import CallTraces
 from unbroken.health.formats.link_flaps import LinkFlaps
+from unbroken.health.formats.lockups import Lockups
 from unbroken.health.formats.log_rules import SOURCES
 from unbroken.health.formats.text import table_rows
 from unbroken.health.records import MAX_MESSAGE_CHARS, Event, Sample, fold, pci_address, to_number
@@ -88,6 +89,7 @@ class LogParser:
         self._has_boot_records = False
         self._traces = CallTraces()
         self._flaps = LinkFlaps()
+        self._lockups = Lockups()
 
     def parse_line(self, line: str) -> Event | None:
         """Return the error that a line reports, if any."""
@@ -95,6 +97,8 @@ class LogParser:
         event = self._traces.parse_line(line)
         if event is None and _KEYWORDS.search(line):
             event = self._classify(line)
+        if event is not None and event.severity == "healthy" and "soft lockup" in line:
+            event = self._lockups.parse_line(line, _seconds(line)) or event
         if event is None and "ink " in line:
             event = self._flaps.parse_line(line, _seconds(line))
         if event is None:

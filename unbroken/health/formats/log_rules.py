@@ -615,7 +615,7 @@ HOST = _source(
         "suspect",
         "a GPU tool or driver thread hangs",
         RESET,
-        rf"task {_GPU_TASK}.* blocked for more|soft lockup - CPU.*\[{_GPU_TASK}",
+        rf"task {_GPU_TASK}.* blocked for more|soft lockup - CPU.*\[({_GPU_TASK}|cuda)",
     ),
     Rule(
         "healthy",

@@ -26,6 +26,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
 from unbroken.core.trial import PROGRESS, trial_in_force
 from unbroken.data.split import SplitChange
+from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.cursors import Cursor
@@ -430,10 +431,12 @@ class LoopRun(Adapter):
     def _fail(self, error: BaseException) -> None:
         """Leave without saving, because the error may have come in the middle of a step."""
         if isinstance(error, Exception):
+            # No batch is skipped for an error of the logging or the evaluation.
             if self.loop_phase is LoopPhase.IN_STEP and self._updates() > self._saved_updates:
-                # An error after the update is from the logging or the evaluation, so no batch is
-                # skipped for it.
+                self.own_loop.session.context.bad_steps.report("after_update")
                 self.boundary()
+            elif is_from_evaluation(error):
+                self.cancel_step()
             self._judge(error)
             self.leave(error)
             self.own_loop.interrupt()

@@ -18,6 +18,34 @@ from unbroken.state.zero3 import is_partitioned
 _MAX_WRAPPERS = 4
 
 
+class DroppedUpdates:
+    """Notices the steps in which the engines have dropped every update after an overflow.
+
+    The script need not ask its engine, so no driver can rely on being told.
+    """
+
+    def __init__(self, engines: list[DeepSpeedView]) -> None:
+        self._engines = engines
+        self._updates = self._dropped = 0
+        self.take()
+
+    @classmethod
+    def of(cls, parts: Parts) -> DroppedUpdates | None:
+        """Return None without an engine. Call after the restore, which sets the counters."""
+        engines = [one for one in parts.engines.values() if isinstance(one, DeepSpeedView)]
+        return cls(engines) if engines else None
+
+    def take(self) -> bool:
+        """Return True if there were updates since the last call, and all were dropped."""
+        updates = dropped = 0
+        for engine in self._engines:
+            updates += engine.steps
+            dropped += engine.skipped_steps
+        are_all_dropped = 0 < dropped - self._dropped == updates - self._updates
+        self._updates, self._dropped = updates, dropped
+        return are_all_dropped
+
+
 def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
     """Change `parts` in place: replace each engine by its model and its torch optimizer, and add
     its scheduler and counters.

@@ -35,6 +35,7 @@ from unbroken.core.meter import METER
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.data.failed import FailedBatch
 from unbroken.data.foreign import num_samples
+from unbroken.diagnosis import batch
 from unbroken.state import sharded
 from unbroken.state.training_state import Parts
 from unbroken.store.tiers.choose import absolute
@@ -42,6 +43,7 @@ from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.config import Options
 from unbroken.training.live_state import LiveState
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
+from unbroken.training.own_loops.deepspeed_engines import DroppedUpdates
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.joins import JoinWatcher
@@ -143,6 +145,7 @@ class OwnLoop:
         self._early_metrics: dict[str, Any] = {}
         self._has_data = False
         self._has_computed = False
+        self._dropped_updates: DroppedUpdates | None = None
 
         self.joins = JoinWatcher(self._leaving_join, self._left_join)
         self._hooks = ExitStack()
@@ -260,6 +263,7 @@ class OwnLoop:
         """
         self._require_open()
         self.state.begin()
+        self._dropped_updates = DroppedUpdates.of(self.state.parts)
         self.session.stop.underway()
         self.session.heartbeat.mark(Phase.BODY)
         if self.resumes_early:
@@ -306,6 +310,7 @@ class OwnLoop:
         """
         if not self._units and not self._is_recorded:
             self._bad_steps.computing = 0
+            batch.current.clear()
             self._move_to(StepPhase.AT_BOUNDARY)
             self.session.heartbeat.mark(Phase.BODY)
         return self._phase is StepPhase.AT_BOUNDARY
@@ -341,8 +346,7 @@ class OwnLoop:
         """Record the batches of a step that is left out."""
         self._bad_steps.keep(self.completed + 1, batches)
         samples = sum(
-            num_samples(batch.indices if isinstance(batch, FailedBatch) else batch)
-            for batch in batches
+            num_samples(one.indices if isinstance(one, FailedBatch) else one) for one in batches
         )
         self._units.append(MicroBatch(content_digest(batches), samples, None))
 
@@ -365,6 +369,8 @@ class OwnLoop:
     def _step(self, *, skipped: bool) -> None:
         self._require_open()
         self._bad_steps.computing = 0
+        if self._dropped_updates is not None:
+            skipped |= self._dropped_updates.take()
         skipped = skipped or (self.may_skip and self.skips_step)
         step = RankStep(self._units, skipped, dict(self._early_metrics), self.checks.take_norm())
         self._units = []

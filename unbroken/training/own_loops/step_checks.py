@@ -125,7 +125,8 @@ class StepChecks:
             self._anomalies.dropped(loss, own_loss)
             return
         # The step includes an update that was dropped.
-        has_overflowed = total.norm == math.inf and self._live.state.parts.scaler is not None
+        parts = self._live.state.parts
+        has_overflowed = total.norm == math.inf and (parts.scaler is not None or parts.engines)
         norm = None if has_overflowed else total.norm
         batches = UNKNOWN_PART if UNKNOWN_UNIT in total.units else batches_of(total.units)
         values = StepValues(batches, applied.num_samples, loss, norm)

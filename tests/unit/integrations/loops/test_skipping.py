@@ -9,6 +9,7 @@ import pytest
 from tests.rigs.journals import journal
 from tests.rigs.scripts_in_process import Script
 from unbroken.core.errors import StepLost
+from unbroken.worker.link import Raised, Skippable
 
 DATA = """
 model.eval()  # no dropout, so that a batch that is only computed changes nothing
@@ -120,3 +121,38 @@ def test_no_batch_is_skipped_for_an_error_in_the_logging(tmp_path):
     with pytest.raises(ZeroDivisionError):
         script.until_done(ZeroDivisionError, most=3)
     assert not skipped(script)
+
+
+MOMENTS = """
+def fail(is_due):
+    if is_due:
+        raise MemoryError
+def evaluate(is_due):
+    fail(is_due)
+for epoch in range(2):
+    for index, batch in enumerate(DataLoader(Noisy(8), 2)):
+        {before}(index == 2)
+        update(batch)
+        {after}(index == 2)
+    {between}(True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("place", "function", "moment"),
+    [
+        ("before", "fail", "computing"),
+        ("before", "evaluate", "between_steps"),
+        ("after", "fail", "after_update"),
+        ("between", "fail", "between_steps"),
+    ],
+)
+def test_I22_the_launcher_learns_whether_an_error_can_be_due_to_a_batch(
+    tmp_path, monkeypatch, place, function, moment
+):
+    told = []
+    monkeypatch.setattr("unbroken.training.bad_steps.tell", told.append)
+    calls = dict.fromkeys(("before", "after", "between"), "bool") | {place: function}
+    with pytest.raises(MemoryError):
+        Script(tmp_path, MOMENTS.format(**calls)).attached()
+    assert told == [Raised(moment), *[Skippable(3)] * (moment == "computing")]
