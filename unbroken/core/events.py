@@ -275,10 +275,17 @@ STEERED = EventType[Open]("steered")
 # Wrong results
 
 
-class Rollback(Reason):
-    """`at_most` is the newest step that the run may go back to, in decimal."""
-
+class _Rollback(Reason):
     at_most: str
+
+
+class Rollback(_Rollback, total=False):
+    """`at_most` is the newest step that the run may go back to, in decimal.
+
+    If `discards` is "true", the later steps were wrong, so their repeats may differ.
+    """
+
+    discards: str
 
 
 SPIKE = EventType[Open]("spike")

@@ -19,8 +19,8 @@ from typing import BinaryIO, Literal
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.messages import Note
 from unbroken.core.failures import Moment
+from unbroken.core.messages import Note
 from unbroken.core.os import short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.ports import environment
@@ -318,6 +318,7 @@ class Launch(Struct, kw_only=True):
         has_spares: A slow part could be replaced.
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
             `bad_step` (I22).
+        follows_mismatch: The previous workers have ended in collectives that did not match.
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
         replaces_signalled: A signal to some workers alone restarts the workers, and does not end
@@ -346,6 +347,7 @@ class Launch(Struct, kw_only=True):
     has_spares: bool = False
     moves_ranks: bool = False
     bad_step: int = 0
+    follows_mismatch: bool = False
     notes: list[Note] = []
     stop_signal: str = ""
     replaces_signalled: bool = False

@@ -2,6 +2,7 @@
 
 import pytest
 
+import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 
 pytestmark = [pytest.mark.long, pytest.mark.warm]
@@ -62,3 +63,27 @@ def test_check_goes_through_epochs_compares_the_files_and_puts_them_back(tmp_pat
     assert {path.name: path.read_text() for path in work.iterdir()} == {
         "last.pt": "of an earlier job"
     }
+
+
+LEAVES_OUT = UNMODIFIED / "loops" / "leaves_out_a_batch.py"
+THREE_RANKS = ["torchrun", "--standalone", "--nproc-per-node", 3]
+
+
+def with_left_out_batch(folder, lose_at_most):
+    folder.mkdir()
+    (folder / "fault").touch()
+    env = {"UNBROKEN_LOSE_AT_MOST": lose_at_most, "UNBROKEN_HANG_TIMEOUT": "5s"}
+    return Job(folder, [*THREE_RANKS, LEAVES_OUT], attach=["--loops"], env=env).finish()
+
+
+def test_ranks_at_different_batches_go_back_to_before_they_parted(tmp_path):
+    job = with_left_out_batch(tmp_path / "job", "4 steps")
+    assert "rank 1 has left out 1 batch" in job.errors and "from step 12" in job.errors
+    assert weights(job) == weights(Job(tmp_path / "plain", [*THREE_RANKS, LEAVES_OUT]).finish())
+    assert unbroken.open(job.run).certify().grade != "inexact"
+
+
+def test_without_a_checkpoint_from_before_that_the_other_ranks_catch_up(tmp_path):
+    job = with_left_out_batch(tmp_path / "job", "1 step")
+    assert "the other ranks leave out as many" in job.errors
+    assert unbroken.open(job.run).certify().grade == "inexact"

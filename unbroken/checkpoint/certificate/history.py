@@ -89,7 +89,7 @@ class Attempt:
     has_rounded: bool = False
     irreproducible: str = ""
     verified_step: int | None = None
-    """If it ended with a silent data corruption: the last step that was not suspect."""
+    """If it ended with a corruption or other wrong steps: the last step that was not suspect."""
     skipped: dict[int, str] = field(default_factory=dict)
     rescue_events: list[EventRecord] = field(default_factory=list)
     start: EventRecord | None = None
@@ -332,6 +332,9 @@ class _Reader:
             self._attempt.rescue_events.append(record)
         elif record.name == ROLLBACK.name:
             self._history.num_rollbacks += 1
+            at_most = str(record.facts.get("at_most"))
+            if record.facts.get("discards") == "true" and at_most.isdecimal():
+                self._attempt.verified_step = int(at_most)
         elif record.name == CONTINUED.name and isinstance(steps := record.facts.get("steps"), int):
             self._attempt.num_continued = steps
         elif record.name == IRREPRODUCIBLE.name:

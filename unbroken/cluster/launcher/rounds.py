@@ -72,6 +72,9 @@ class Rounds:
         self._pool.links.launch.bad_step = (
             job.failure.step or 0 if job.failure is not None and job.failure.skips else 0
         )
+        self._pool.links.launch.follows_mismatch = (
+            job.failure is not None and job.failure.kind == "mismatch"
+        )
         # Survivors may still use the store of the last round, and a script's own process group that
         # of its first.
         self._stores.append(self._next_store)

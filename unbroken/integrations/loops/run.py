@@ -36,6 +36,7 @@ from unbroken.integrations.loops.gradients import gradient_state, restore_gradie
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
+from unbroken.integrations.loops.parted import Parting, find_parting
 from unbroken.integrations.loops.parts import FoundParts
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.pauses import is_pause
@@ -51,6 +52,7 @@ from unbroken.state import packing
 from unbroken.state.discovery.selected import Variables
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
+from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.config import Options, configure
 from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
@@ -61,7 +63,7 @@ from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.own_checkpoints import train_without_run
-from unbroken.worker.link import Doubted, tell
+from unbroken.worker.link import Ask, Doubted, tell
 
 NOT_REACHED = (
     "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore "
@@ -149,6 +151,7 @@ class LoopRun(Adapter):
 
         None where none can be taken.
         """
+        self._parting: Parting | None = None
         self._has_begun = self._is_finished = False
         self._num_updates = self._saved_updates = 0
         self._stepped: set[int] = set()
@@ -626,6 +629,7 @@ class LoopRun(Adapter):
         )
         self._interval = saved.get("update_interval", 1)
         self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
+        self._go_back_if_parted()
         self._resuming = Resume(
             self._known, saved["position"], saved["tensors"], self.own_loop.streams.device
         )
@@ -638,6 +642,33 @@ class LoopRun(Adapter):
         if self._resuming.position.levels and not self._resuming.leads_through(0, self._levels[0]):
             raise self._not_reached(self._resuming)
 
+    def _go_back_if_parted(self) -> None:
+        loop = self.own_loop
+        if loop.session.exchange.world_size == 1 or LOADERS.is_resplit:
+            return
+        launch = tell(Ask())
+        if launch is None or not launch.follows_mismatch:
+            return
+        with as_connection_lost("at the start,"):
+            self._parting = parting = find_parting(loop.session, self._interval)
+        if parting is not None and parting.base is not None:
+            with uncatchable(leave=self.leave):
+                reason = f"{parting.text}, so the ranks are at different batches"
+                loop.checks.restart_from(parting.base, reason)
+
+    def _catch_up(self, parting: Parting, level: Level) -> None:
+        """Leave out as many batches as the foremost rank has, because the job cannot go back.
+
+        This rank could not train on all of its epoch anyway.
+        """
+        problem = f"{parting.text}, and no recent checkpoint is from before that"
+        if level.cursor is not None and level.cursor.trackers and can_drop(level):
+            take_batches(level, parting.lag, ())
+            LOADERS.take()
+            self._problem = problem = f"{problem}, so the other ranks leave out as many"
+        if process_rank() == 0:
+            logger.warning(f"WARNING: {problem}. Make all ranks leave out a batch together.")
+
     def _continue_resume(self, resume: Resume, level: Level) -> None:
         depth = len(self._levels) - 1
         if level.top is not None:  # its saved iteration has ended without the saved loop inside it
@@ -646,6 +677,8 @@ class LoopRun(Adapter):
         resume.skip_iterations(depth, level)
         if resume.ends_at(depth):
             self._begin_training(level.live_at_head)
+            if self._parting is not None:
+                self._catch_up(self._parting, level)
         else:
             resume.restore_top(depth, Stack(self._levels, level.live_at_head))
 

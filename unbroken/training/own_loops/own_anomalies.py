@@ -180,9 +180,9 @@ class OwnAnomalies:
         step = self._session.counters.step
         with as_step_lost(f"the run could not go back from step {step}"):
             try:
-                self._restart_from(step, first - 1, DISTRUSTED)
+                self.restart_from(step, first - 1, DISTRUSTED)
             except GaveUp:
-                self._restart_from(step, step, DISTRUSTED)
+                self.restart_from(step, step, DISTRUSTED)
 
     def found_alone(self, why: str) -> NoReturn:
         """Handle a non-finite state at a boundary, which other ranks may not have seen."""
@@ -215,7 +215,7 @@ class OwnAnomalies:
         if self.is_watching and (
             spike := self.spikes.judge(step, values, own_loss, reason if is_dropped else "")
         ):
-            self._restart_from(step, step - 1, f"{spike.reason}, so the step is repeated")
+            self.restart_from(step, step - 1, f"{spike.reason}, so the step is repeated")
         if values.loss is None:
             return
         if rules.spike is not None:
@@ -237,8 +237,11 @@ class OwnAnomalies:
                 )
             )
 
-    def _restart_from(self, seen: int, at_most: int, reason: str) -> NoReturn:
-        base = self._go_back(seen, at_most, reason)
+    def restart_from(
+        self, seen: int, at_most: int, reason: str, *, discards: bool = False
+    ) -> NoReturn:
+        """Exit, so that a restart resumes from step `at_most` or earlier. See `roll_back`."""
+        base = self._go_back(seen, at_most, reason, discards=discards)
         # Or the launcher would take several rollbacks to one snapshot for a step that keeps
         # failing.
         tell(Blamed(seen))
@@ -334,7 +337,7 @@ class OwnAnomalies:
         on_rank_0(self._context.exchange, lambda: self._bad_steps.skip(skip))
         raise StepLost(f"step {skip.first} is left out after a restart: {skip.reason}")
 
-    def _go_back(self, seen: int, at_most: int, reason: str) -> int:
+    def _go_back(self, seen: int, at_most: int, reason: str, *, discards: bool = False) -> int:
         """Make the newest finite state up to step `at_most` the one that a restart resumes from.
 
         Returns its step.
@@ -342,7 +345,7 @@ class OwnAnomalies:
         self._abandon()
         self._session.checkpointer.give_up_snapshots()
         try:
-            return roll_back(self._session, seen, at_most, reason, scans=True)
+            return roll_back(self._session, seen, at_most, reason, scans=True, discards=discards)
         except NoCheckpoint as error:
             raise GaveUp(f"step {seen}: {reason}; {error}. {KEEP_MORE}") from error
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -187,6 +187,11 @@ class StepChecks:
         protection = self._session.checkpointer.protection
         protection.reject(self._completed + 1, reason, remedy)
         protection.stop_if_asked()
+
+    def restart_from(self, step: int, reason: str) -> NoReturn:
+        """Discard the later steps, and raise StepLost. Call on all ranks."""
+        with as_step_lost(f"the run could not go back to step {step}"):
+            self._anomalies.restart_from(self._completed, step, reason, discards=True)
 
     @guarded
     def expect_differences(self) -> None:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import NoReturn
 
+from unbroken.core import events
 from unbroken.core.errors import StepLost
-from unbroken.core.events import ROLLBACK
 from unbroken.state.finite import first_poison
 from unbroken.training.collectives.together import as_step_lost, together
 from unbroken.training.session.causes import Rollback
@@ -34,18 +34,24 @@ def find_poison(session: Session, known: str = "") -> str:
     return ""
 
 
-def roll_back(session: Session, seen: int, at_most: int, reason: str, *, scans: bool) -> int:
+def roll_back(
+    session: Session, seen: int, at_most: int, reason: str, *, scans: bool, discards: bool = False
+) -> int:
     """Load the newest state up to step `at_most` in a new generation, and return its step.
 
     Args:
         seen: The step in which the anomaly has shown.
         scans: Go further back while the state is not finite. The agent does not scan a snapshot
             that stays in memory.
+        discards: The later steps were wrong, so their repeats may differ.
 
     Raises:
         NoCheckpoint: No such state is left.
     """
-    session.journal.note(ROLLBACK.record(seen, {"reason": reason, "at_most": str(at_most)}))
+    facts: events.Rollback = {"reason": reason, "at_most": str(at_most)}
+    if discards:
+        facts["discards"] = "true"
+    session.journal.note(events.ROLLBACK.record(seen, facts))
     step = session.recover(Rollback(max(at_most, 0))).plan.step
     while scans and step and find_poison(session):
         step = session.recover(Rollback(step - 1)).plan.step
