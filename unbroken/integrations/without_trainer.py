@@ -29,7 +29,7 @@ second protects it:
     unbroken run {arguments}"""
 
 NO_COMMAND = """\
---loops cannot protect it, because it needs a `for` or `while` statement outside a generator \
+--loops cannot protect it, because it needs a `for` or `while` statement \
 that reaches backward() and the step() of a torch optimizer by name. Make the script resume from \
 its own checkpoints, or use unbroken.follow. See docs/attach.md"""
 

@@ -40,7 +40,12 @@ def packages_to_name(frame: FrameType) -> list[str] | None:
     around = (
         site for path, line in lines if path in sources for site in sources[path].sites_around(line)
     )
-    if not any(site.trains_with(sources.values()) for site in around):
+    if any(source.is_engine for source in sources.values()):
+        return []
+    hooks = {".backward": [hook for one in sources.values() for hook in one.backward_hooks]}
+    if not any(
+        site.trains_with(sources.values(), hooks) and not site.is_in_generator for site in around
+    ):
         return None
     return sorted(packages - project.packages)
 

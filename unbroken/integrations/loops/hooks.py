@@ -16,25 +16,49 @@ from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from unbroken.core.attachment import attachment_in_force
+from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.integrations.loops.frames import is_constructor_of
-from unbroken.integrations.loops.sites import SOURCES, Site, has_training_site
+from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, has_training_site
 from unbroken.worker.attach.trainings import next_directory
 from unbroken.worker.exits import uncatchable
 
 if TYPE_CHECKING:
     from unbroken.integrations.loops.run import LoopRun
 
+MAX_MISSES = 100
+"""A loop is no longer suspected of training through its variables after so many entries without.
+
+An engine's loop may evaluate first.
+"""
+
 _run: LoopRun | None = None
 _owner = 0
+_searching = OptionalPart("the search for a loop that trains through a callback")
 
 
 def loop(path: str, line: int) -> AbstractContextManager[None]:
     """Return the context that encloses a loop."""
     site = SOURCES[path].sites.get(line) if path in SOURCES else None
-    if site is None or not _is_wanted() or not site.is_training:
+    if site is None or not _is_wanted():
         return contextlib.nullcontext()
-    return _Entered(site, sys._getframe(1))
+    if site.is_training and not site.is_in_generator:
+        return _Entered(site, sys._getframe(1))
+    if _run is not None:
+        may_train = site.is_in_generator or site in _run.indirect_sites
+        if may_train and _run.follows(site, sys._getframe(1)):
+            return _Entered(site, sys._getframe(1))
+    elif site.num_misses < MAX_MISSES and (site.source.is_engine or not site.is_in_generator):
+        if (bindings := _bindings(site, sys._getframe(1))) is not None:
+            return _Entered(site, sys._getframe(1), bindings)
+        site.num_misses += 1
+    return contextlib.nullcontext()
+
+
+def _bindings(site: Site, frame: FrameType) -> Bindings | None:
+    from unbroken.integrations.loops.indirect import training_bindings
+
+    return _searching.call(lambda: training_bindings(site, frame))
 
 
 def over(line: int, iterable: Any) -> Any:
@@ -94,7 +118,8 @@ def patch_data_loader(module: ModuleType) -> None:
 
 
 class _Entered:
-    def __init__(self, site: Site, frame: FrameType) -> None:
+    def __init__(self, site: Site, frame: FrameType, bindings: Bindings | None = None) -> None:
+        self._bindings = bindings
         self._site = site
         self._frame = frame
         self._is_root = self._is_level = False
@@ -110,7 +135,7 @@ class _Entered:
                 return
             from unbroken.integrations.loops.run import open_run
 
-            _run, _owner = open_run(self._site, self._frame), os.getpid()
+            _run, _owner = open_run(self._site, self._frame, self._bindings), os.getpid()
         self._is_root = _run is not None
 
     def __exit__(
@@ -120,10 +145,14 @@ class _Entered:
         traceback: TracebackType | None,
     ) -> None:
         global _run
-        run = _run
+        run, frame = _run, self._frame
         del self._frame
         if run is None or os.getpid() != _owner:
             return
+        if run.is_reading_generator:
+            run.close_generator(frame, self._site)
+        if error is not None and self._site.source.is_engine and _is_engines_break(error):
+            error = None
         if self._is_root:
             _run = None
             with uncatchable():
@@ -146,6 +175,11 @@ def _fits() -> bool:
     assert attachment is not None, "the hooks check this first"
     directory = functools.partial(next_directory, attachment)
     return fits_libraries(directory, adapter="unbroken.integrations.loops.run")
+
+
+def _is_engines_break(error: BaseException) -> bool:
+    """Ignite leaves its loops with an exception after `terminate`, and at `max_iters`."""
+    return type(error).__name__.startswith("_EngineTerminate")
 
 
 def _is_wanted() -> bool:

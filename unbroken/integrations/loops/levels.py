@@ -22,7 +22,9 @@ class Level:
         updates_before: The number of updates when it was entered.
         cursor: Of a `for` statement.
         first: The first number of a `range`. A script that resumes by itself may choose another
-            one.
+            one. With `generator`, the number of its items so far.
+        generator: The generator that a `for` statement reads, if its loops are the next levels.
+        has_inner: Whether another training loop may run inside this one.
         top, top_streams: The variables and the generators when the present iteration began, if it
             may enter another level.
         top_loaders: By path, `Tracker.own_state` at that moment.
@@ -43,6 +45,8 @@ class Level:
     top_loaders: dict[str, Any] = field(default_factory=dict)
     remade: dict[int, Any] = field(default_factory=dict)
     assigned: set[str] = field(default_factory=set)
+    generator: Any = None
+    has_inner: bool = False
 
     @property
     def live_at_head(self) -> Names:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from unbroken.core.installed import is_in_site_packages, is_installed
 from unbroken.core.optional_part import PACKAGE
-from unbroken.integrations.loops.sites import Source
+from unbroken.integrations.loops.sites import ENGINES, Source
 from unbroken.state.discovery.origins import LIBRARIES
 
 FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "torch", "transformers", "unbroken")
@@ -39,7 +39,11 @@ def includes(module: str, path: str) -> bool:
     """Return True if a module is part of the project."""
     if not may_include(module, path):
         return False
-    return module.partition(".")[0] in packages or not is_installed(module, path)
+    return (
+        module.startswith(ENGINES)
+        or module.partition(".")[0] in packages
+        or not is_installed(module, path)
+    )
 
 
 def may_include(module: str, path: str) -> bool:

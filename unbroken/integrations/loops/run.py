@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import os
+import traceback
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from types import FrameType
@@ -32,8 +33,16 @@ from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import Sampler, carried_tensors
 from unbroken.integrations.loops.evidence import Evidence, listed
+from unbroken.integrations.loops.generators import follow_generator, runs_in
 from unbroken.integrations.loops.gradients import gradient_state, restore_gradients
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.indirect import (
+    has_hooks,
+    inner_sites,
+    optimizers_in_hooks,
+    steps_in_backward,
+    training_bindings,
+)
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.parted import Parting, find_parting
@@ -44,7 +53,7 @@ from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.rereading import RereadNotice
 from unbroken.integrations.loops.resplit import convert_position
 from unbroken.integrations.loops.saving import Capture, capture
-from unbroken.integrations.loops.sites import Site
+from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
 from unbroken.integrations.loops.unbound import UnboundNotice
 from unbroken.integrations.loops.way_out import may_be_from_restore, way_out
@@ -74,15 +83,20 @@ NOT_REACHED = (
 DIGEST_PARTS = "batch\nstate of the random generators\nstate of the model or optimizer\nvalue of {}"
 
 
-def open_run(site: Site, frame: FrameType) -> LoopRun | None:
-    """Open a run as the outermost training loop is entered. Returns None if this loop gets none."""
+def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> LoopRun | None:
+    """Open a run as the outermost training loop is entered. Returns None if this loop gets none.
+
+    `bindings` are those of a loop that trains only through its variables.
+    """
     if has_open_session():  # the script uses `follow` or `Run`
+        return None
+    if bindings is not None and _has_run_without("found"):
         return None
     root = Level(site, frame, 0, 0)
     selected = configure(None, None, Options()).variables
     # These are the script's arbitrary objects, and the job would run without us (I23).
     found = OptionalPart(f"the protection of the loop at {site.place}").call(
-        lambda: _find_objects(root, selected)
+        lambda: _find_objects(root, selected, bindings)
     )
     if found is None:
         train_without_run()
@@ -95,14 +109,16 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
         directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
         exits.callback(LOADERS.remove)
         exits.callback(REPEATING.clear)
-        run = LoopRun(root, known, parts, directory)
+        run = LoopRun(root, known, parts, directory, bindings)
         if not run.start():
             return None
         run.exits.push(exits.pop_all())
     return run
 
 
-def _find_objects(root: Level, selected: Variables) -> tuple[LoopGraph, FoundParts]:
+def _find_objects(
+    root: Level, selected: Variables, bindings: Bindings | None
+) -> tuple[LoopGraph, FoundParts]:
     variables = frames.read(root.frame, root.live_around)
     known = LoopGraph(
         variables,
@@ -113,31 +129,55 @@ def _find_objects(root: Level, selected: Variables) -> tuple[LoopGraph, FoundPar
         root.frame,
         {name: value for name, value in known.variables.items() if value is not variables[name]},
     )
+    modules = dict(known.of_type(torch.nn.Module))
+    if steps_in_backward() and (bindings is not None or has_hooks(modules.values())):
+        found = optimizers_in_hooks(modules.items())
+        if unknown := {path: one for path, one in found.items() if known.path_of(one) is None}:
+            known.add_enclosed(unknown)
     parts = FoundParts(known)
     if not parts.models:
         enclosed = known.find_enclosed()
         has_optimizer = any(issubclass(type(one), Optimizer) for one in enclosed.values())
-        if (has_optimizer or parts.optimizers) and not _has_narrow_run():
+        if (has_optimizer or parts.optimizers) and not _has_run_without("search"):
             known.add_enclosed(enclosed)
             parts = FoundParts(known, is_wide=True)
     return known, parts
 
 
-def _has_narrow_run() -> bool:
+def _has_run_without(setting: str) -> bool:
     """Return True if an earlier release has passed this loop over, and given its folder to the next
-    training.
+    training. That run lacks the setting which says how this loop was found.
     """
     coming = nearest_training()
     if coming is None or not has_run(coming.directory):
         return False
-    return "search" not in Repository.open(tier_at(coming.directory)).facts.options["data"]
+    return setting not in Repository.open(tier_at(coming.directory)).facts.options["data"]
 
 
 class LoopRun(Adapter):
-    """One training: the outermost training loop, and those that run inside it."""
+    """One training: the outermost training loop, and those that run inside it.
 
-    def __init__(self, root: Level, known: LoopGraph, parts: FoundParts, directory: str) -> None:
+    Attributes:
+        indirect_sites: The inner loops that train through the outermost one's bindings.
+        is_reading_generator: One of the levels has had a `generator`.
+    """
+
+    def __init__(
+        self,
+        root: Level,
+        known: LoopGraph,
+        parts: FoundParts,
+        directory: str,
+        bindings: Bindings | None = None,
+    ) -> None:
         super().__init__(None, directory)
+        self._bindings = bindings
+        self.indirect_sites = {
+            site
+            for site in (inner_sites(root.site, bindings) if bindings else ())
+            if site.trains_with(SOURCES.values(), bindings or {})
+        }
+        self.is_reading_generator = False
         self.exits = contextlib.ExitStack()
         self._known = known
         self._found = parts
@@ -186,6 +226,7 @@ class LoopRun(Adapter):
     def describe(self) -> TrainingSetup:
         found, world_size = self._found, dist.get_world_size() if dist.is_initialized() else 1
         search = {"search": "wide"} if found.is_wide else {}
+        search |= {"found": "indirectly"} if self._bindings else {}
         return TrainingSetup(
             model=found.models,
             optimizer=found.optimizers,
@@ -294,7 +335,15 @@ class LoopRun(Adapter):
     def enter(self, site: Site, frame: FrameType) -> None:
         """Enter a training loop inside the outermost one."""
         outer = self._levels[-1]
-        if self._num_unfollowed or outer.top is None or self.own_loop.safeguard.is_off:
+        # A restart could not get back into a loop that runs while a generator is suspended.
+        is_unreachable = outer.site.is_in_generator and not _is_below(frame, outer.frame)
+        is_unreachable |= outer.generator is not None and not outer.generator.gi_running
+        if (
+            self._num_unfollowed
+            or outer.top is None
+            or is_unreachable
+            or self.own_loop.safeguard.is_off
+        ):
             self._num_unfollowed += 1
             return
         level = Level(site, frame, outer.num_entered, self._updates())
@@ -321,6 +370,20 @@ class LoopRun(Adapter):
             }
         self._enter(level)
 
+    def follows(self, site: Site, frame: FrameType) -> bool:
+        """Return True if a generator's loop or one of `indirect_sites` is part of this run."""
+        if site in self.indirect_sites:  # an evaluator runs the same code with another function
+            return bool(self.own_loop.safeguard.call(lambda: training_bindings(site, frame)))
+        generators = (level.generator for level in self._levels if level.generator is not None)
+        return site.is_training and any(runs_in(one, frame) for one in generators)
+
+    def close_generator(self, frame: FrameType, site: Site) -> None:
+        """Leave the loops of the generator that a statement reads, before that one is left."""
+        for level in self._levels:
+            if level.generator is not None and level.frame is frame and level.site is site:
+                level.generator.close()
+                return
+
     def is_innermost(self, frame: FrameType, line: int) -> bool:
         level = self._levels[-1]
         return level.frame is frame and level.site.node.lineno == line
@@ -329,6 +392,14 @@ class LoopRun(Adapter):
         level = self._levels[-1]
         assert level.cursor is not None
         LOADERS.consumers.remove(level.cursor)
+        # A position with a goal for the cursor is from a release that has read the generator again.
+        if type(iterable) is not range and level.cursor.goal is None and not self._is_finished:
+            items = follow_generator(level, iterable, lambda: self._resuming is not None)
+            if items is not None:
+                level.cursor = None
+                level.has_inner = self.is_reading_generator = True
+                self.next_iteration()
+                return items
         if type(iterable) is range:
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
@@ -360,7 +431,7 @@ class LoopRun(Adapter):
         if level.num_entered and level is self._levels[0]:
             self._num_epochs += 1
         level.num_entered = 0
-        if level.site.has_inner:
+        if level.has_inner:
             self.own_loop.safeguard.call(lambda: self._remember_top(level))
         return True
 
@@ -475,6 +546,10 @@ class LoopRun(Adapter):
     # -- saving ------------------------------------------------------------------------------------
 
     def _enter(self, level: Level) -> None:
+        level.has_inner = level.site.has_inner
+        if self._bindings is not None:
+            inner = inner_sites(level.site, self._bindings)
+            level.has_inner |= not self.indirect_sites.isdisjoint(inner)
         if isinstance(level.site.node, ast.For):
             level.cursor = Cursor()
         if self._resuming is not None:
@@ -744,6 +819,11 @@ class _Iterations:
         if self._run.cuts_epoch():
             raise StopIteration
         return next(self._cursor)
+
+
+def _is_below(frame: FrameType, outer: FrameType) -> bool:
+    """Return False if the outer frame is that of a generator which has yielded."""
+    return frame is outer or any(caller is outer for caller, _ in traceback.walk_stack(frame))
 
 
 def _loss_of(level: Level) -> torch.Tensor | None:

@@ -14,9 +14,9 @@ import hashlib
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import CodeType
+from types import CodeType, MappingProxyType
 from typing import NamedTuple
 
 from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope
@@ -28,6 +28,15 @@ _TRAINER = re.compile(r"train|runner|solver|agent|learner|engine|^self$", re.IGN
 _TRAINS = re.compile(r"train|epoch|(^|_)fit($|_)", re.IGNORECASE)
 _DRIVER = re.compile(r"main|train|(^|_)(fit|run|loop|learn)($|_)", re.IGNORECASE)
 _COMPILER = re.compile(r"jit|compile|script|vectorize")
+_ADDS_HOOK = ("register_post_accumulate_grad_hook", "register_hook")
+
+ENGINES = ("ignite.engine",)
+"""The packages whose loops call a step function of the script.
+
+They may be in generators, which yield only if the script interrupts them.
+"""
+
+_ENGINE_FOLDERS = tuple(f"/{package.replace('.', '/')}" for package in ENGINES)
 
 
 @dataclass
@@ -42,6 +51,12 @@ class Summary:
     marks: set[str] = field(default_factory=set)
     names: set[str] = field(default_factory=set)
     sites: list[Site] = field(default_factory=list)
+
+
+Bindings = Mapping[str, Sequence[Summary]]
+"""What names stand for apart from the functions that are called so. See `indirect`."""
+
+_NO_BINDINGS: Bindings = MappingProxyType({})
 
 
 class Exit(NamedTuple):
@@ -61,7 +76,8 @@ class Exit(NamedTuple):
 class Site:
     """A `for` or `while` statement.
 
-    `key` names it in a checkpoint, and survives edits of other lines.
+    `key` names it in a checkpoint, and survives edits of other lines. `num_misses` counts the
+    entries at which it has not trained through its variables either.
     """
 
     source: Source
@@ -69,6 +85,8 @@ class Site:
     node: Loop
     key: str
     summary: Summary
+    is_in_generator: bool = False
+    num_misses: int = 0
 
     @functools.cached_property
     def is_training(self) -> bool:
@@ -79,19 +97,24 @@ class Site:
         """Like `is_training`, but judged by the modules that have been imported so far."""
         return self.trains_with(SOURCES.values())
 
-    def trains_with(self, sources: Iterable[Source]) -> bool:
+    def trains_with(self, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS) -> bool:
         """Return True if the loop reaches a backward pass and a step through the functions of these
         files.
         """
-        return _trains(_reached(self.summary, sources))
+        return _trains(reached_by(self.summary, sources, bindings))
 
     @functools.cached_property
     def has_inner(self) -> bool:
         """Whether another training loop may run inside this one."""
         inner = (
-            site for summary in _reached(self.summary, SOURCES.values()) for site in summary.sites
+            site for summary in reached_by(self.summary, SOURCES.values()) for site in summary.sites
         )
-        return any(site is not self and site.is_training for site in inner)
+        return any(
+            site is not self
+            and site.is_training
+            and (self.is_in_generator or not site.is_in_generator)
+            for site in inner
+        )
 
     @functools.cached_property
     def exits(self) -> list[Exit]:
@@ -118,6 +141,9 @@ class Source:
     Attributes:
         sites: By line, the loops that may turn out to train. Only these are rewritten.
         ordinary: The module and those of its functions that the interpreter runs as they are.
+            Of the generators, only those with a site.
+        backward_hooks: What the hooks do that the file adds to the backward pass.
+        is_engine: The file is from one of `ENGINES`.
     """
 
     def __init__(self, path: str, tree: ast.Module) -> None:
@@ -126,6 +152,8 @@ class Source:
         self.functions: dict[str, list[Summary]] = defaultdict(list)
         self.sites: dict[int, Site] = {}
         self.ordinary: list[Scope] = []
+        self.backward_hooks = list(filter(None, map(_hook_of, ast.walk(tree))))
+        self.is_engine = os.path.dirname(path).endswith(_ENGINE_FOLDERS)
         self._imported = {
             (name.asname or name.name).partition(".")[0]
             for name in ast.walk(tree)
@@ -144,10 +172,14 @@ class Source:
                     scope
                 )
         keys: Counter[str] = Counter()
-        for scope, owner in scopes:
-            if _is_ordinary(scope):
+        interpreted = [(scope, owner) for scope, owner in scopes if not _is_compiled(scope)]
+        for scope, owner in interpreted:
+            if not _is_generator(scope):
                 self.ordinary.append(scope)
                 self._add_sites(scope, owner, keys)
+        # These come last, so that the others keep the keys that checkpoints have for them.
+        for scope, _ in interpreted:
+            self._add_indirect_sites(scope, keys)
 
     @functools.cached_property
     def digest(self) -> str:
@@ -178,6 +210,10 @@ class Source:
     def scope_of(self, code: CodeType) -> Scope | None:
         return self._tree if code.co_name == "<module>" else self._scopes.get(code.co_firstlineno)
 
+    def summary_of(self, code: CodeType) -> Summary | None:
+        scope = self.scope_of(code)
+        return None if scope is None else self._summaries.get(scope)
+
     def _add_sites(self, scope: Scope, owner: ast.ClassDef | None, keys: Counter[str]) -> None:
         name = getattr(scope, "name", "")
         # A hook would break the graph of torch.compile, so loops that may be part of a model stay
@@ -190,20 +226,37 @@ class Source:
             if not isinstance(node, ast.For | ast.While):
                 continue
             summary = self._summary(node)
-            reached = list(_reached(summary, [self]))
+            reached = list(reached_by(summary, [self]))
             may_train = is_driver or any(
                 _TRAINS.search(called) for one in reached for called in one.names
             )
-            if not (_trains(reached) or (may_train and not is_in_model)):
+            if _trains(reached) or (may_train and not is_in_model):
+                self._add_site(scope, node, keys)
+
+    def _add_indirect_sites(self, scope: Scope, keys: Counter[str]) -> None:
+        """Add a generator's loops that train, and those whose step is in a hook of this file."""
+        is_generator = _is_generator(scope)
+        if not (is_generator or self.backward_hooks):
+            return
+        hooks = {".backward": self.backward_hooks}
+        for node in own_nodes(scope):
+            if not isinstance(node, ast.For | ast.While) or node.lineno in self.sites:
                 continue
-            prefix = f"{os.path.basename(self.path)} {name}"
-            site = self.sites[node.lineno] = Site(
-                self, scope, node, f"{prefix} {keys[prefix]}", summary
-            )
-            keys[prefix] += 1
-            for outer, around in self._summaries.items():
-                if outer is not node and _contains(outer, node):
-                    around.sites.append(site)
+            summary = self._summary(node)
+            if self.is_engine or _trains(reached_by(summary, [self], hooks)):
+                self._add_site(scope, node, keys).is_in_generator = is_generator
+                if scope not in self.ordinary:
+                    self.ordinary.append(scope)
+
+    def _add_site(self, scope: Scope, node: Loop, keys: Counter[str]) -> Site:
+        prefix = f"{os.path.basename(self.path)} {getattr(scope, 'name', '')}"
+        site = Site(self, scope, node, f"{prefix} {keys[prefix]}", self._summaries[node])
+        self.sites[node.lineno] = site
+        keys[prefix] += 1
+        for outer, around in self._summaries.items():
+            if outer is not node and _contains(outer, node):
+                around.sites.append(site)
+        return site
 
     def _summary(self, node: Function | Loop) -> Summary:
         summary = self._summaries[node] = Summary()
@@ -298,11 +351,32 @@ def _marks(call: ast.Call) -> frozenset[str]:
     return frozenset()
 
 
+def _hook_of(node: ast.AST) -> Summary | None:
+    """Return what the hook does, if this is a call that adds one to the backward pass."""
+    if not isinstance(node, ast.Call):
+        return None
+    name = last_name(node.func)
+    if name.endswith("apply_optimizer_in_backward"):
+        return Summary(marks={"step"})
+    if name not in _ADDS_HOOK:
+        return None
+    summary = Summary()
+    for part in (part for argument in node.args for part in ast.walk(argument)):
+        if isinstance(part, ast.Call):
+            summary.marks |= _marks(part)
+        elif isinstance(part, ast.Name | ast.Attribute):
+            summary.names |= {last_name(part), f".{last_name(part)}"}
+    return summary
+
+
 def _trains(summaries: Iterable[Summary]) -> bool:
     return _BOTH.issubset(mark for summary in summaries for mark in summary.marks)
 
 
-def _reached(start: Summary, sources: Iterable[Source]) -> Iterator[Summary]:
+def reached_by(
+    start: Summary, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS
+) -> Iterator[Summary]:
+    """Yield a summary, and those of all functions that it may call."""
     functions = _functions_of(tuple(sources))
     todo = [start]
     seen = set[str]()
@@ -311,6 +385,7 @@ def _reached(start: Summary, sources: Iterable[Source]) -> Iterator[Summary]:
         names = summary.names - seen
         seen |= names
         todo += [found for name in names for found in functions.get(name, ())]
+        todo += [found for name in names & bindings.keys() for found in bindings[name]]
 
 
 @functools.lru_cache(maxsize=2)
@@ -334,18 +409,17 @@ def _scopes(
             yield from _scopes(child, node if isinstance(node, ast.ClassDef) else None)
 
 
-def _is_ordinary(scope: Scope) -> bool:
-    """Return False for a generator, which leaves its loops in the middle, and for what a compiler
-    reads.
-    """
+def _is_compiled(scope: Scope) -> bool:
+    """Return True for a function that a compiler may read."""
     if isinstance(scope, ast.Module):
-        return True
-    is_compiled = scope.name == "forward" or any(
+        return False
+    return scope.name == "forward" or any(
         _COMPILER.search(ast.unparse(decorator)) for decorator in scope.decorator_list
     )
-    return not is_compiled and not any(
-        isinstance(node, ast.Yield | ast.YieldFrom) for node in own_nodes(scope)
-    )
+
+
+def _is_generator(scope: Scope) -> bool:
+    return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in own_nodes(scope))
 
 
 def _contains(outer: ast.AST, inner: ast.stmt) -> bool:

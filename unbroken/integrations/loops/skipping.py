@@ -27,7 +27,7 @@ from unbroken.integrations.loops.sites import last_name
 
 def can_drop(level: Level) -> bool:
     """Return True if the data may move on without the loop's body."""
-    if level.site.has_inner or _prefetches(level):
+    if level.has_inner or _prefetches(level):
         return False
     return level.cursor is not None or "next" in level.site.summary.names
 

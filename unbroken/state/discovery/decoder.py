@@ -250,9 +250,15 @@ def class_named(name: str, live: Any) -> Any:
     found: Any = sys.modules.get(module)
     for part in qualified.split("."):
         found = getattr(found, "__dict__", {}).get(part)
-    if not isinstance(found, type):
+    if isinstance(found, type):
+        return found
+    # `Item = NamedTuple("Item", ...)` in the body of a class lacks that class in its name.
+    members = getattr(sys.modules.get(module), "__dict__", {}).values()
+    nested = (vars(outer).get(qualified) for outer in members if issubclass(type(outer), type))
+    candidates = {one for one in nested if issubclass(type(one), type) and name_of(one) == name}
+    if len(candidates) != 1:
         raise Missing
-    return found
+    return candidates.pop()
 
 
 def _begins_with(wanted: Mapping[Any, Any], live: Mapping[Any, Any]) -> bool:
