@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from tests.rigs.paths import SCRIPTS
-from unbroken.core.errors import SaveFailed, StepLost
+from unbroken.core.errors import Refused, SaveFailed, StepLost
 from unbroken.core.ports import SystemClock
 from unbroken.worker import exits, preempt, stages
 from unbroken.worker.link import LAUNCH_FILE
@@ -49,3 +49,19 @@ def test_files_are_closed_although_helpers_wait_for_a_finally(tmp_path):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout) == (1, "exit handler\n")
     assert gzip.decompress((tmp_path / "log.gz").read_bytes()) == b"row"
+
+
+@pytest.mark.parametrize(("kind", "has_traceback"), [(Refused, False), (ValueError, True)])
+def test_a_refusal_is_printed_without_a_traceback(
+    kind, has_traceback, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "error.json"))
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
+    for name in ("last_type", "last_value", "last_traceback"):
+        monkeypatch.setattr(sys, name, None, raising=False)
+    with pytest.raises(kind) as raised:
+        raise kind("use a new run folder")
+    exits.report_error(raised.value)
+    printed = capsys.readouterr().err
+    assert "use a new run folder" in printed
+    assert ("Traceback" in printed) == has_traceback
