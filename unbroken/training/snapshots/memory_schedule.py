@@ -152,13 +152,14 @@ class MemorySchedule:
         # be measured again.
         if trails and now_s - self._trailed_s >= COST_LIFETIME_S:
             trained_s = now_s - self._trailed_s
-        if not self.are_steps_short:
-            return is_affordable(costs_s, trained_s, self._num_nodes, self._spent_s)
-        if len(costs_s) == 1:  # the first snapshot has also laid out the state
-            costs_s = []
-        return trained_s >= SHORT_STEPS_GAP_S and is_affordable(
-            costs_s, trained_s, self._num_nodes, share=SHORT_STEPS_BUDGET
-        )
+        spent_s = self._spent_s
+        if self.are_steps_short:
+            if trained_s < SHORT_STEPS_GAP_S:
+                return False
+            spent_s = 0.0  # only their first steps had records
+            if len(costs_s) == 1:  # the first snapshot has also laid out the state
+                costs_s = []
+        return is_affordable(costs_s, trained_s, self._num_nodes, spent_s, self._share)
 
     def describe_cost(self, *, trails: bool) -> str:
         """Say why `can_afford` is False."""
