@@ -316,6 +316,7 @@ class Launch(Struct, kw_only=True):
         variables: Those of the round, if the platform has given the command its ranks.
         refused: A run that another Slurm task has asked for first.
         has_spares: A slow part could be replaced.
+        standbys: Whether the hot standbys still run their set-up. "none" if nobody asked for any.
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
             `bad_step` (I22).
         follows_mismatch: The previous workers have ended in collectives that did not match.
@@ -345,6 +346,7 @@ class Launch(Struct, kw_only=True):
     num_trained: int = 0
     faults: dict[str, Finding] = {}
     has_spares: bool = False
+    standbys: Literal["none", "starting", "ready"] = "none"
     moves_ranks: bool = False
     bad_step: int = 0
     follows_mismatch: bool = False

@@ -110,6 +110,7 @@ class Launcher:
         rules, launch = meeting.endpoint.rules, pool.links.launch
         launch.has_spares = rules.has_spares or len(pool.devices.names) > meeting.node.workers
         launch.moves_ranks = rules.max_nodes > 1 or len(pool.devices.names) > 1
+        pool.announce_standbys()
 
     @property
     def history(self) -> list[Failure]:
@@ -182,6 +183,7 @@ class Launcher:
             return
         pool.prepare_restart(may_import=self._may_import())
         self._keep_standbys()
+        pool.announce_standbys()
         self._offer_imports()
 
     def _may_import(self) -> bool:

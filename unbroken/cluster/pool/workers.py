@@ -360,6 +360,13 @@ class WorkerPool:
             self.environments(self.assignment) if self.setup.holds_context else [],
         )
 
+    def announce_standbys(self) -> None:
+        """Let the workers know whether hot standbys compete with them for the cores."""
+        standbys = self.setup.hot_standbys
+        if standbys is not None and standbys.count:
+            is_starting = standbys.is_pending or not standbys.is_ready()
+            self.links.launch.standbys = "starting" if is_starting else "ready"
+
     def prepare_first_start(self, likely: Assignment) -> None:
         """Preload the imports that the fork server has adopted. Call periodically on a spare."""
         server = self.setup.server

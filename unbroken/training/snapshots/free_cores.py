@@ -9,6 +9,7 @@ import psutil
 
 from unbroken.core import cgroups
 from unbroken.core.ports import Clock
+from unbroken.worker.link import Ask, tell
 
 MIN_IDLE_CORES = 0.25
 """With fewer, a thread of low priority could be kept waiting while it holds the GIL."""
@@ -36,6 +37,8 @@ class FreeCores:
         self._looked_s = clock.monotonic()
         self._idle_s = self._read_idle_s()
         self._exist = False
+        self._were_standbys_starting = False
+        self._standbys = "ready"  # until the launcher has been asked
 
     def exist(self) -> bool:
         """Return True if enough cores were idle in the last period."""
@@ -49,7 +52,22 @@ class FreeCores:
             )
             self._looked_s = now_s
             self._idle_s = idle_s
+            self._ask_about_standbys()
         return self._exist
+
+    def are_lent(self) -> bool:
+        """Return True if no core was idle while hot standbys ran their set-up.
+
+        The user has accepted their cost, so it must not make snapshots rarer.
+        """
+        return not self.exist() and self._were_standbys_starting
+
+    def _ask_about_standbys(self) -> None:
+        before = self._standbys
+        if before != "none":
+            launch = tell(Ask())
+            self._standbys = "none" if launch is None else launch.standbys
+        self._were_standbys_starting = "starting" in (before, self._standbys)
 
     def _unused_quota(self, period_s: float) -> float:
         """Return the cores that the cgroup has left unused.

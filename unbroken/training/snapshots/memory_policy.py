@@ -177,7 +177,8 @@ class MemoryPolicy:
         stall_s = self._start_s + trailing.work.delay_s
         METER.add(GIL_SHARE * trailing.python_s)
         if not trailing.early:
-            self.schedule.add_hidden(trailing.work.delay_s + GIL_SHARE * trailing.python_s, 0.0)
+            delay_s = 0.0 if self.cores.are_lent() else trailing.work.delay_s
+            self.schedule.add_hidden(delay_s + GIL_SHARE * trailing.python_s, 0.0)
         error = trailing.work.result.exception()
         if error is None:
             self._num_discards = 0
@@ -235,4 +236,5 @@ class MemoryPolicy:
     def _may_trail(self) -> bool:
         """On busy cores, a copy in the background would cost more than one at the boundary."""
         is_paused = self._clock.monotonic() < self._paused_until_s
-        return not is_paused and (self.cores.exist() or not self._is_automatic)
+        has_cores = self.cores.exist() or self.cores.are_lent()
+        return not is_paused and (has_cores or not self._is_automatic)

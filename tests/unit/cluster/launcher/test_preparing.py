@@ -23,6 +23,8 @@ def test_what_hot_standbys_wait_for_comes_first(tmp_path, monkeypatch, num_hot):
         node.launcher._wait()
         assert server.learn.called == bool(num_hot), "the imports, during the workers' set-up"
         assert server.stand_by.called != bool(num_hot)
+        assert node.links.launch.standbys == ("starting" if num_hot else "none")
         standbys.report_no_room("memory")
         node.launcher._wait()
+        assert node.links.launch.standbys == ("ready" if num_hot else "none")
         assert server.stand_by.called

@@ -14,8 +14,9 @@ from tests.rigs.tiny_run import commits
 from tests.rigs.trailed_job import WIDTH, captured, plain, train
 from unbroken.core.ports import arm
 from unbroken.snapshot.capture import copying, huge_pages, trailing
-from unbroken.training.snapshots import memory_schedule, slot_planning
+from unbroken.training.snapshots import free_cores, memory_schedule, slot_planning
 from unbroken.training.snapshots.free_cores import FreeCores
+from unbroken.worker.link import Launch
 
 pytestmark = pytest.mark.filterwarnings("ignore:step . was interrupted")
 
@@ -204,6 +205,29 @@ def test_automatic_snapshots_trail_only_while_cores_are_free(directory, monkeypa
     arm("trail.copied", lambda: trailed.append(1))
     train(directory, snapshot_every="auto")
     assert len(captured(directory)) > 3 and bool(trailed) == are_free
+
+
+@pytest.mark.parametrize("standbys", ["starting", "ready"])
+def test_standbys_that_take_the_free_cores_do_not_make_snapshots_rarer(
+    directory, monkeypatch, standbys
+):
+    trailed, catch_up = [], trailing.TrailingThread.catch_up
+
+    def wait_long(self, **options):
+        catch_up(self, **options)
+        self.delay_s = 100.0
+
+    def is_affordable(costs_s, *_):
+        return max(costs_s, default=0.0) < 100.0
+
+    monkeypatch.setattr(trailing.TrailingThread, "catch_up", wait_long)
+    monkeypatch.setattr(memory_schedule, "is_affordable", is_affordable)
+    monkeypatch.setattr(free_cores, "PERIOD_S", 0.0)
+    monkeypatch.setattr(free_cores, "tell", lambda _: Launch(standbys=standbys))
+    monkeypatch.setattr(FreeCores, "_read_idle_s", lambda self: 0.0)
+    arm("trail.copied", lambda: trailed.append(1))
+    train(directory, snapshot_every="auto")
+    assert len(trailed) > 3 if standbys == "starting" else not trailed
 
 
 def test_an_unexpected_failure_behind_the_step_gets_one_warning(directory, capsys):
