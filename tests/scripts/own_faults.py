@@ -45,12 +45,12 @@ OWN = {
     "trainer": [
         "integrations.huggingface.loop:TrainerLoop.stepped",
         "integrations.adapter:digest_later",
-        "training.own_loops.own_loop:OwnLoop.unit",
+        "training.own_loops.own_loop:MicroBatch",
     ],
     "lightning": [
-        "integrations.lightning:_updates",
+        "integrations.lightning:FittedLoop._count_updates",
         "integrations.adapter:digest_later",
-        "training.own_loops.own_loop:OwnLoop.computing",
+        "training.own_loops.step_checks:StepChecks.before_forward",
     ],
 }
 

@@ -176,6 +176,9 @@ class Undo:
             saved.states[path] = state
             if state is not None and content is not None and not has_credentials(content):
                 saved.contents[state.digest] = content
+        # The next start puts the displaced files back, and with them their folders.
+        folders = {folder for path in self._pending for folder in parents(path)}
+        saved.states |= {folder: None for folder in folders if not os.path.lexists(folder)}
         saved.states |= self._pending
         self._saved = set(saved.contents)
         return saved
