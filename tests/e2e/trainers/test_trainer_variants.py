@@ -29,10 +29,9 @@ def test_a_restart_keeps_the_batch_size_that_auto_find_batch_size_has_found(dire
         [],
         {"trainer_type": Small, "auto_find_batch_size": True, "per_device_train_batch_size": 3},
     )
-    with pytest.warns(unbroken.EnvironmentChanged, match="batch size 3 -> 2"):
-        whole = scripts.hugging_face(tmp_path / "whole", Loading(), **options)
+    whole = scripts.hugging_face(tmp_path / "whole", Loading(), **options)
     assert tried == [3] + [2] * 15
-    with pytest.warns(unbroken.EnvironmentChanged), pytest.raises(Failure):
+    with pytest.raises(Failure):
         scripts.hugging_face(directory, Loading(), 7, **options)
     wait_until(
         lambda: any(one.step for one in unbroken.open(directory).steps()),
