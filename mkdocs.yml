@@ -5,14 +5,15 @@ use_directory_urls: false
 
 nav:
   - Overview: README.md
-  - Begin: [getting-started.md, examples/README.md, support.md, comparison.md]
-  - Protect a job: [attach.md, frameworks.md, porting.md, run.md]
+  - Begin: [getting-started.md, faq.md, examples/README.md, support.md, comparison.md]
+  - Protect a job: [attach.md, frameworks.md, loops.md, porting.md, run.md]
   - Run on a cluster: [clusters.md, schedulers.md, devices.md]
   - Operate: [monitoring.md, alerts.md, health.md, storage.md]
   - Handle a problem: [failures.md, bad-steps.md, troubleshooting.md]
+  - Rules for attached jobs: [restarts.md, relaunch.md, job-files.md]
   - Reference: [cli.md, configuration.md, api.md, guarantees.md, benchmarks.md, SECURITY.md, CHANGELOG.md]
   - Develop: [CONTRIBUTING.md, architecture.md, adapters.md, format.md]
-  - 中文: README.zh.md
+  - 中文: [README.zh.md, getting-started.zh.md]
 not_in_nav: |
   bench/
   examples/

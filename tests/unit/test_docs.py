@@ -122,14 +122,16 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
                 assert hasattr(unbroken, node.attr)
     commands = typer.main.get_command(app).commands
     targets = re.findall(r"^([a-z-]+):", text_of("Makefile"), re.M)
-    for line in [*"".join(blocks(text, "sh")).replace("\\\n", "").splitlines(), *words(text)]:
+    scripts = "".join(blocks(text, "sh")).replace("\\\n", "").splitlines()
+    typed = re.findall(r"^\$ (.*)", "".join(blocks(text, "console")), re.M)
+    for line in [*scripts, *typed, *words(text)]:
         if match := re.match(r"unbroken ([a-z]+)([^#]*)", line):
             command = commands[match[1]]
             command = getattr(command, "commands", {}).get(
                 match[2].strip().partition(" ")[0], command
             )
             flags = {flag for option in command.params for flag in option.opts} | {"--help"}
-            if match[1] in ("run", "check", "preflight"):
+            if match[1] in ("run", "check", "leave", "preflight"):
                 flags |= set(parser()._option_string_actions)
             assert set(re.findall(r"--[a-z-]+", match[2].partition(".py")[0])) <= flags, line
         if match := re.match(r"make ([a-z-]+)", line):
@@ -145,6 +147,27 @@ def test_benchmarks_exist_and_only_their_page_links_to_results(document: Path) -
     assert named <= {path.stem for path in (ROOT / "bench").iterdir()}
     if document.name != "benchmarks.md":
         assert not re.findall(r"\]\([./]*bench/results/.*?\)", text)
+
+
+def test_the_chinese_guide_has_the_commands_outputs_and_links_of_the_english_one() -> None:
+    english = text_of("docs/getting-started.md")
+    chinese = text_of("docs/getting-started.zh.md")
+    assert blocks(english, "console")
+    for language in ("sh", "console", "python"):
+        assert blocks(chinese, language) == blocks(english, language)
+    assert sorted(words(chinese)) == sorted(words(english))
+
+    def links(text: str) -> list[str]:
+        return re.findall(r"\]\(([^)\s]+)\)", text.replace(".zh.md", ".md"))
+
+    assert links(chinese) == links(english)
+
+
+@pytest.mark.parametrize("readme", ["README.md", "README.zh.md"])
+def test_the_readme_quotes_the_log_of_the_guide(readme: str) -> None:
+    (log,) = blocks(text_of(readme), "text")
+    first_transcript = blocks(text_of("docs/getting-started.md"), "console")[0]
+    assert set(log.splitlines()) <= set(first_transcript.splitlines())
 
 
 def test_every_result_that_the_benchmarks_page_names_exists() -> None:

@@ -1,4 +1,4 @@
-"""Run the code and commands of the tutorial and of the page on `follow` in an empty folder."""
+"""Run the code and commands of the guide and of two reference pages in an empty folder."""
 
 from __future__ import annotations
 
@@ -10,10 +10,14 @@ import signal
 from pathlib import Path
 
 import pytest
+import torch
+import transformers
 from typer.testing import CliRunner
 
 import unbroken
 from tests.rigs.attached import Job
+from tests.rigs.forked_ranks import engine
+from tests.rigs.waiting import Gate
 from tests.rigs.warm import CHECKOUT, run_python
 from unbroken.cli.app import app
 
@@ -23,6 +27,19 @@ pytestmark = pytest.mark.long
 ROOT = Path(CHECKOUT)
 PROGRAMS = {"python": [], "unbroken": ["-m", "unbroken"]}
 
+GUIDE = "docs/getting-started.md"
+STEPS_BEFORE_CTRL_C = 5
+KILL_STEP = 28
+
+VARYING = re.compile(
+    r"%\||\^C|^README.md"  # what only a terminal shows
+    r"|^(ranks|node health|not checked|median rank):"  # the host
+    r"|is durable|asked to stop, and|^(snapshot|stragglers) "  # its speed
+    r"|^ +(rescued:|a replica)"  # short steps have another reason
+    r"|^unbroken took|^The restart took|--standby hot|^Checkpoints are compressed"  # the job's size
+)
+"""The lines of the guide's transcripts that another machine or a tiny model need not print."""
+
 
 def blocks(page: str, language: str) -> list[str]:
     return re.findall(
@@ -31,15 +48,12 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 def commands(page: str) -> list[list[str]]:
-    """Return a page's shell commands, except `pip` and `make`, which set up and run this suite, and
-    `--attach`: see test_attach.py.
-    """
-    lines = [
+    """Return a page's shell commands."""
+    return [
         shlex.split(line, comments=True)
         for block in blocks(page, "sh")
         for line in block.splitlines()
     ]
-    return [line for line in lines if line[0] not in ("pip", "make") and "--attach" not in line]
 
 
 def execute(command: list[str], folder: Path) -> str:
@@ -55,32 +69,112 @@ def missing_from(output: str, examples: list[str]) -> list[str]:
     """Return the lines of the examples that the output lacks, whatever their figures."""
 
     def masked(text: str) -> str:
-        return re.sub(r"\d([\d.,]*\d)?( (ms|s|min|steps?)\b)?", "#", " ".join(text.split()))
+        figure = r"\d([\d.,]*\d)?( (ms|s|min|h|[KM]iB|steps?|files?)\b)?"
+        return re.sub(figure, "#", " ".join(text.split()))
 
     assert examples
     lines = [masked(line.removesuffix("...")) for line in "".join(examples).splitlines()]
     return [line for line in lines if line not in masked(output)]
 
 
-@pytest.mark.timeout(900)
-def test_the_outputs_that_the_tutorial_and_the_readmes_show(tmp_path: Path) -> None:
-    command = ["python", ROOT / "examples/plain_trainer.py", "out", 800]
-    env = {"UNBROKEN_LOSE_AT_MOST": "1h", "UNBROKEN_SNAPSHOT_EVERY": "100 steps"}
-    job = Job(tmp_path, command, attach=[], env=env)
+def transcripts(page: str) -> list[tuple[str, str]]:
+    """Return each command that a page types at a prompt, with the output that it shows."""
+    parts = re.split(r"^\$ (.*)\n", "".join(blocks(page, "console")), flags=re.M)
+    return list(zip(parts[1::2], parts[2::2], strict=True))
 
-    def output_of(name: str) -> str:
-        return CliRunner().invoke(app, [name, str(job.run)]).stdout
 
-    job.wait_for(lambda: len(job.steps()) > 110, "it has a snapshot")
-    os.kill(pid := job.events()[-1][-1], signal.SIGSTOP)
-    job.wait_for(
-        lambda: re.search(r"memory +[1-9].*\(.*\ndisk", output_of("status")), "that is shown"
-    )
-    output = output_of("status")
-    os.kill(pid, signal.SIGKILL)
-    output += job.finish().errors + output_of("report") + output_of("certify")
-    for page in ("docs/getting-started.md", "README.md", "README.zh.md"):
-        assert not missing_from(output, blocks(page, "text")), output
+class Terminal:
+    """Runs the guide's commands in a folder, where a tiny GPT-2 has the name of distilgpt2."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._num_jobs = 0
+        self._last_step = 0
+        self._status_before_kill = ""
+        (folder / "examples").symlink_to(ROOT / "examples")
+
+        model = folder / "distilbert/distilgpt2"
+        config = transformers.GPT2Config(n_layer=1, n_embd=16, n_head=2, vocab_size=32)
+        transformers.GPT2LMHeadModel(config).save_pretrained(model)
+        tokens = [*"0123456789plusiĠ", "<|endoftext|>"]
+        (model / "vocab.json").write_text(json.dumps({one: i for i, one in enumerate(tokens)}))
+        (model / "merges.txt").write_text("#version: 0.2\n")
+
+        # Accelerate would import DeepSpeed from the engines' folder at each start.
+        self._packages = folder / "packages"
+        self._packages.mkdir()
+        for package in Path(engine("peft").split(os.pathsep)[0]).glob("peft*"):
+            (self._packages / package.name).symlink_to(package)
+
+    def start(self, command: list[str], hold_at: int | None = None) -> Job:
+        self._num_jobs += 1
+        return Job(
+            self._folder,
+            command,
+            kills="" if hold_at is None else f"step:{hold_at}:0:hold",
+            env={
+                "HF_HUB_OFFLINE": "1",
+                "UNBROKEN_LOSE_AT_MOST": "30min",
+                "UNBROKEN_SNAPSHOT_EVERY": "10 steps",
+            },
+            path=[self._packages],
+            name=f"command-{self._num_jobs}",
+        )
+
+    def enter(self, command: str, shown: str) -> str:
+        """Run a command, kill or stop it if its transcript does, and return its output."""
+        if command.startswith("unbroken status"):
+            return self._status_before_kill
+        if "SIGKILL; restarting" in shown:
+            job = self._kill(command)
+        elif "^C" in shown:
+            job = self._interrupt(command)
+        else:
+            command = re.sub(r"checkpoint-\d+", f"checkpoint-{self._last_step}", command)
+            job = self.start(["bash", "-c", command]).finish()
+        return (job.output + job.errors).replace(str(self._folder), "/data")
+
+    def _kill(self, command: str) -> Job:
+        def has_steps_at_risk() -> bool:
+            status = CliRunner().invoke(app, ["status", str(self._folder / "runs/first")])
+            self._status_before_kill = status.stdout
+            return bool(re.search(r"memory +[1-9].*\(.*\ndisk", status.stdout))
+
+        job = self.start(shlex.split(command), hold_at=KILL_STEP)
+        job.wait_until_held()
+        job.wait_for(has_steps_at_risk, "status shows steps after a snapshot")
+        os.kill(job.events()[-1][-1], signal.SIGKILL)
+        job.release()
+        job.finish()
+        Gate(self._folder).close()
+        return job
+
+    def _interrupt(self, command: str) -> Job:
+        job = self.start(shlex.split(command), hold_at=self._last_step + STEPS_BEFORE_CTRL_C)
+        job.wait_until_held()
+        job.process.send_signal(signal.SIGINT)
+        job.wait_for(lambda: "SIGINT" in job.errors, "the signal is passed on")
+        job.release()
+        job.finish()
+        Gate(self._folder).close()
+        self._last_step = int(re.findall(r"committed step (\d+)", job.errors)[-1])
+        return job
+
+
+@pytest.mark.timeout(1800)
+def test_the_commands_of_the_guide_print_what_it_shows(tmp_path: Path) -> None:
+    terminal = Terminal(tmp_path)
+    missing = {}
+    for number, (command, shown) in enumerate(transcripts(GUIDE)):
+        output = terminal.enter(command, shown)
+        steady = [line for line in shown.splitlines(keepends=True) if not VARYING.search(line)]
+        if steady and (lines := missing_from(output, steady)):
+            missing[number, command] = (lines, output)
+
+    # An adapter that has not been loaded keeps its initial zeros.
+    is_loaded = "assert all(p.any() for name, p in model.named_parameters() if 'lora_B' in name)"
+    terminal.start(["python", "-c", "".join([*blocks(GUIDE, "python"), is_loaded])]).finish()
+    assert not missing
 
 
 def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_script(
@@ -109,19 +203,15 @@ def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_scri
     )
 
 
-def test_the_tutorial_ends_with_an_exact_certificate_and_usable_weights(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    page = "docs/getting-started.md"
+def test_the_comparison_of_two_runs_ends_with_an_exact_certificate(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     printed = {}
-    for command in commands(page):
+    for command in commands("docs/guarantees.md"):
         fewer_epochs = ["2"] if "examples/train_follow.py" in command else []
         printed[command[1]] = execute(command + fewer_epochs, tmp_path)
 
     assert "certified, grade exact" in printed["certify"]
     assert unbroken.open(tmp_path / "runs/killed").certify().generations == 2
-    monkeypatch.chdir(tmp_path)
-    variables: dict = {}
-    exec("".join(blocks(page, "python")), variables)
-    assert variables["weights"]["0.weight"].shape == (256, 2)
+
+    execute(["unbroken", "export", "runs/killed", "--to", "x.pt", "--format", "torch"], tmp_path)
+    assert torch.load(tmp_path / "x.pt")["model"]["0.weight"].shape == (256, 2)
