@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -74,17 +75,8 @@ def _run(args: list[str] | None, keyboard: Keyboard) -> None:
         say_on_own_line(NOTHING_ATTACHED)
     if wants_json:
         print_json(outcome)
-    if outcome.gave_up is not None and outcome.gave_up.cause is not None:
-        say_on_own_line(f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}")
-    last = outcome.failures[-1] if outcome.exit_code and outcome.failures else None
-    if last is not None and last.message and last.kind != "refused":  # the reason has its text
-        whose = f" of rank {last.rank}" if last.rank >= 0 else ""
-        say_on_own_line(f"the full error{whose}:\n{last.message}")
-    if outcome.exit_code or outcome.end_signal:
-        say_on_own_line(
-            outcome.reason
-            + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else "")
-        )
+    for line in _closing_lines(outcome):
+        say_on_own_line(line)
     if (
         outcome.directory
         and outcome.node_index == 0
@@ -98,6 +90,23 @@ def _run(args: list[str] | None, keyboard: Keyboard) -> None:
     # of the grace.
     gc.freeze()
     raise typer.Exit(outcome.exit_code)
+
+
+def _closing_lines(outcome: Outcome) -> Iterator[str]:
+    """Say why the job has not finished. The workers' own output may be in a file, or far above."""
+    last = outcome.failures[-1] if outcome.exit_code and outcome.failures else None
+    is_refusal = last is not None and last.kind == "refused"
+    reason = outcome.reason
+    if outcome.gave_up is not None and outcome.gave_up.cause is not None and not is_refusal:
+        yield f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}"
+    if last is not None and last.message:
+        whose = f" of rank {last.rank}" if last.rank >= 0 else ""
+        yield f"the full error{whose}:\n{last.message}"
+        if is_refusal:  # the reason would quote its beginning again
+            reason = reason.replace(last.error, "that error")
+    if outcome.exit_code or outcome.end_signal:
+        has_logs = outcome.exit_code and outcome.log_dir
+        yield f"{reason} (logs: {outcome.log_dir})" if has_logs else reason
 
 
 def _summary(outcome: Outcome) -> str:

@@ -172,7 +172,8 @@ def test_the_whole_error_with_its_remedy_is_shown_at_the_end(tmp_path: Path) -> 
         assert job.wait() == 4
         *_, remedy, last = job.stderr.splitlines()
         assert remedy == "Give them as they were"
-        assert "LayoutMismatch: other facts:; a restart cannot fix that (logs: " in last
+        assert "rank 0 ended with that error; a restart cannot fix that (logs: " in last
+        assert job.stderr.count("other facts") == 1
         assert job.outcome()["failures"][0]["message"].endswith("now 8\nGive them as they were")
 
 

@@ -32,6 +32,7 @@ from unbroken.training.own_loops.batch_digest import DIGEST_ELEMENTS
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, unsynced
 from unbroken.training.own_loops.identity.job import JobCheck
 from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
+from unbroken.training.recovery.launch_settings import BATCH_FACTORS
 from unbroken.training.recovery.relaunch import JobComparison, JobFacts
 from unbroken.worker.link import Fits, tell
 
@@ -235,7 +236,7 @@ class OwnLoopData(ExternalSource):
     def describe_job(self) -> JobFacts:
         hyperparameters = {} if self.job is None else dict(self.job.hyperparameters)
         # On another number of ranks, the batch is converted or warned about.
-        for name in ("batch", "accumulation"):
+        for name in BATCH_FACTORS:
             if name in self.given:
                 ranks = counted(self.given.get("world_size", 1), "rank")
                 hyperparameters[f"{name} on {ranks}"] = str(self.given[name])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,6 +22,7 @@ from unbroken.worker.record.storage import FOLDER, decoded, encoded
 
 PATH = f"{FOLDER}/settings.jsonl"
 
+BATCH_FACTORS = ("batch", "accumulation")
 _FOLLOWS_LENGTH = re.compile(r"^scheduler|warm|epoch|step|iter")
 
 
@@ -126,6 +128,16 @@ def changed(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[tuple
 def kind_of(setting: str) -> Kind:
     """A launch that only asks for more steps may change the schedule too."""
     return Kind.COMMAND if _FOLLOWS_LENGTH.search(setting) else Kind.HYPERPARAMETER
+
+
+def only_split(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """Return the names of the micro-batch and the accumulation, if their product is unchanged."""
+    names = [name for name in now if name.partition(" on ")[0] in BATCH_FACTORS and name in before]
+    values = [(before[name], now[name]) for name in names]
+    if not all(old.isdigit() and new.isdigit() for old, new in values):
+        return []
+    is_kept = math.prod(int(old) for old, _ in values) == math.prod(int(new) for _, new in values)
+    return names if is_kept else []
 
 
 def _is_reformatted(name: str, before: str, now: str) -> bool:

@@ -365,8 +365,13 @@ def _setting_differences(
     before: LaunchSettings, now: LaunchSettings, ignored_values: Collection[str] = ()
 ) -> list[Difference]:
     """A hyperparameter with the value of an ignored setting is that setting, under another name."""
+    split = recorded.only_split(before.hyperparameters, now.hyperparameters)
     return [
-        Difference(recorded.kind_of(name), f"{name}={new} (was {old})", "newly applied")
+        Difference(
+            Kind.COMMAND if name in split else recorded.kind_of(name),
+            f"{name}={new} (was {old})",
+            "newly applied",
+        )
         for name, old, new in recorded.changed(before.hyperparameters, now.hyperparameters)
         if new not in ignored_values
     ]
