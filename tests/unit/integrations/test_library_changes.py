@@ -1,6 +1,8 @@
 """The check for private names. tests/e2e/trainers/test_renamed_names.py has whole jobs."""
 
 import importlib
+import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ import unbroken
 from unbroken.compat import private_names
 from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
 from unbroken.integrations.follow import FollowedRun
+from unbroken.integrations.megatron import kept_batch
 from unbroken.integrations.unprotected_run import UnprotectedRun
 from unbroken.worker.job_files import own_checkpoints
 
@@ -78,6 +81,13 @@ def test_a_new_job_trains_unprotected_and_a_run_is_not_started_afresh(
         train(directory)
     with pytest.raises(unbroken.Refused, match="cannot be protected"):
         train(new, if_unprotected="stop")
+
+
+def test_megatrons_batch_is_described_without_its_private_globals(monkeypatch):
+    for name in ("megatron.training.global_vars", "megatron.core.num_microbatches_calculator"):
+        monkeypatch.setitem(sys.modules, name, SimpleNamespace())
+    assert kept_batch.keep_default_batch(None, lambda split: split) is None
+    assert kept_batch._ramp_sizes(SimpleNamespace(rampup_batch_size=["8", "4", "100"])) == [8, 4]
 
 
 def test_the_unprotected_run_has_all_members_of_the_real_one():

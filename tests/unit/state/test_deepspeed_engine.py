@@ -152,3 +152,12 @@ def test_another_optimizer_than_the_engines_is_an_error():
 def test_state_that_cannot_be_described_is_refused_by_name(changed, named):
     with pytest.raises(Refused, match=named):
         adopt_engines(Parts({"": DeepSpeedEngine(**changed)}, {}))
+
+
+def test_a_restore_needs_no_private_method_to_link_the_moments():
+    engine = DeepSpeedEngine()
+    view = DeepSpeedView(engine)
+    view._wrapper = SimpleNamespace(_hp_optimizer_states_linked=True)
+    engine.optimizer.state[engine.module.weight] = {"momentum_buffer": torch.ones(2, 2)}
+    view._link_moments(engine.optimizer)
+    assert not view._wrapper._hp_optimizer_states_linked, "the next update links them"

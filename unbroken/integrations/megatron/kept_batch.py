@@ -25,7 +25,7 @@ def keep_default_batch(
     Give it the run's size, and return the plan if there is one.
     """
     # None in versions whose `pretrain` parses them.
-    args = sys.modules["megatron.training.global_vars"]._GLOBAL_ARGS
+    args: Any = getattr(sys.modules["megatron.training.global_vars"], "_GLOBAL_ARGS", None)
     if (
         getattr(args, "_is_global_batch_size_explicitly_specified", True)
         or args.step_batch_size_schedule
@@ -67,9 +67,8 @@ def kept_batch(megatron: Any, plan: StepSplit | None) -> KeptBatch | None:
 
 def _ramp_sizes(args: Any) -> list[int]:
     """Return numbers whose common divisors divide each batch size of a ramp-up."""
-    calculator = sys.modules[
-        "megatron.core.num_microbatches_calculator"
-    ]._GLOBAL_NUM_MICROBATCHES_CALCULATOR
+    module = sys.modules["megatron.core.num_microbatches_calculator"]
+    calculator = getattr(module, "_GLOBAL_NUM_MICROBATCHES_CALCULATOR", None)
     start_and_increment = (getattr(args, "rampup_batch_size", None) or ())[:2]
     return [
         *map(int, start_and_increment),

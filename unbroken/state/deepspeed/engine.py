@@ -194,8 +194,9 @@ class DeepSpeedView(Engine):
         """
         if hasattr(self._wrapper, "_hp_optimizer_states_linked"):
             self._wrapper._hp_optimizer_states_linked = False
-            if any(optimizer.state.values()):
-                self._wrapper._lazy_init_hp_params_optimizer_state()
+            link = getattr(self._wrapper, "_lazy_init_hp_params_optimizer_state", None)
+            if link is not None and any(optimizer.state.values()):
+                link()
 
     def _set_last_lr(self, optimizer: Optimizer) -> None:
         """DeepSpeed's schedulers do not save what `get_last_lr` returns."""
