@@ -32,6 +32,7 @@ def train(directory, *, kill_at=None, declared=None, update=True):
 
 
 @pytest.mark.long
+@pytest.mark.checkpoints_only
 @pytest.mark.parametrize("declared", [None, True])
 def test_I13_updates_that_are_noticed_or_declared_are_saved(directory, declared):
     with pytest.raises(Killed):
