@@ -45,7 +45,7 @@ _SAMPLES = (16, 4, 2)
 
 _OBJECT_BYTES = 100
 _YEAR_S = 365 * 86400
-_STATISTICS = re.compile("cache|hits|miss|time|clock|pid", re.IGNORECASE)
+STATISTICS = re.compile("cache|hits|miss|time|clock|pid", re.IGNORECASE)
 """The names of attributes that differ after a restart without an effect on the samples."""
 
 _ABSENT = object()
@@ -230,7 +230,7 @@ class DatasetState:
         for key, history in self._histories.items():
             for name in sorted(history.changed):
                 value = sources[key].get(name, _ABSENT)
-                is_small = name not in history.too_large and _size_bytes(value) <= MAX_BYTES
+                is_small = name not in history.too_large and size_bytes(value) <= MAX_BYTES
                 data = encode(value) if is_small else None
                 if data is None and value is not _ABSENT:
                     history.too_large.add(name)
@@ -244,7 +244,7 @@ class DatasetState:
                 value = vars(owner).get(name)
                 is_counter = name in history.counters and not _describes_table(owner, value)
                 is_plan = _is_rearranged(history.initial.get(name), _summary(value, self._depth))
-                if (is_counter or is_plan) and not _STATISTICS.search(name):
+                if (is_counter or is_plan) and not STATISTICS.search(name):
                     yield (key, name), _fingerprint(value)
 
 
@@ -297,7 +297,7 @@ def _put(live: dict[str, Any], name: str, target: Any, data: bytes | None) -> No
 def _is_of_process(name: str, value: Any) -> bool:
     """Return True for a time or a pid. Saving it would make two equal runs differ."""
     if type(value) is float:
-        return bool(_STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S
+        return bool(STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S
     return type(value) is int and "pid" in name and value == os.getpid()
 
 
@@ -368,7 +368,8 @@ def _is_host_array(value: Any) -> bool:
     return is_dense and value.is_cpu and not value.is_quantized and value.is_contiguous()
 
 
-def _size_bytes(value: Any, depth: int = 0) -> float:
+def size_bytes(value: Any, depth: int = 0) -> float:
+    """Estimate the size of plain data from a sample of its items."""
     if isinstance(value, np.ndarray | torch.Tensor):
         return _OBJECT_BYTES + value.nbytes
     if isinstance(value, str | bytes):
@@ -376,5 +377,5 @@ def _size_bytes(value: Any, depth: int = 0) -> float:
     if not _is_collection(value) or not value:
         return 8
     items = _sample(value, _SAMPLES[depth]) if depth < len(_SAMPLES) else [None]
-    item_bytes = sum(_size_bytes(item, depth + 1) for item in items) / len(items)
+    item_bytes = sum(size_bytes(item, depth + 1) for item in items) / len(items)
     return _OBJECT_BYTES + len(value) * item_bytes

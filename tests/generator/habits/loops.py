@@ -54,6 +54,31 @@ habit(
 )
 habit(
     "loop",
+    "held_position",
+    3,
+    "lingua, nanochat",
+    **OWN_LOOP,
+    excludes="loader",
+    top="""
+    def batches(rows, state):
+        while True:
+            row = state["row"]
+            state = {"row": row + 3}
+            yield rows.roll(-row, 0)[:8], state
+    """,
+    loop="""
+    position = {"row": 0}
+    source = batches(data[rank::world], position)
+    while step < EPOCHS * BATCHES:
+        batch, position = next(source)
+        <update>
+        if step % BATCHES == 0:
+            epoch = step // BATCHES - 1
+            <end_epoch>
+    """,
+)
+habit(
+    "loop",
     "trainer",
     7,
     "stanford_alpaca, FastChat, LM-BFF",
@@ -194,6 +219,45 @@ habit(
 )
 habit(
     "loader",
+    "stage_counts_epochs",
+    0.5,
+    "WebDataset",
+    tags="loader",
+    top="""
+    class Shuffle:
+        def __init__(self):
+            self.epoch = -1
+
+        def run(self, rows):
+            self.epoch += 1
+            yield from rows[np.random.default_rng(self.epoch).permutation(len(rows))]
+
+    class Pipeline(torch.utils.data.IterableDataset):
+        def __init__(self, rows):
+            self.rows, self.stages = rows, [Shuffle()]
+
+        def __iter__(self):
+            return self.stages[0].run(self.rows)
+    """,
+    build="loader = torch.utils.data.DataLoader(Pipeline(data[rank::world]), 8)",
+)
+habit(
+    "loader",
+    "saves_loader_state",
+    0.5,
+    "NeMo Automodel",
+    tags="loader",
+    imports="from torchdata.stateful_dataloader import StatefulDataLoader",
+    build="""
+    plan = torch.arange(8 * BATCHES).reshape(-1, 8).tolist()
+    loader = StatefulDataLoader(data[rank::world], batch_sampler=plan)
+    """,
+    step="""
+    Path(out, f"loader-{step}.txt").write_text(str(loader.state_dict()["_num_yielded"]))
+    """,
+)
+habit(
+    "loader",
     "permutation",
     2,
     "powerful-gnns",
@@ -212,6 +276,23 @@ habit(
         torch.distributed.init_process_group("gloo")
     net = torch.nn.parallel.DistributedDataParallel(model)
     """,
+)
+habit(
+    "state",
+    "numbered_by_accelerate",
+    2,
+    "Accelerate's examples",
+    needs="own_loop",
+    excludes="ranks",
+    imports="from accelerate import Accelerator, utils",
+    build="""
+    project = utils.ProjectConfiguration(out, automatic_checkpoint_naming=True, total_limit=2)
+    accelerator = Accelerator(cpu=True, project_config=project)
+    """,
+    epoch="""
+    Path(accelerator.save_state(), "epoch.txt").write_text(str(epoch))
+    """,
+    compare={"*/random_states_0.pkl": Compare(nothing)},
 )
 habit(
     "state",

@@ -7,18 +7,20 @@ from __future__ import annotations
 import gc
 import io
 import itertools
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from unbroken.core.log import logger
 from unbroken.core.meter import metered, unmetered_next
 from unbroken.core.ports import SystemClock
 from unbroken.data.failed import loaded
 from unbroken.integrations.loops.digests import batch_digest
+from unbroken.integrations.loops.makers import STRIDE, Maker, Mark
 from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker
 from unbroken.state.packing import fingerprint_of
 
@@ -37,6 +39,7 @@ class Cursor:
 
     Attributes:
         origin: What `iter()` was called on, if a restart may do so again.
+        maker: How the iterator is made again at a later position, if the program may hold one.
         is_left: The loop that has read from it has ended.
         goal: During a restart, the result of `state` at the snapshot.
         reading_s: The time that its items have taken, apart from the first, which may start workers
@@ -47,10 +50,13 @@ class Cursor:
         self.origin = origin
         self.count = 0
         self.goal: Mapping[str, Any] | None = None
+        self.maker: Maker | None = None
         self.is_left = False
         self.reading_s = 0.0
         self._taken = (0, 0)
         self._iterator: Any = None
+        self._replaced: list[Any] = []
+        """Earlier iterators. A generator that is freed may close what the new one uses."""
         self._start = LOADERS.streams.read()
         self._is_plain = False
         self._draws: dict[int, dict[str, Any]] = {}
@@ -123,6 +129,8 @@ class Cursor:
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
         before = {} if self._fetches else streams.read()
+        maker = None if self.goal or self._fetches else self.maker
+        arguments = maker.read_arguments(self.count) if maker and not self.count % STRIDE else {}
         began_s = _clock.monotonic()
         # A pass leaves out the loader's time itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
@@ -131,6 +139,8 @@ class Cursor:
         # Else the loader's tracker records all this.
         if LOADERS.num_fetches == fetches and not self._fetches:
             self._digest = batch_digest(item)
+            if maker:
+                maker.record(self.count, self._digest, arguments)
             if fingerprint_of(before) != fingerprint_of(streams.read()):
                 first, *others = [*self._draws.items(), (self.count, before)]
                 self._draws = dict([first, *others[-MAX_DRAWS:]])
@@ -173,7 +183,7 @@ class Cursor:
             "digest": self._digest,
             "loaders": loaders,
             "taken": self._taken,
-        }
+        } | (self.maker.state() if self.maker else {})
 
     def members(self) -> list[Any]:
         """Return the iterators that this one reads from, as far as they can be found."""
@@ -215,6 +225,48 @@ class Cursor:
         while self.count < count and next(self, _END) is not _END:
             pass
 
+    def skip_to(self, count: int, remember: Callable[[], Callable[[], None]]) -> None:
+        """Like `advance`, but from the newest position that the program has held.
+
+        `remember` returns a function that undoes all later changes to the program's objects.
+        """
+        maker, goal = self.maker, self.goal
+        if maker is not None and goal is not None and not LOADERS.is_resplit:
+            maker.load(goal)
+            if marks := maker.marks_between(self.count, count):
+                digests = {
+                    number: digest
+                    for mark in marks
+                    for number, digest in enumerate(mark.digests, mark.taken + 1)
+                    if number <= count
+                }
+                digests |= {count: goal["digest"]} if count == goal["count"] else {}
+                self._try_mark(maker, marks[0], digests, remember())
+        self.advance(count)
+
+    def _try_mark(
+        self, maker: Maker, mark: Mark, digests: Mapping[int, str], undo: Callable[[], None]
+    ) -> None:
+        """Go on with a new iterator if it has these `digests`, by the number of items."""
+        first, taken, streams = self._iterator, self.count, LOADERS.streams.read()
+        with suppress(Exception):  # the program's code, in a use that it may not be meant for
+            self._iterator, self.count = maker.make(mark), mark.taken
+            for count, digest in digests.items():
+                self.advance(count)
+                if (self.count, self._digest) != (count, digest):
+                    break
+            else:
+                self._replaced.append(first)
+                return
+        self._replaced.append(self._iterator)
+        self._iterator, self.count = first, taken
+        LOADERS.streams.write(streams)
+        undo()
+        logger.info(
+            f"`{maker.text}` does not continue from its changed arguments, "
+            "so its items are read again from the first."
+        )
+
     def goal_for(self, tracker: Tracker) -> Goal | None:
         """Loaders are told apart by the order in which this cursor first uses them."""
         self.count_fetches(tracker, 0)
@@ -245,6 +297,8 @@ class Cursor:
         ]
         self.goal = None
         self._draws = dict(goal["draws"])
+        if self.maker is not None:
+            self.maker.load(goal)
         return has_same_fetches and self.count == goal["count"] and self._digest == goal["digest"]
 
 

@@ -4,12 +4,13 @@ globals of the project's modules.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from itertools import chain
 from types import CellType, FunctionType, ModuleType
 from typing import Any, cast
@@ -23,6 +24,8 @@ from torch.utils.data import DataLoader, Dataset
 from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.sites import SOURCES
 from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.decoder import Decoder, put_state
+from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import MAX_ITEMS, MAX_OBJECTS, ObjectGraph, label_of
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
@@ -148,6 +151,27 @@ class LoopGraph(ObjectGraph):
                 self.register(f":{path}.{name}", member)
         self.first = FirstEntries(self)
         self.watch(excluded=self._with_cursors)  # a cursor moves without a write to its holder
+
+    def remember(self) -> Callable[[], None]:
+        """Return a function that gives all holders, generators and files their present state."""
+        contents = [
+            (value, list(value) if isinstance(before, list) else self.entries_of(value) or {})
+            for value, before in self.holders.values()
+        ]
+        states = []
+        for value in self.with_state.values():
+            with contextlib.suppress(OSError):
+                states.append((value, state_of(value)))
+
+        def undo() -> None:
+            decoder = Decoder(self, [], torch.device("cpu"))
+            for value, content in contents:
+                (entries.fill if isinstance(content, list) else decoder.assign)(value, content)
+            for value, state in states:
+                if state is not None:
+                    put_state(value, state)
+
+        return undo
 
     @property
     def loaders(self) -> dict[str, DataLoader[Any]]:

@@ -183,7 +183,8 @@ class Resume:
     def skip_iterations(self, depth: int, level: Level) -> None:
         """Skip the finished iterations. That of an outer level has begun, and is not skipped."""
         if level.cursor is not None and level.cursor.goal is not None:
-            level.cursor.advance(level.cursor.goal["count"] - (not self.ends_at(depth)))
+            count = level.cursor.goal["count"] - (not self.ends_at(depth))
+            level.cursor.skip_to(count, self._known.remember)
 
     def restore_top(self, depth: int, stack: Stack) -> None:
         """Return to the beginning of an outer level's iteration."""

@@ -17,8 +17,8 @@ SLOW_ITEM_S = 0.02
 
 READ_AGAIN = (
     "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for "
-    "each 1,000 items so far. To avoid that, use a DataLoader of a map-style dataset, or call "
-    "next() on an object of your own class that keeps its position in attributes."
+    "each 1,000 items so far. To avoid that, use a DataLoader of a map-style dataset, or make "
+    "the iterator from a variable that holds its position, as in `batches(start=step)`."
 )
 
 
@@ -33,7 +33,16 @@ class RereadNotice:
         for name, cursor in cursors.items():
             if name not in self._judged and cursor.count >= MIN_ITEMS:
                 self._judged.add(name)
-                _report(name, cursor)
+                if not any(_has_position(one) and _reads(one, cursor) for one in cursors.values()):
+                    _report(name, cursor)
+
+
+def _has_position(cursor: Cursor) -> bool:
+    return cursor.maker is not None and bool(cursor.maker.marks)
+
+
+def _reads(outer: Cursor, cursor: Cursor) -> bool:
+    return outer is cursor or outer.members()[0] is cursor
 
 
 def _report(name: str, cursor: Cursor) -> None:

@@ -184,7 +184,8 @@ class Restorer(FirstEntriesDecoder):
             self._aimed[number] = cursor
         goal = self._goals[number]
         is_final = count == goal.get("count_before", goal["count"])  # see `resplit`
-        self._aimed[number].advance(goal["count"] if is_final else min(count, goal["count"]))
+        wanted = goal["count"] if is_final else min(count, goal["count"])
+        self._aimed[number].skip_to(wanted, self.graph.remember)
         return self._aimed[number]
 
 

@@ -45,6 +45,7 @@ from unbroken.integrations.loops.indirect import (
 )
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
+from unbroken.integrations.loops.makers import maker_of
 from unbroken.integrations.loops.parted import Parting, find_parting
 from unbroken.integrations.loops.parts import FoundParts
 from unbroken.integrations.loops.passes import LOADERS
@@ -129,6 +130,9 @@ def _find_objects(
         root.frame,
         {name: value for name, value in known.variables.items() if value is not variables[name]},
     )
+    for name, value in known.variables.items():
+        if type(value) is Cursor and name in root.live_at_head:
+            value.maker = maker_of(ast.Name(name), root.site, root.frame)
     modules = dict(known.of_type(torch.nn.Module))
     if steps_in_backward() and (bindings is not None or has_hooks(modules.values())):
         found = optimizers_in_hooks(modules.items())
@@ -405,7 +409,17 @@ class LoopRun(Adapter):
             iterable = range(level.first, iterable.stop, iterable.step)
             if self._resuming is not None:
                 self._resuming.follow_loader(level, iterable)
+        elif level is self._levels[0] and issubclass(type(iterable), Iterator):
+            self._find_maker(level)
         return _Iterations(self, level.cursor.start(() if self._is_finished else iterable))
+
+    @guarded
+    def _find_maker(self, level: Level) -> None:
+        """An iterator that the body reads too stays the variable's."""
+        assert level.cursor is not None and isinstance(level.site.node, ast.For)
+        node = level.site.node.iter
+        if not isinstance(node, ast.Name) or node.id not in level.live_at_head:
+            level.cursor.maker = maker_of(node, level.site, level.frame)
 
     @metered
     def next_iteration(self) -> bool:
@@ -574,6 +588,9 @@ class LoopRun(Adapter):
 
     def _remember_top(self, level: Level) -> None:
         level.top = self._capture(level.live_at_head)
+        if level is self._levels[0]:
+            for maker in filter(None, (cursor.maker for cursor in level.top.cursors)):
+                maker.held = maker.marks
         level.top_loaders = {
             one.path: one.own_state()
             for one in LOADERS.trackers.values()

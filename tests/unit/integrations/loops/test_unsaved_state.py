@@ -181,3 +181,13 @@ def test_an_error_loses_no_finished_step(tmp_path, capsys):
     script.attached(fail_after=2 * 7 + 1, every=100)
     assert script.attached(every=100) == expected and script.num_updates == 2 * 8
     assert "WARNING" not in capsys.readouterr().err and script.certificate().grade == "sequence"
+
+
+def test_a_librarys_counter_is_named_although_no_step_is_repeated(tmp_path, capsys):
+    setup = "from scipy.stats import qmc\npoints = qmc.Sobol(1, seed=0)"
+    script = Script(tmp_path, setup + LOOP.replace("hidden", "points.random(1).item()"))
+    script.attached(fail_after=7)
+    assert "WARNING" not in capsys.readouterr().err
+    script.attached()
+    assert "WARNING: points.num_generated could not be given" in capsys.readouterr().err
+    assert script.certificate().grade == "inexact"

@@ -265,3 +265,27 @@ def test_an_unchanged_entry_that_the_script_has_dropped_does_not_cost_the_others
     process.holder.state["step"] = 7
     restarted = Process(callback_with(state=lambda: {"step": 0}), process.snapshot())
     assert restarted.holder.state == {"step": 7}
+
+
+def keep_sampler(model, callback):
+    from scipy.stats import qmc
+
+    callback.sampler = qmc.Sobol(2, seed=0)
+    return callback
+
+
+@pytest.mark.parametrize("num_draws", [0, 2])
+def test_a_counter_in_a_librarys_object_is_named_after_a_restart(num_draws):
+    first = Process(keep_sampler)
+    for _ in range(num_draws):
+        first.holder.sampler.random(1)
+    restarted = Process(keep_sampler, first.snapshot())
+    assert restarted.held.mismatch == (
+        "Callback.sampler could not be given its earlier values" if num_draws else ""
+    )
+
+
+def test_a_number_that_a_library_only_assigns_raises_no_alarm():
+    first = Process(keep_sampler)
+    first.holder.sampler.bits = 31
+    assert not Process(keep_sampler, first.snapshot()).held.mismatch

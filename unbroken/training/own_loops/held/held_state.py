@@ -40,6 +40,7 @@ from unbroken.training.own_loops.held.changes import (
     hashes_of,
 )
 from unbroken.training.own_loops.held.codec import HeldDecoder
+from unbroken.training.own_loops.held.counters import LibraryCounters
 from unbroken.training.own_loops.held.first_entries import FirstEntries
 from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.record import Record, decode_record
@@ -88,6 +89,8 @@ class HeldState:
         # The values as the script has built them.
         graph = self._walk()
         self._before_hooks = FirstEntries(graph)
+        found = roots()
+        self._counters = LibraryCounters({**found.named(), **graph.objects}, found.ignored_ids)
         leaves = _leaves(graph)
         self._changes = Changes(leaves, clock)
         self._placed = (
@@ -196,6 +199,7 @@ class HeldState:
             },
             left=selection.left[: 8 * MAX_LEFT],
             lost=sorted({*selection.lost, *self._record.lost}),
+            counters=self._counters.read(),
         )
         self._report()
 
@@ -203,6 +207,7 @@ class HeldState:
         """Let go of the script's objects."""
         self._is_scanning = False
         self._selection = None
+        self._counters = LibraryCounters({}, ())
         self._constants = Constants({})
 
     def items(self) -> list[Item]:
@@ -477,6 +482,8 @@ class HeldState:
         stored = {name: list(map(sharded.local, found)) for name, found in usable.items()}
         missing += self._apply_first_format(stored) if record.saved else self._apply(stored)
         if not self._is_resharded:
+            counters = self._counters.differing(record.counters)
+            missing += [path for path in counters if not self._variables.leaves(path)]
             missing += [
                 name
                 for name, digest in record.digests.items()

@@ -55,6 +55,7 @@ class Record(msgspec.Struct, omit_defaults=True):
         digests: Of each object's unchanged tensors, which a restart relies on the script to build
             again.
         left, lost: What has changed and is not saved. See `selection`.
+        counters: See `LibraryCounters`.
         saved, copies, constants: The first format's counterparts of `changes` and `digests`.
     """
 
@@ -65,6 +66,7 @@ class Record(msgspec.Struct, omit_defaults=True):
     digests: dict[str, str] = {}
     left: list[str] = []
     lost: list[str] = []
+    counters: dict[str, int] = {}
     saved: dict[str, Saved] = {}
     copies: dict[str, Copy] = {}
     constants: dict[str, str] = {}

@@ -1,0 +1,150 @@
+"""An iterator is made again from the position that the program holds, and not read from step 0."""
+
+import pytest
+
+from tests.rigs.scripts_in_process import Script
+
+ROWS = """
+import contextlib, types
+def rows(number):
+    with open(folder / "prepared", "a") as file:
+        file.write(".")
+    return torch.arange(number, number + 16.0).sin().reshape(2, 8)
+"""
+
+YIELDS_POSITION = """
+def batches(state, scale=1.0):
+    for number in itertools.count(state["file"]["row"]):
+        yield scale * rows(number), {"file": {"row": number + 1}}
+"""
+
+WITH_NEXT = """
+for step in range(30):
+    batch, state = next(loader)
+    update(batch)
+result = state
+"""
+
+HOLD_IT = {
+    "it comes with each item": YIELDS_POSITION
+    + 'state = {"file": {"row": 0}}\nloader = batches(state)'
+    + WITH_NEXT,
+    "a context makes the iterator in a function": YIELDS_POSITION
+    + """
+def train(progress):
+    with contextlib.ExitStack() as stack:
+        loader = stack.enter_context(contextlib.closing(batches(state=progress.data, scale=2.0)))
+        while progress.step < 30:
+            batch, progress.data = next(loader)
+            update(batch)
+            progress.step += 1
+    return progress.data
+result = train(types.SimpleNamespace(step=0, data={"file": {"row": 0}}))
+""",
+    "the generator writes it into a dict": """
+def batches(state):
+    file = state["file"]
+    while True:
+        file["row"] += 1
+        yield rows(file["row"]) + torch.rand(1)
+result = {"file": {"row": 0}}
+loader = batches(result)
+for step in range(30):
+    update(next(loader))
+""",
+    "it is the step's number": """
+step = 0
+loader = (rows(number) for number in itertools.count(step))
+while step < 30:
+    update(next(loader))
+    step += 1
+""",
+    "the for statement makes the iterator": YIELDS_POSITION
+    + """
+state = {"file": {"row": 0}}
+for batch, state in batches(state):
+    update(batch)
+    if state["file"]["row"] == 30:
+        break
+""",
+    "the for statement names the iterator": YIELDS_POSITION
+    + """
+state = {"file": {"row": 0}}
+loader = batches(state)
+for batch, state in loader:
+    update(batch)
+    if state["file"]["row"] == 30:
+        break
+""",
+    "the iterator spans epochs": YIELDS_POSITION
+    + """
+state = {"file": {"row": 0}}
+loader = batches(state)
+for epoch in range(3):
+    for _ in range(10):
+        batch, state = next(loader)
+        update(batch)
+""",
+}
+
+LACK_A_PART = {
+    "a generator of the set-up": """
+noise, counts = np.random.default_rng(0), [0]
+def batches(state):
+    for number in itertools.count(state):
+        counts[0] += 1
+        yield counts[0] * rows(number) * noise.random(), number + 1
+state = 0
+loader = batches(state)
+"""
+    + WITH_NEXT,
+    "a buffer that shows only in later items": """
+def batches(state):
+    held = 0
+    for number in itertools.count(state):
+        yield rows(number + (held if number % 4 else 0)), number + 1
+        held += 1
+state = 0
+loader = batches(state)
+"""
+    + WITH_NEXT,
+    "a call that works only once": """
+made = []
+def batches(state):
+    assert not made
+    made.append(True)
+    return ((rows(number), number + 1) for number in itertools.count(state))
+state = 0
+loader = batches(state)
+"""
+    + WITH_NEXT,
+}
+
+
+def prepared_by_last_restart(script, capfd):
+    """Fail after steps 13 and 26, compare with the plain script, and count the rows read again."""
+    expected = script.plain()
+    assert script.attached(fail_after=14, every=13) is None
+    assert script.attached(fail_after=14, every=13) is None
+    (script.folder / "prepared").write_text("")
+    before = capfd.readouterr().err
+    assert script.attached(every=13) == expected
+    assert script.num_updates == 4
+    assert script.certificate().grade != "inexact"
+    said = before + capfd.readouterr().err
+    assert "WARNING" not in said
+    return len((script.folder / "prepared").read_text()) - 4, said
+
+
+@pytest.mark.parametrize("name", HOLD_IT)
+def test_I13_a_restart_continues_from_the_programs_position(tmp_path, capfd, name):
+    again, said = prepared_by_last_restart(Script(tmp_path, ROWS + HOLD_IT[name]), capfd)
+    assert again <= (14 if "epochs" in name else 8)
+    assert "again" not in said
+
+
+@pytest.mark.parametrize("name", LACK_A_PART)
+def test_I13_a_position_that_leads_to_other_items_is_not_used(tmp_path, capfd, name):
+    again, said = prepared_by_last_restart(Script(tmp_path, ROWS + LACK_A_PART[name]), capfd)
+    assert again >= 26
+    assert "`batches(state)` does not continue" in said

@@ -1,0 +1,195 @@
+"""Make an iterator again from a position that the program holds.
+
+    loader = batches(state)
+    while True:
+        batch, state = next(loader)
+
+Every few items, a mark records those arguments of the call that have changed. A restart repeats the
+call with a mark's arguments, and reads on from there. The cursor checks the items, and reads the
+first iterator from its start if they differ.
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+from collections.abc import Iterator, Mapping
+from types import FrameType
+from typing import Any, NamedTuple
+
+from unbroken.data.dataset_state import size_bytes
+from unbroken.integrations.loops import frames
+from unbroken.integrations.loops.sites import Site, own_nodes
+from unbroken.state import packing
+
+STRIDE = 4
+"""Items from one mark to the next."""
+
+MAX_BYTES = 1 << 16
+"""A larger argument is data, and no position."""
+
+_TRIAL_ITEMS = 4 * STRIDE
+"""A container that has not changed after so many items is a setting, and is not read again."""
+
+
+class Mark(NamedTuple):
+    """The moment before one item.
+
+    Attributes:
+        taken: The number of earlier items.
+        digests: Of this item, and of the next ones up to the following mark.
+        arguments: By their text: whether the object is still that of the set-up, and its content.
+    """
+
+    taken: int
+    digests: tuple[str, ...]
+    arguments: dict[str, tuple[bool, bytes]]
+
+
+class Maker:
+    """The expression that has made an iterator, and its marks.
+
+    Attributes:
+        marks: The newest two.
+        held: Those from the beginning of the outermost loop's iteration, to which a restart goes
+            first.
+    """
+
+    def __init__(self, node: ast.expr, frame: FrameType, arguments: Mapping[str, Any]) -> None:
+        self.text = ast.unparse(node)
+        self.marks: list[Mark] = []
+        self.held: list[Mark] = []
+        self._node = node
+        self._frame = frame
+        self._first = {text: (value, packing.encode(value)) for text, value in arguments.items()}
+        self._watched = list(arguments)
+
+    def read_arguments(self, taken: int) -> dict[str, tuple[bool, bytes]]:
+        """Return those that differ from what the call was given."""
+        found = {}
+        for text in list(self._watched):
+            value, (first, first_data) = _value_of(text, self._frame), self._first[text]
+            data = packing.encode(value) if size_bytes(value) <= MAX_BYTES else None
+            if data is not None and data != first_data:
+                found[text] = value is first, data
+            elif taken >= _TRIAL_ITEMS and type(value) not in packing.SCALARS:
+                self._watched.remove(text)
+        return found
+
+    def record(self, taken: int, digest: str, arguments: dict[str, tuple[bool, bytes]]) -> None:
+        """Note an item, and the result of `read_arguments` before it, if any.
+
+        Equal items would confirm any position, so a mark needs one that differs.
+        """
+        last = self.marks[-1] if self.marks else Mark(-1, ("",), {})
+        if arguments and arguments != last.arguments and digest != last.digests[0]:
+            self.marks = [*self.marks[-1:], Mark(taken, (digest,), arguments)]
+        elif self.marks and taken == last.taken + len(last.digests) < last.taken + STRIDE:
+            self.marks = [*self.marks[:-1], last._replace(digests=(*last.digests, digest))]
+
+    def state(self) -> dict[str, Any]:
+        marks = {"marks": self.marks, "held_marks": self.held}
+        return {name: [tuple(one) for one in found] for name, found in marks.items() if found}
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        self.marks = [Mark(*one) for one in saved.get("marks", ())]
+        self.held = [Mark(*one) for one in saved.get("held_marks", ())]
+
+    def marks_between(self, first: int, last: int) -> list[Mark]:
+        """Return the marks of these items. The first is the one to go on from."""
+        for marks in (self.marks, self.held):
+            if found := [mark for mark in marks if first < mark.taken < last]:
+                return found
+        return []
+
+    def make(self, mark: Mark) -> Iterator[Any]:
+        """Repeat the call as of a mark."""
+        values = {text: value for text, (value, _) in self._first.items()}
+        for text, (is_first, data) in mark.arguments.items():
+            value = packing.decode(data)
+            values[text] = _fill(values[text], value) if is_first else value
+        node = _Substitution(values).visit(copy.deepcopy(self._node))
+        names = {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
+        variables = self._frame.f_globals | frames.read(self._frame, frozenset(names))
+        tree = ast.fix_missing_locations(ast.Expression(node))
+        code = compile(tree, self._frame.f_code.co_filename, "eval")
+        iterator: Iterator[Any] = iter(eval(code, variables | {_GIVEN: values}))  # noqa: S307
+        return iterator
+
+
+def maker_of(node: ast.expr, site: Site, frame: FrameType) -> Maker | None:
+    """Return the maker of an iterator, given its expression or the variable that holds it.
+
+    There is none if the call has no small argument, or reads from another iterator.
+    """
+    if isinstance(node, ast.Name):
+        assigned = _last_assigned(node.id, site)
+        if assigned is None:
+            return None
+        node = assigned
+    values = {text: _value_of(text, frame) for text in map(ast.unparse, _arguments_in(node))}
+    if any(issubclass(type(value), Iterator) for value in values.values()):
+        return None
+    small = {
+        text: value
+        for text, value in values.items()
+        if value is not _UNKNOWN
+        and size_bytes(value) <= MAX_BYTES
+        and packing.encode(value) is not None
+    }
+    return Maker(node, frame, small) if small else None
+
+
+_GIVEN = "__unbroken_arguments__"
+_UNKNOWN = object()
+
+
+class _Substitution(ast.NodeTransformer):
+    """Takes the arguments from a dict."""
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._values = values
+
+    def visit(self, node: ast.AST) -> Any:
+        if _is_dotted_name(node) and (text := ast.unparse(node)) in self._values:
+            return ast.Subscript(ast.Name(_GIVEN, ast.Load()), ast.Constant(text), ast.Load())
+        return self.generic_visit(node)
+
+
+def _last_assigned(name: str, site: Site) -> ast.expr | None:
+    found = None
+    for node in own_nodes(site.scope):
+        if node is site.node:
+            break
+        match node:
+            case ast.Assign(targets=[ast.Name(id=target)]) | ast.AnnAssign(ast.Name(id=target)):
+                found = node.value if target == name else found
+    return found
+
+
+def _arguments_in(node: ast.expr) -> Iterator[ast.expr]:
+    for call in ast.walk(node):
+        if isinstance(call, ast.Call):
+            yield from filter(_is_dotted_name, [*call.args, *(one.value for one in call.keywords)])
+
+
+def _is_dotted_name(node: ast.AST) -> bool:
+    while isinstance(node, ast.Attribute):
+        node = node.value
+    return isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)
+
+
+def _value_of(text: str, frame: FrameType) -> Any:
+    """No property runs."""
+    name, *attributes = text.split(".")
+    value = frames.read(frame, frozenset([name])).get(name, frame.f_globals.get(name, _UNKNOWN))
+    for attribute in attributes:
+        value = getattr(value, "__dict__", {}).get(attribute, _UNKNOWN)
+    return value
+
+
+def _fill(live: Any, value: Any) -> Any:
+    """Keep the inner dicts too, because the generator may write into them."""
+    if type(live) is dict and type(value) is dict:
+        value = {key: _fill(live.get(key), one) for key, one in value.items()}
+    return packing.fill(live, value) if type(live) is type(value) else value
