@@ -44,10 +44,10 @@ LOG_TAIL_BYTES = 2000
 _clock = SystemClock()
 
 AGENT_MODULE = "unbroken.agent"
-_CREDENTIAL_FILES = (
+_PATH_VARIABLES = (
     "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE",
     "AZURE_FEDERATED_TOKEN_FILE", "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT",
-    "SSL_CERT_FILE", "UNBROKEN_PEER_TLS",
+    "SSL_CERT_FILE", "UNBROKEN_LOCAL_DISK", "UNBROKEN_PEER_TLS",
 )  # fmt: skip
 """Variables that may hold a relative path. The agent has another working directory."""
 
@@ -358,7 +358,7 @@ def agent_environment() -> dict[str, str]:
     env["PYTHONSAFEPATH"] = "1"
     env |= {
         name: os.path.abspath(env[name])
-        for name in _CREDENTIAL_FILES
+        for name in _PATH_VARIABLES
         if os.path.exists(env.get(name, ""))
     }
     env |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")

@@ -75,7 +75,6 @@ class Coordinator(NodeAgent):
         )
         self._arbiter = RetryArbiter(server, self._followers, self._registry, clock)
         self._tasks = BackgroundTasks(server, clock, self._refusal)
-        self._starts = StartHandler(folder, self._registry, self._tasks, say)
         self._scrub = Scrub(clock, SystemNonces(), server.wake)
         self._copier = Copier(folder)
         self._notes: deque[m.Note] = deque(maxlen=MAX_NOTES)
@@ -102,7 +101,10 @@ class Coordinator(NodeAgent):
             m.Status: self._status,
             m.Note: self._note,
         }
-        self._offer_rescue(self._registry)
+        self._add_services(self._registry)
+        self._starts = StartHandler(folder, self._registry, self._tasks, self._local, say)
+        if self._local.is_on:
+            self._registry.local.own_state = lambda: self._local.state
         self._registry.persister.start()
 
     def _turn(self) -> None:
@@ -113,6 +115,8 @@ class Coordinator(NodeAgent):
             self._copier.go_on()
         self._registry.write_events([*self._copier.take_events(), *self._memory.take_events()])
         if self._memory.take_news():
+            self._registry.settle()
+        while self._local.obey(self._registry.local.order):
             self._registry.settle()
         for found in self._scrub.take():
             self._registry.write_events([found.event(self._registry.last_applied or 0)])
@@ -275,6 +279,7 @@ class Coordinator(NodeAgent):
             [_event(note, self._registry.last_applied or 0) for note in self._notes]
         )
         self._scrub.stop()
+        self._local.close(self._registry.facts()["last_committed"])
         is_durable = self._registry.stop()
         self._followers.close()
         self._server.close()
@@ -347,7 +352,8 @@ class Coordinator(NodeAgent):
     def _listen(self, client: Client, message: m.Listen) -> None:
         only_rank_0(client)
         self._folder.take_lease()
-        client.send(self._followers.listen(self._directory, self._folder.lineage, message.host))
+        invitation = self._followers.listen(self._directory, self._folder.lineage, message.host)
+        client.send(structs.replace(invitation, search=self._starts.search))
 
     def _ready(self, client: Client, message: m.Ready) -> None:
         self._require_own(client, message)

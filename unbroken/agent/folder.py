@@ -27,6 +27,7 @@ from unbroken.core.messages import Bad, Begin, Opened, Plan, Rules
 from unbroken.core.ports import Clock, Nonces
 from unbroken.core.records import (
     CommitEntry,
+    Generation,
     JournalLine,
     Keep,
     LogState,
@@ -121,6 +122,11 @@ class RunFolder:
     def is_open(self) -> bool:
         """Is there a run, as far as this agent knows?"""
         return self._repository is not None
+
+    @property
+    def newest_generation(self) -> Generation:
+        """The last one that the log has."""
+        return max(self.repository.log.state.generations, key=lambda one: one.number)
 
     def changed(self) -> bool:
         """Return True, and forget the run, if it was removed, replaced or reverted to an earlier
@@ -251,10 +257,7 @@ class RunFolder:
 
         Raises Damaged or StoreError if that is impossible.
         """
-        newest = max(
-            self.repository.log.state.generations, key=lambda generation: generation.number
-        )
-        return LiveJournal.taken_over(self.repository.tier, self.lineage, newest)
+        return LiveJournal.taken_over(self.repository.tier, self.lineage, self.newest_generation)
 
     def planned(self) -> Choice | None:
         """What the plan in progress loads."""

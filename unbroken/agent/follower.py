@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from msgspec import structs
+
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.network import FollowerSocket
@@ -75,6 +77,7 @@ class Follower(NodeAgent):
         self._writer = NodeWriter(tier_at(self._directory), folder.lineage)
         self._tasks: deque[Future[Done]] = deque()
         self._not_rescued = ""
+        self._last_committed: int | None = None
         self._routes = RecentRoutes(self._directory, folder.lineage, first_rank, self._clock)
         self._answers |= {
             m.Join: self._join,
@@ -84,7 +87,7 @@ class Follower(NodeAgent):
             m.Status: self._status,
             m.Note: self._note,
         }
-        self._offer_rescue(self)
+        self._add_services(self)
 
     def write_events(self, events: Iterable[EventRecord]) -> None:
         """Send events to the coordinator's journal."""
@@ -102,6 +105,7 @@ class Follower(NodeAgent):
         for message in self._socket.receive():
             if isinstance(message, Directive):
                 self._directive = message
+                self._last_committed = message.facts.get("last_committed")
                 self._memory.gate.cancelled = message.cancelled
                 self._watchdog.obey(message.alarm)
                 self._hold(message.hold)
@@ -117,6 +121,7 @@ class Follower(NodeAgent):
                     self._server.tell(message.message, rank)
         while self._tasks and self._tasks[0].done():
             self._send(self._tasks.popleft().result())
+        self._local.obey(self._directive.keep_local)
         if events := self._memory.take_events():
             self.write_events(events)
         self._report()
@@ -157,6 +162,7 @@ class Follower(NodeAgent):
             snapshots=snapshots,
             stall=self._watchdog.stall,
             not_rescued=self._not_rescued,
+            local=self._local.state,
         )
         if inventory != self._reported and self._send(inventory):
             self._reported = inventory
@@ -209,6 +215,7 @@ class Follower(NodeAgent):
 
     def _close(self) -> int:
         self._disconnect()
+        self._local.close(self._last_committed)
         self._memory.close()
         self._server.close()
         say("ended")
@@ -223,15 +230,18 @@ class Follower(NodeAgent):
             self._world_size = client.hello.world_size
             self._is_training = True
             self._is_retired = False
+        invitation = structs.replace(message, search=None)
         if (
             self._socket is None
-            or self._socket.invitation != message
+            or self._socket.invitation != invitation
             or not self._socket.is_connected
         ):
             self._disconnect()
-            self._socket = FollowerSocket(self._directory, message, self._id, self._clock)
+            self._socket = FollowerSocket(self._directory, invitation, self._id, self._clock)
             self._server.wake_on(self._socket.fd)
             self._memory.serve(message, self._socket.secret)
+        if message.search is not None:
+            self._local.offer(message.search)
         # The folder may have been replaced.
         self._writer = NodeWriter(tier_at(self._directory), self._folder.lineage)
         self._reported = None

@@ -210,7 +210,9 @@ class Followers:
         now_s = self._clock.monotonic()
         hold, phase = registry.table.to_hold, registry.phase
         cancelled = registry.table.memory.gate.cancelled
-        state = (hold, cancelled, phase, registry.has_unstored, registry.generation, judge.alarm)
+        keep = registry.local.order
+        alarm, generation = judge.alarm, registry.generation
+        state = (hold, cancelled, keep, phase, registry.has_unstored, generation, alarm)
         receivers: Iterable[str] = self._newcomers
         if state != self._published or now_s - self._published_s >= self.heartbeat_s:
             self._published = state
@@ -219,7 +221,8 @@ class Followers:
         directive = Directive(
             hold=hold,
             cancelled=cancelled,
-            alarm=judge.alarm,
+            keep_local=keep,
+            alarm=alarm,
             phase=phase,
             has_unstored=registry.has_unstored,
             facts=registry.facts() | judge.facts(),

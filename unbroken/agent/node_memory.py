@@ -150,6 +150,17 @@ class NodeMemory:
             ),
         )
 
+    def contents(self, snapshot: SnapshotId) -> tuple[list[Slot], dict[SnapshotPart, MemorySource]]:
+        """Return this node's slots of a snapshot, and its copies."""
+        found = self._snapshots.get(snapshot)
+        return ([], {}) if found is None else (found.slots, found.copies)
+
+    def adopt_copies(self, snapshot: SnapshotId, copies: dict[SnapshotPart, MemorySource]) -> None:
+        """Offer copies from the local disk. They take no memory."""
+        if (found := self._snapshots.get(snapshot)) is not None:
+            found.copies = copies
+            found.is_copy_done = True
+
     def source(self, snapshot: SnapshotId, rank: int) -> MemorySource:
         """Return the part of a snapshot that holds this rank.
 

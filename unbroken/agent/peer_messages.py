@@ -19,6 +19,7 @@ from unbroken.core.messages import (
     DamageFound,
     Failed,
     Journal,
+    LocalSearch,
     Ready,
     Refuse,
     SnapshotPart,
@@ -40,6 +41,29 @@ class LocalSnapshot(Struct, frozen=True, gc=False):
     is_copy_done: bool = False
 
 
+class KeepLocal(Struct, frozen=True):
+    """Write a snapshot, whose generation has this `nonce`, to the local disk."""
+
+    id: SnapshotId
+    nonce: str
+
+
+class LocalState(Struct, frozen=True, omit_defaults=True):
+    """What a node has done with its local disk.
+
+    Attributes:
+        done: The last snapshot that it has written, or has failed to.
+        rest_s: The pause that its disk needs after that.
+        searched: The last search that it has answered.
+        offered: The last snapshots that it has found.
+    """
+
+    done: SnapshotId | None = None
+    rest_s: float = 0.0
+    searched: LocalSearch | None = None
+    offered: tuple[SnapshotId, ...] = ()
+
+
 class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
     """A follower's state, sent when it changes. `ranks` are its connected workers.
 
@@ -52,6 +76,7 @@ class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
     snapshots: tuple[LocalSnapshot, ...] = ()
     stall: Stall | None = None
     not_rescued: str = ""
+    local: LocalState = LocalState()
 
 
 class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
@@ -64,6 +89,7 @@ class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
 
     hold: frozenset[SnapshotId] = frozenset()
     cancelled: SnapshotId | None = None
+    keep_local: KeepLocal | None = None
     alarm: Alarm | None = None
     phase: str = "idle"
     has_unstored: bool = False

@@ -14,6 +14,7 @@ from msgspec import structs
 
 from unbroken.agent.cluster_table import ClusterTable
 from unbroken.agent.folder import RunFolder
+from unbroken.agent.local_rounds import LocalRounds
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.persist import Outcome, Persister, PersistJob
@@ -82,6 +83,7 @@ class SnapshotRegistry:
     ) -> None:
         self.table = ClusterTable(NodeMemory(folder.clock, wake))
         self.receipts = ReceiptBox(wake)
+        self.local = LocalRounds(self.table.inventories, folder.clock)
         self.witnessed = False
         self.is_vacating = False
         """The next start needs the slots' memory, so their snapshots are dropped once the newest is
@@ -96,6 +98,7 @@ class SnapshotRegistry:
         self._prompt_sync = PromptSync()
         self._inherited_after = -1
         self._held: dict[Stamp, MemoryCut] = {}
+        self._only_for_disks: MemoryCut | None = None  # held, but never for the run folder
         self._newest: MemoryCut | None = None  # the newest usable cut, which may not be held
         self._bases: set[tuple[int, int | None]] = set()
         self._stored_early: set[tuple[int, int]] = set()  # by step and generation, like `_bases`
@@ -538,7 +541,10 @@ class SnapshotRegistry:
             for stamp in map(_stamp, cuts)
             if stamp not in self._fates and (stamp == next_checkpoint or self._must_persist(stamp))
         }
-        has_one_slot_left = len(owed | wanted.keys()) >= self.table.num_slots - 1
+        is_last = self._has_closed or (self._has_lost_rank and self._restart_ends_s is None)
+        local = self.local.choose(cuts, self._is_for_disks, is_last=is_last)
+        writing = [_stamp(cut) for cut in (self._draining, local) if cut is not None]
+        has_one_slot_left = len(owed.union(writing)) >= self.table.num_slots - 1
         newest_found, usable = False, []
         for cut in cuts:
             stamp = _stamp(cut)
@@ -548,13 +554,17 @@ class SnapshotRegistry:
             if (
                 not is_owed
                 and cut is not cuts[-1]
-                and self._may_be_overwritten(cut, has_one_slot_left=has_one_slot_left)
+                and self._may_be_overwritten(cut, writing if has_one_slot_left else ())
             ):
                 usable.append(cut)
             elif stamp in self._held or self.table.hold(cut):
                 wanted[stamp] = cut
                 newest_found = newest_found or stamp in self._fates or not self._needs_copies(cut)
         self._newest = max([*usable, *wanted.values()], key=_stamp, default=None)
+        self._only_for_disks = None if local is None or _stamp(local) in wanted else local
+        if local is not None and (_stamp(local) in self._held or self.table.hold(local)):
+            wanted[_stamp(local)] = local
+            self._order_local_write(local)
         for stamp, cut in self._held.items():
             if stamp not in wanted:
                 self.table.release(cut)
@@ -565,9 +575,21 @@ class SnapshotRegistry:
             number: journal for number, journal in self._journals.items() if number in needed
         }
 
-    def _may_be_overwritten(self, cut: MemoryCut, *, has_one_slot_left: bool) -> bool:
+    def _is_for_disks(self, cut: MemoryCut) -> bool:
+        """The local disks get a snapshot together with its peer copies."""
+        is_ahead = cut.step > max(self._base_step, self._last_committed or 0)
+        is_current = cut.generation == self.generation and not cut.early
+        return is_ahead and is_current and not self._needs_copies(cut)
+
+    def _order_local_write(self, cut: MemoryCut) -> None:
+        if self.local.order is None:
+            journal = self._journals[cut.generation]
+            self._prompt_sync.request(journal)  # a start uses only a step that the journal has
+            self.local.begin(journal.generation.nonce)
+
+    def _may_be_overwritten(self, cut: MemoryCut, writing: Sequence[Stamp]) -> bool:
         """Return True for a memory-only cut that must stay unheld, because older cuts may occupy
-        the ranks' other slots.
+        the ranks' other slots. `writing` has those that are being written, if one slot is left.
 
         Holding all would stop memory snapshots while a checkpoint is written, and make a checkpoint
         wait for a peer copy.
@@ -578,8 +600,8 @@ class SnapshotRegistry:
         # The restart needs it, and an unheld slot that was lent for a rescue would be closed.
         if self._has_lost_rank:
             return False
-        if self._draining is not None and has_one_slot_left:
-            return _stamp(self._draining) < stamp
+        if writing:
+            return min(writing) < stamp
         return self._needs_copies(cut)
 
     def _needs_copies(self, cut: MemoryCut) -> bool:
@@ -589,7 +611,9 @@ class SnapshotRegistry:
         waiting = [
             cut
             for stamp, cut in self._held.items()
-            if stamp not in self._fates and cut is not self._draining
+            if stamp not in self._fates
+            and cut is not self._draining
+            and cut != self._only_for_disks
         ]
         urgent = [cut for cut in waiting if self._must_persist(_stamp(cut))]
         if urgent:

@@ -23,6 +23,7 @@ from msgspec import Struct, structs
 
 from unbroken.agent.channel import address
 from unbroken.agent.folder import RunFolder
+from unbroken.agent.local_tier import LocalTier
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.rescue.node_rescue import NodeRescue
@@ -97,8 +98,16 @@ class NodeAgent(ABC):
             m.Posted: self._posted,
         }
 
-    def _offer_rescue(self, journal: EventSink) -> None:
-        """Call at the end of the constructor."""
+    def _add_services(self, journal: EventSink) -> None:
+        """Add rescues and the local disk. Call once the table and the memory exist."""
+        self._local = LocalTier(
+            self._folder,
+            self._first_rank,
+            self._table,
+            self._memory,
+            wake=self._server.wake,
+            warn=self._warn,
+        )
         self._rescue = NodeRescue(
             self._server,
             self._table,

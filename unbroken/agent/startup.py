@@ -10,14 +10,16 @@ from msgspec import structs
 
 from unbroken.agent.background import BackgroundTasks
 from unbroken.agent.folder import RunFolder
+from unbroken.agent.local_tier import LocalTier
 from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.server import Client
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import Key, MemoryCut
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import PERSIST_TIMEOUT_S
-from unbroken.core.messages import Bad, Begin, Plan, Replan
+from unbroken.core.messages import Bad, Begin, LocalSearch, Plan, Replan
 from unbroken.core.vector_clock import why_mixed
+from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.copies.fetch import Found, bring_back, mend
 
 INVENTORY_WAIT_S = 2.0
@@ -28,6 +30,9 @@ class StartHandler:
     """Answers rank 0.
 
     What takes long is done by `tasks`; `say` writes one line of the agent's log.
+
+    Attributes:
+        search: What the nodes should look for on their local disks, if anything.
     """
 
     def __init__(
@@ -35,12 +40,15 @@ class StartHandler:
         folder: RunFolder,
         registry: SnapshotRegistry,
         tasks: BackgroundTasks,
+        local: LocalTier,
         say: Callable[[str], None],
     ) -> None:
         self._folder = folder
         self._registry = registry
         self._tasks = tasks
+        self._local = local
         self._say = say
+        self.search: LocalSearch | None = None
         self._tried: set[Key] = set()
         self._request = Begin(world_size=1, resume="auto")
         self._followers: frozenset[str] = frozenset()
@@ -76,7 +84,9 @@ class StartHandler:
         )
 
     def replan(self, client: Client, message: Replan) -> None:
-        """Plan again, with the snapshots that a lost coordinator has left on the followers."""
+        """Plan again, with the snapshots that a lost coordinator has left on the followers, and
+        those on the local disks.
+        """
         self._tasks.ask(client, message, self._inherit, self._inherited)
 
     def bad(self, client: Client, message: Bad) -> None:
@@ -99,7 +109,7 @@ class StartHandler:
             or not url
             or choice.key in self._tried
         ):
-            client.send(self._folder.bad(message, self._cuts()))
+            client.send(self._located(self._folder.bad(message, self._cuts())))
             return
         self._tried.add(choice.key)
         self._tasks.ask(
@@ -154,28 +164,39 @@ class StartHandler:
         is_successor = (
             self._registry.last_applied is None and bool(self._followers) and message.from_peers
         )
-        client.send(
-            structs.replace(
-                plan,
-                is_provisional=is_successor
-                and plan.source == "disk"
-                and plan.last_step > plan.step,
-            )
+        is_behind = plan.source != "memory" and plan.last_step > plan.step
+        self.search = None
+        if is_behind and self._local.is_on:
+            self.search = LocalSearch(self._folder.newest_generation.nonce, plan.step)
+            self._local.offer(self.search)
+        may_catch_up = self.search is not None or (is_successor and plan.source == "disk")
+        client.send(structs.replace(self._located(plan), is_provisional=is_behind and may_catch_up))
+
+    def _located(self, plan: Plan) -> Plan:
+        choice = self._folder.planned()
+        snapshot = None if choice is None or choice.cut is None else SnapshotId.of(choice.cut)
+        is_local = any(snapshot in state.offered for state in self._registry.local.states())
+        return structs.replace(plan, is_on_local_disks=is_local)
+
+    def _have_all_answered(self) -> bool:
+        known = self._registry.table.inventories.by_agent.copy()
+        return all(
+            agent in known and self.search in (None, known[agent].local.searched)
+            for agent in self._followers
         )
 
     def _inherit(self, say: Callable[[str], None]) -> LiveJournal | None:
-        """Return the lost coordinator's journal, if any follower has a snapshot for which it is
+        """Return the lost coordinator's journal, if any node has a snapshot for which it is
         needed.
         """
-        say("looking for memory snapshots on the other nodes")
+        if self._followers:
+            say("looking for memory snapshots on the other nodes")
         clock, inventories = self._folder.clock, self._registry.table.inventories
         deadline_s = clock.monotonic() + INVENTORY_WAIT_S
-        while (
-            not self._followers.issubset(inventories.by_agent.copy())
-            and clock.monotonic() < deadline_s
-        ):
+        while not self._have_all_answered() and clock.monotonic() < deadline_s:
             clock.sleep(0.005)
-        if not inventories.snapshots:
+        has_snapshots = bool(inventories.snapshots or self._local.state.offered)
+        if not has_snapshots or self._registry.last_applied is not None:
             return None
         try:
             return self._folder.take_over_journal()
@@ -196,7 +217,8 @@ class StartHandler:
             self._registry.inherit(
                 journal, after_step=max(committed, default=journal.generation.base_step)
             )
-        plan = self._folder.replan(self._cuts())
+        self._registry.settle()
+        plan = self._located(self._folder.replan(self._cuts()))
         client.send(structs.replace(plan, notes=(*plan.notes, *self._why_no_later(plan, newest))))
 
     def _why_no_later(self, plan: Plan, newest: int) -> list[str]:

@@ -142,8 +142,8 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     `source` "fresh" means nothing to load. For "memory", `slots` are those of rank 0's node.
 
     `last_step` is the newest step that the parent generation's journal holds: the one after it was
-    lost in flight. With `is_provisional`, the coordinator is new. Once the followers have joined,
-    `Replan` may find a later step in their memory.
+    lost in flight. With `is_provisional`, `Replan` may find a later step once the followers have
+    joined: on the local disks, or in their memory if the coordinator is new.
     """
 
     generation: int
@@ -159,6 +159,7 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     run_id: str = ""
     notes: tuple[str, ...] = ()
     is_provisional: bool = False
+    is_on_local_disks: bool = False
     early: bool = False
 
     @property
@@ -440,15 +441,26 @@ class Listen(Struct, frozen=True, kw_only=True, tag="listen"):
     host: str
 
 
+class LocalSearch(Struct, frozen=True):
+    """Which snapshots on the local disks a start can use: those of the generation with this
+    `nonce`, after a step.
+    """
+
+    nonce: str
+    after_step: int
+
+
 class Join(Struct, frozen=True, kw_only=True, tag="join"):
     """To a follower: connect to the coordinator.
 
-    `secret_file` is a name in the run folder. Echoed on success.
+    `secret_file` is a name in the run folder. With a `search`, it also offers the snapshots on its
+    local disk. Echoed on success.
     """
 
     host: str
     port: int
     secret_file: str
+    search: LocalSearch | None = None
 
 
 class SnapshotPart(Struct, frozen=True, kw_only=True, gc=False):

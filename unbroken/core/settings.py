@@ -64,6 +64,7 @@ OTHER_VARIABLES = frozenset(
             "FUZZ",
             "PREFLIGHT_FILE",
             "FAILURE_DOMAIN",
+            "LOCAL_DISK",
             "PEER_TLS",
             "DASHBOARD_TOKEN",
         ),

@@ -57,6 +57,7 @@ class SnapshotId(NamedTuple):
 class _Entry:
     rank: int
     slot: Slot
+    is_adopted: bool = False
 
 
 class SlotTable:
@@ -74,6 +75,7 @@ class SlotTable:
         self._next = 0
         self._cpu_s = 0.0
         self._lent: set[int] = set()
+        self._offered: set[int] = set()
         self.keeps_copies = True
         self.num_slots = NUM_SLOTS  # of each rank
 
@@ -139,7 +141,25 @@ class SlotTable:
 
     def slots_of(self, rank: int) -> list[Slot]:
         """Return the slots that may hold a snapshot of this rank."""
-        return [entry.slot for entry in self._entries.values() if entry.rank == rank]
+        return [
+            entry.slot
+            for entry in self._entries.values()
+            if entry.rank == rank and not entry.is_adopted
+        ]
+
+    def adopt(self, slots: Sequence[tuple[Slot, Slot | None]]) -> None:
+        """Add slots from the local disk, each with that of its frozen tensors if it has one.
+
+        No rank writes into them. They stay until `discard_after`, and then while a cut needs them.
+        """
+        for slot, frozen in slots:
+            if frozen is not None and frozen not in self._frozen.values():
+                frozen.adopt(frozen_id=next(self._ids))
+                self._frozen[frozen.frozen_id] = frozen
+            slot.adopt(depends_on=0 if frozen is None else frozen.frozen_id)
+            self._entries[self._next] = _Entry(slot.stamp[2], slot, is_adopted=True)
+            self._offered.add(self._next)
+            self._next += 1
 
     def lend(self, rank: int, request: NeedSlots) -> Slot:
         """Claim a slot for a rescue of this rank's state, or create one that lasts until
@@ -251,6 +271,7 @@ class SlotTable:
 
     def discard_after(self, step: int) -> None:
         """Free the snapshots newer than `step`, from which a new generation resumes."""
+        self._offered.clear()
         for entry in self._entries.values():
             if entry.slot.is_ready and entry.slot.step > step:
                 entry.slot.free()
@@ -261,6 +282,7 @@ class SlotTable:
             del self._given[rank]
             self._newest_frozen.pop(rank, None)
         keep = {number for numbers in self._given.values() for number in numbers} | self._lent
+        keep |= self._offered
         keep |= {source.slot for cut in needed for source in cut.slots}
         for number in [number for number in self._entries if number not in keep]:
             self._entries.pop(number).slot.close()

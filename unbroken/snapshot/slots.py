@@ -287,6 +287,12 @@ class Slot:
         self._words[_FROZEN_ID_WORD] = frozen_id
         self._words[_ON_DISK_WORD] = is_on_disk
 
+    def adopt(self, *, frozen_id: int = 0, depends_on: int = 0) -> None:
+        """Agent: take over a file that another agent has written, with this one's ids."""
+        self.label(frozen_id=frozen_id, is_on_disk=True)
+        self._words[_DEPENDS_ON_WORD] = depends_on
+        self.release()
+
     def report_cpu(self, seconds: float) -> None:
         """Agent: set `agent_cpu_ms`. The worker reads it without a message."""
         self._words[_AGENT_CPU_WORD] = round(1000 * seconds) % (1 << 32)

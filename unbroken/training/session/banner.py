@@ -121,6 +121,7 @@ def _describe_start(
     if plan.source == "fresh":
         return f"Starting a new run in {where}{settings}."
     source = "memory snapshot" if plan.source == "memory" else "checkpoint"
+    source = "snapshot on local disks" if plan.is_on_local_disks else source
     seconds = context.settings.clock.monotonic() - context.moments["process"]
     resumed = f"Resumed from step {plan.step} ({source}) in {seconds:.1f} s"
     return f"{resumed}, from {where}{settings}." if has_settings else f"{resumed}."

@@ -1,0 +1,349 @@
+"""Copies of a node's slots on its local disk, which outlive the agent and a reboot.
+
+    FOLDER/unbroken-UID/RUN-FIRST_RANK/
+        NONCE-STEP.json     a `Listing`, written last
+        *.slot              slots, byte for byte
+
+An agent locks one such directory. The files are a cache: what cannot be read is deleted, and the
+restore verifies each piece as it does in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from unbroken.core.amounts import size
+from unbroken.core.errors import Damaged, UnbrokenError
+from unbroken.core.messages import SnapshotPart
+from unbroken.core.os import sync_directory, try_lock
+from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.records import STAGED_ONCE, Placed, SlotIndex
+from unbroken.core.wear import DAY_S
+from unbroken.snapshot.allocator import LOCAL_DISK_SHARE
+from unbroken.snapshot.memory_source import MemorySource
+from unbroken.snapshot.node_snapshot import Staged
+from unbroken.snapshot.slot_table import SnapshotId
+from unbroken.snapshot.slots import Hashes, Slot, checksum, slot_bytes
+
+ABANDONED_S = 7 * DAY_S
+"""The files of another run are deleted after so long, or as soon as their space is needed."""
+
+_CHUNK_BYTES = 64 << 20
+
+
+class Listing(Struct, frozen=True):
+    """The files of one snapshot.
+
+    Attributes:
+        nonce: Of its generation, so that no other run or generation can use it.
+        own: The slot of each rank of the node, with that of its frozen tensors or "".
+        copies: The parts of other nodes, each with its slots.
+    """
+
+    id: SnapshotId
+    nonce: str
+    own: list[tuple[str, str]]
+    copies: list[tuple[SnapshotPart, list[str]]]
+
+    @property
+    def files(self) -> set[str]:
+        names = {name for pair in self.own for name in pair if name}
+        return names.union(*(files for _, files in self.copies))
+
+
+class Found(NamedTuple):
+    """A snapshot whose files are open. `own` has each rank's slot, and its frozen one if any."""
+
+    id: SnapshotId
+    own: list[tuple[Slot, Slot | None]]
+    copies: dict[SnapshotPart, MemorySource]
+
+
+class _Content(NamedTuple):
+    size_bytes: int
+    write: Callable[[int], None]
+
+
+class LocalDisk:
+    """One agent's directory. Call its methods from one thread at a time.
+
+    Args:
+        folder: On a local disk.
+        run: Names the run folder and the lineage.
+        first_rank: Of the agent. It takes another agent's directory if its own is absent, because
+            a host may have other ranks in the next launch.
+
+    Raises:
+        OSError, UnbrokenError: The folder cannot be used.
+    """
+
+    def __init__(self, folder: str, run: str, first_rank: int) -> None:
+        self._top = _private_directory(Path(folder, f"unbroken-{os.geteuid()}"))
+        self.path, self._lock = _claim(self._top, run, first_rank)
+        self._written: set[str] = set()
+        self._remove_others(unix_time(SystemClock()) - ABANDONED_S)
+
+    @property
+    def total_bytes(self) -> int:
+        """The size of the disk."""
+        return shutil.disk_usage(self.path).total
+
+    def write(
+        self,
+        snapshot: SnapshotId,
+        nonce: str,
+        slots: Sequence[Slot],
+        copies: Mapping[SnapshotPart, MemorySource],
+    ) -> int:
+        """Store a snapshot beside the one before it, and return the bytes written.
+
+        Raises OSError or UnbrokenError, and leaves no part of it then.
+        """
+        stamps = [slot.stamp for slot in slots]
+        listing, contents = _plan(snapshot, nonce, slots, copies)
+        kept = [one for one in self._listings() if one.nonce == nonce and one.id < snapshot][:1]
+        self._retain(kept, also=contents.keys() & self._written)
+        missing = {name: one for name, one in contents.items() if name not in self._written}
+        num_bytes = sum(one.size_bytes for one in missing.values())
+        try:
+            self._require_room(num_bytes)
+            for name, content in missing.items():
+                self._create(name, content.write)
+            if stamps != [slot.stamp for slot in slots if slot.is_ready]:
+                return num_bytes  # a restart has discarded it
+            encoded = msgspec.json.encode(listing)
+            self._create(_name_of(listing), lambda fd: _write_all(fd, memoryview(encoded)))
+            sync_directory(os.fspath(self.path))
+            kept.append(listing)
+        finally:
+            self._retain(kept)
+        return num_bytes
+
+    def open(self, nonce: str, is_wanted: Callable[[SnapshotId], bool]) -> Iterator[Found]:
+        """Open the wanted snapshots of a generation, and delete those of all others."""
+        listings = [one for one in self._listings() if one.nonce == nonce]
+        self._retain(listings)
+        frozen: dict[str, Slot] = {}
+        for listing in listings:
+            if is_wanted(listing.id) and (found := self._open(listing, frozen)):
+                yield found
+
+    def close(self, committed_step: int | None) -> None:
+        """Delete the snapshots that the run folder has made useless, and give up the directory."""
+        kept = [
+            one
+            for one in self._listings()
+            if committed_step is None or one.id.step > committed_step
+        ]
+        self._retain(kept)
+        if not kept:
+            self.path.rmdir()
+        os.close(self._lock)
+
+    def _open(self, listing: Listing, frozen: dict[str, Slot]) -> Found | None:
+        """A node's copies are offered only beside its own part."""
+        try:
+            with contextlib.ExitStack() as undo:
+                own = [undo.enter_context(self._slot(name)) for name, _ in listing.own]
+                needed = {name for _, name in listing.own if name} - frozen.keys()
+                frozen |= {name: undo.enter_context(self._slot(name)) for name in needed}
+                undo.pop_all()
+        except (OSError, Damaged):
+            return None
+        copies = {}
+        for part, names in listing.copies:
+            with contextlib.suppress(OSError, Damaged), contextlib.ExitStack() as stack:
+                slots = [stack.enter_context(self._slot(name)) for name in names]
+                staged = [one for slot in slots for one in _pieces_of(slot)]
+                copies[part] = MemorySource(part.ranks, staged)
+        pairs = [(slot, frozen.get(name)) for slot, (_, name) in zip(own, listing.own, strict=True)]
+        return Found(listing.id, pairs, copies)
+
+    def _slot(self, name: str) -> contextlib.closing[Slot]:
+        fd = os.open(self.path / os.path.basename(name), os.O_RDWR | os.O_CLOEXEC)
+        with contextlib.ExitStack() as undo:
+            undo.callback(os.close, fd)
+            slot = Slot(fd, os.fstat(fd).st_size)
+            undo.pop_all()
+            undo.callback(slot.close)
+            slot.index()
+            undo.pop_all()
+        return contextlib.closing(slot)
+
+    def _listings(self) -> list[Listing]:
+        """Return those that can be read, newest first."""
+        found = []
+        for path in self.path.glob("*.json"):
+            with contextlib.suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError):
+                found.append(msgspec.json.decode(path.read_bytes(), type=Listing))
+        return sorted(found, key=lambda one: one.id, reverse=True)
+
+    def _retain(self, listings: Sequence[Listing], also: Iterable[str] = ()) -> None:
+        needed = set(also).union(map(_name_of, listings), *(one.files for one in listings))
+        self._written &= needed
+        for path in sorted(self.path.iterdir(), key=lambda path: path.suffix != ".json"):
+            if path.name not in needed:
+                path.unlink()
+
+    def _require_room(self, num_bytes: int) -> None:
+        def has_room() -> bool:
+            return num_bytes <= LOCAL_DISK_SHARE * shutil.disk_usage(self.path).free
+
+        if not has_room():
+            self._remove_others(unix_time(SystemClock()))
+        if not has_room():
+            raise UnbrokenError(
+                f"a snapshot of {size(num_bytes)} would take more than half of the free space in "
+                f"{self._top.parent}"
+            )
+
+    def _remove_others(self, before_s: float) -> None:
+        for path in self._top.iterdir():
+            with contextlib.suppress(OSError):
+                if path.stat().st_mtime < before_s and (fd := _lock(path)) is not None:
+                    shutil.rmtree(path, ignore_errors=True)
+                    os.close(fd)
+
+    def _create(self, name: str, write: Callable[[int], None]) -> None:
+        """An older file of this name may be mapped, so it is replaced and not overwritten."""
+        fd, partial = tempfile.mkstemp(dir=self.path)
+        try:
+            write(fd)
+            os.fsync(fd)
+            if hasattr(os, "posix_fadvise"):  # or the pages would count as the job's memory
+                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        finally:
+            os.close(fd)
+        os.replace(partial, self.path / name)
+        self._written.add(name)
+
+
+def _plan(
+    snapshot: SnapshotId,
+    nonce: str,
+    slots: Sequence[Slot],
+    copies: Mapping[SnapshotPart, MemorySource],
+) -> tuple[Listing, dict[str, _Content]]:
+    """Frozen tensors get files that are named by their content, and are written only once."""
+    contents: dict[str, _Content] = {}
+
+    def add(kind: str, rank: int, hashes: Iterable[bytes] | None, content: _Content) -> str:
+        version = f"{nonce}-{snapshot.step}" if hashes is None else checksum(b"".join(hashes)).hex()
+        contents[name := f"{kind}-{rank}-{version}.slot"] = content
+        return name
+
+    frozen = {}
+    for slot in {slot.frozen_id: slot for slot in slots if slot.frozen_id}.values():
+        hashes = (one.checksum for one in slot.hashes(slot.index()))
+        frozen[slot.frozen_id] = add("frozen", slot.stamp[2], hashes, _copy_of(slot))
+    own = [
+        (add("rank", slot.stamp[2], None, _copy_of(slot)), frozen.get(slot.depends_on, ""))
+        for slot in slots
+        if not slot.frozen_id
+    ]
+    listing = Listing(snapshot, nonce, own, [])
+    for part, source in copies.items():
+        groups: dict[tuple[int, bool], list[Staged]] = defaultdict(list)
+        for one in source.staged.values():
+            groups[one.rank, one.piece.kind in STAGED_ONCE].append(one)
+        names = [
+            add(
+                "copy",
+                rank,
+                (one.checksum for one in pieces) if is_frozen else None,
+                _slot_of(snapshot, rank, pieces),
+            )
+            for (rank, is_frozen), pieces in groups.items()
+        ]
+        listing.copies.append((SnapshotPart(ranks=part.ranks, domain=part.domain), names))
+    return listing, contents
+
+
+def _copy_of(slot: Slot) -> _Content:
+    used = slot.memory[: slot.data_offset + len(slot.data())]
+    return _Content(len(used), lambda fd: _write_all(fd, used))
+
+
+def _slot_of(snapshot: SnapshotId, rank: int, pieces: Sequence[Staged]) -> _Content:
+    placed, offset = [], 0
+    for one in pieces:
+        placed.append(Placed(piece=one.piece, offset=offset, size_bytes=len(one.data)))
+        offset += len(one.data) + -len(one.data) % 64
+    index = SlotIndex(
+        generation=snapshot.generation,
+        step=snapshot.step,
+        rank=rank,
+        world_size=snapshot.world_size,
+        milestone=snapshot.milestone,
+        pieces=tuple(placed),
+    )
+    size_bytes = slot_bytes(index)
+
+    def write(fd: int) -> None:
+        os.ftruncate(fd, size_bytes)
+        with contextlib.closing(Slot(os.dup(fd), size_bytes)) as slot:
+            slot.label(frozen_id=0, is_on_disk=True)
+            slot.allocate()
+            slot.begin(index).release()
+            for place, one in zip(placed, pieces, strict=True):
+                _write_all(fd, one.data, slot.data_offset + place.offset)
+            slot.finish([Hashes(one.checksum, one.fingerprint) for one in pieces])
+
+    return _Content(size_bytes, write)
+
+
+def _pieces_of(slot: Slot) -> Iterator[Staged]:
+    """Their views keep the file mapped after the slot is closed."""
+    index, data = slot.index(), slot.data()
+    for placed, hashes in zip(index.pieces, slot.hashes(index), strict=True):
+        view = data[placed.offset : placed.offset + placed.size_bytes]
+        yield Staged(index.rank, placed.piece, view, *hashes, None)
+
+
+def _write_all(fd: int, data: memoryview, offset: int = 0) -> None:
+    done = 0
+    while done < len(data):
+        done += os.pwrite(fd, data[done : done + _CHUNK_BYTES], offset + done)
+
+
+def _name_of(listing: Listing) -> str:
+    return f"{listing.nonce}-{listing.id.step}.json"
+
+
+def _private_directory(path: Path) -> Path:
+    path.mkdir(0o700, parents=True, exist_ok=True)
+    found = path.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
+        raise UnbrokenError(f"{path} is a link or belongs to another user")
+    path.chmod(0o700)
+    return path
+
+
+def _claim(top: Path, run: str, first_rank: int) -> tuple[Path, int]:
+    own = top / f"{run}-{first_rank}"
+    for path in sorted(top.glob(f"{run}-*"), key=lambda path: path != own):
+        if (fd := _lock(path)) is not None:
+            return path, fd
+    path = Path(tempfile.mkdtemp(prefix=f"{own.name}.", dir=top)) if own.exists() else own
+    path.mkdir(exist_ok=True)
+    fd = _lock(path)
+    return _claim(top, run, first_rank) if fd is None else (path, fd)
+
+
+def _lock(path: Path) -> int | None:
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    if try_lock(fd):
+        return fd
+    os.close(fd)
+    return None
