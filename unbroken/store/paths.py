@@ -43,6 +43,7 @@ MAIN = MAIN_LINEAGE
 MANIFESTS = "manifests"
 PACKS = "packs"
 HANGS = "hangs"
+COMPILED = "compiled"
 BOARD = ".launcher"
 HEADS = ".heads"
 BRANCHES = "branches"

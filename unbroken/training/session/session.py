@@ -44,6 +44,7 @@ from unbroken.training.rescue.script_groups import require_intact_groups
 from unbroken.training.session.banner import announce
 from unbroken.training.session.causes import Cause, LostAgent, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.compile_caches import CompileCaches
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.ending import Ending, finish_last_write
 from unbroken.training.session.generation import Generation
@@ -112,6 +113,7 @@ class Session:
         self.rescuer = Rescuer(context.connections, context.live, context.settings.clock)
         self._pace = PaceMeter(self.heartbeat, context.settings.clock)
         self._stages = Stages(context)
+        self._compiled = CompileCaches(context.settings.directory, context.settings.clock)
         trial = context.config.trial
         self._trial = None if trial is None else TrialCourse(trial, context.settings.clock)
         self._checkpointer: Checkpointer | None = None
@@ -256,6 +258,7 @@ class Session:
             self._release()
             raise
         recorded_launch.all_ranks_opened()
+        self._compiled.open()
         atexit.register(self._at_exit)
         if earlier is not None and earlier.is_active:
             earlier._supersede()
@@ -282,6 +285,8 @@ class Session:
                 trial.copy(step, context.settings.directory)
         if self._owes_device_report and step > self.generation.plan.step:
             self._report_device(has_stepped=True)
+        if step > self.generation.plan.step:
+            self._compiled.store_if_due()
         if self.exchange.world_size > 1:
             num_steps = partial(total_steps, context.settings, context.live.source)
             self._pace.stepped(context.settings.device, step, num_steps)
@@ -527,6 +532,7 @@ class Session:
         self._release()
 
     def _release(self) -> None:
+        self._compiled.close()
         self._pace.close()
         self.rescuer.resign()
         self.context.live.source.close()

@@ -1,0 +1,90 @@
+"""What we know of the caches of Inductor and Triton."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Container, Mapping
+from pathlib import Path
+
+import torch
+
+_GROUP_PREFIX = "__grp__"
+"""Triton writes this file of a kernel last. It lists the others by their absolute paths."""
+
+
+def add_start_callback(callback: Callable[..., None]) -> None:
+    """Have `torch.compile` call this before it compiles. Each optimizer has imported Dynamo."""
+    if (module := sys.modules.get("torch._dynamo.callback")) is not None:
+        module.callback_handler.register_start_callback(callback)
+
+
+def remove_start_callback(callback: Callable[..., None]) -> None:
+    """Undo `add_start_callback`, unless `torch.compiler.reset` has."""
+    module = sys.modules.get("torch._dynamo.callback")
+    if module is not None and callback in module.callback_handler.start_callbacks:
+        module.callback_handler.start_callbacks.remove(callback)
+
+
+def new_artifacts(known: Container[str]) -> tuple[list[str], bytes]:
+    """Return the keys of what `torch.compile` has used that are not known, and those artifacts.
+
+    There are none before torch 2.8.
+    """
+    manager = getattr(sys.modules.get("torch.compiler._cache"), "CacheArtifactManager", None)
+    if manager is None or not isinstance(getattr(manager, "_new_cache_artifacts", None), dict):
+        return [], b""
+    seen = {f"{one.type()} {one.key}": one for one in getattr(manager, "_seen_artifacts", ())}
+    new = {key: one for key, one in seen.items() if key not in known}
+    if not new or not hasattr(manager, "with_fresh_cache"):
+        return [], b""
+    # After a direct call, the script's own result would load without its earlier artifacts.
+    with manager.with_fresh_cache():
+        for one in new.values():
+            manager._new_cache_artifacts[one.type()].append(one)
+        saved = torch.compiler.save_cache_artifacts()
+    return ([], b"") if saved is None else (list(new), saved[0])
+
+
+def inductor_folder() -> str:
+    """Return the folder of Inductor's cache on this host."""
+    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+
+    return os.environ.get("TORCHINDUCTOR_CACHE_DIR") or default_cache_dir()
+
+
+def new_triton_kernels(known: Container[str], since_s: float) -> tuple[str, dict[str, list[Path]]]:
+    """Return Triton's cache folder, and by key the files of the kernels compiled since then."""
+    folder = _triton_folder()
+    kernels = {
+        f"triton {group.parent.name}": group.parent
+        for group in Path(folder).glob(f"*/{_GROUP_PREFIX}*")
+        if group.stat().st_mtime >= since_s
+    }
+    return folder, {
+        key: [path for path in kernel.iterdir() if path.is_file()]
+        for key, kernel in kernels.items()
+        if key not in known
+    }
+
+
+def put_triton_files(files: Mapping[str, bytes], old_folder: str) -> None:
+    """Add kernels to this host's cache. They were in `old_folder` on another."""
+    # Inductor moves Triton's cache into its own at its first kernel.
+    is_in_inductors = bool(files) and Path(old_folder).is_relative_to(inductor_folder())
+    folder = old_folder if is_in_inductors else _triton_folder()
+    for name in sorted(files, key=lambda name: _GROUP_PREFIX in name):
+        path = Path(folder, *Path(name).parts[-2:])
+        if not path.exists() and ".." not in path.parts:
+            data = files[name]
+            if path.name.startswith(_GROUP_PREFIX):
+                data = data.replace(os.fsencode(old_folder), os.fsencode(folder))
+            path.parent.mkdir(parents=True, exist_ok=True)
+            partial = path.with_name(f"tmp.{os.getpid()}")
+            partial.write_bytes(data)
+            partial.replace(path)
+
+
+def _triton_folder() -> str:
+    home = os.environ.get("TRITON_HOME") or os.path.expanduser("~")
+    return os.environ.get("TRITON_CACHE_DIR") or os.path.join(home, ".triton", "cache")
