@@ -189,12 +189,14 @@ def train(
     return waits
 
 
+@pytest.mark.checkpoints_only  # a step record waits too
 def test_a_step_waits_for_the_device_once(device: torch.device, directory: Path) -> None:
     model = nn.Sequential(nn.Linear(4, 5), nn.LayerNorm(5), nn.Dropout(0.1), nn.Linear(5, 2))
     assert train(directory, device, 4, model) == [device.type != "cpu"] * 4
 
 
 @pytest.mark.long
+@pytest.mark.checkpoints_only  # a step record waits too
 def test_I13_a_run_that_goes_on_in_another_stream_ends_in_the_same_bits(
     device: torch.device, directory: Path
 ) -> None:

@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.usefixtures("runtime")]
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ACCELERATORS if torch.accelerator.device_count() > 1 else [])
+@pytest.mark.checkpoints_only  # a step record waits too
 def test_a_followed_ddp_step_with_36_buffers_waits_once(kind, tmp_path):
     for output in run_ranks(
         ["-m", "tests.scripts.device_waits", str(tmp_path)], 2, {}, timeout_s=300
