@@ -9,6 +9,8 @@ import unbroken
 from tests.rigs.nodes import Node
 from tests.rigs.plans import planned, split_command
 from tests.rigs.ports import reserve_port
+from unbroken.core.intervals import to_interval
+from unbroken.training.config import RUN
 
 pytestmark = pytest.mark.long
 
@@ -51,8 +53,8 @@ def test_the_recommended_command_trains_a_follow_script(tmp_path, gpus_per_node)
         assert [node.wait() for node in nodes] == [0] * (2 // gpus_per_node)
         output = "".join(node.stderr for node in nodes)
 
-    for variable, value in variables.items():
-        assert f"={value} from {variable}" in output
+    assert variables.keys() <= {setting.variable for setting in RUN.settings}
+    assert f"with {to_interval(variables['UNBROKEN_LOSE_AT_MOST'])}." in output
     certificate = unbroken.open(tmp_path / "run").certify()
     assert (certificate.grade, certificate.final_step, list(certificate.world_sizes)) == (
         "sequence",

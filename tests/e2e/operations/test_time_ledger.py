@@ -18,6 +18,7 @@ pytestmark = pytest.mark.long
 SCRIPT = (SCRIPTS / "timed_kills.py").read_text()
 
 
+@pytest.mark.checkpoints_only
 def test_the_ledger_agrees_with_a_stopwatch(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     began_s = time.monotonic()

@@ -226,6 +226,7 @@ def test_I8_interrupts_at_any_moment_lose_nothing_but_the_step_in_progress(
         end_agent(tmp_path / name)
 
 
+@pytest.mark.checkpoints_only  # it fills one of exactly two slots
 def test_I8_the_step_at_which_a_loop_was_left_is_kept_while_the_disk_is_slow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
