@@ -191,6 +191,9 @@ class _Everywhere(dict[str, Callable[[], None]]):
         super().__init__()
         self._strike = strike
 
+    def __bool__(self) -> bool:
+        return True
+
     def get(self, name: str, default: object = None) -> Callable[..., None]:
         return self._strike
 
