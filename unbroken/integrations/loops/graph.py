@@ -154,7 +154,7 @@ class LoopGraph(ObjectGraph):
 
     def remember(self) -> Callable[[], None]:
         """Return a function that gives all holders, generators and files their present state."""
-        contents = [
+        contents: list[tuple[Any, Any]] = [
             (value, list(value) if isinstance(before, list) else self.entries_of(value) or {})
             for value, before in self.holders.values()
         ]

@@ -44,6 +44,7 @@ class Restorer(FirstEntriesDecoder):
         self.first = known.first
         self._first_variables = known.variables
         self._leaves = known.selected.leaves
+        self._remember = known.remember
         self._saved = saved
         self._goals = goals
         self._aimed = aimed
@@ -185,7 +186,7 @@ class Restorer(FirstEntriesDecoder):
         goal = self._goals[number]
         is_final = count == goal.get("count_before", goal["count"])  # see `resplit`
         wanted = goal["count"] if is_final else min(count, goal["count"])
-        self._aimed[number].skip_to(wanted, self.graph.remember)
+        self._aimed[number].skip_to(wanted, self._remember)
         return self._aimed[number]
 
 

@@ -138,10 +138,10 @@ class CompileCaches:
         return tier_at(self._directory, retry_s=_PATIENCE_S)
 
     def _stored(self) -> list[str]:
+        found = []
         with self._costing_time("listed"):
-            names = map(os.path.basename, self._tier().list(paths.COMPILED))
-            return [name for name in names if name.startswith(self._prefix)]
-        return []
+            found = self._tier().list(paths.COMPILED)
+        return [name for name in map(os.path.basename, found) if name.startswith(self._prefix)]
 
     def _create(self, name: str, data: list[bytes]) -> None:
         if not is_object(self._directory):

@@ -41,7 +41,7 @@ class LibraryCounters:
             for path, value in reversed(list(objects.items()))  # the nearest path names it
             if id(value) not in saved_ids and _is_left_out(value)
         }
-        self._first = [
+        self._first: list[tuple[str, Any, dict[str, Any], str, int]] = [
             (f"{path}.{name}", type(objects[path]), attributes, name, value)
             for path, attributes in watched.values()
             for name, value in attributes.items()
