@@ -49,10 +49,9 @@ def assert_exported_as_gathered(folder):
     target = folder.with_name("export")
     unbroken.open(folder).export(target)
     numbered = json.loads((target / "state.json").read_text())["state"]["optimizer_parameters"]
-    weights, moments = (
-        load_file(target / "model.safetensors"),
-        load_file(target / "optimizer.safetensors"),
-    )
+    is_adapter = (target / "adapter_config.json").exists()
+    weights = load_file(target / f"{'peft_state_dict' if is_adapter else 'model'}.safetensors")
+    moments = load_file(target / "optimizer.safetensors")
     for label, expected in load_file(f"{folder}.gathered").items():
         key, name = label.split()
         if key == "value":

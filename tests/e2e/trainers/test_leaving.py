@@ -96,11 +96,12 @@ def test_the_plain_trainer_continues_from_the_last_step_to_the_same_bits(
 
 def test_a_finished_run_is_left_without_running_the_rest_of_its_shell_script(tmp_path, base):
     Job(tmp_path, ["python", FINE_TUNING, base, "whole"], name="whole").finish()
-    command = ["bash", "-c", f"python {FINE_TUNING} {base} out --steps 2; echo x >> uploads"]
+    # The Trainer evaluates after its last step, which draws a seed. The whole run does at step 3.
+    command = ["bash", "-c", f"python {FINE_TUNING} {base} out --steps 3; echo x >> uploads"]
     job = Job(tmp_path, command, attach=[], env=DEFAULTS).finish()
 
     answer = leave(tmp_path, command).outcome
-    assert answer["step"] == 2 and (tmp_path / "uploads").read_text() == "x\n"
+    assert answer["step"] == 3 and (tmp_path / "uploads").read_text() == "x\n"
     assert unbroken.open(job.run).certify().finished
     rest = ["python", FINE_TUNING, base, "rest", "--resume", answer["path"]]
     Job(tmp_path, rest, name="rest").finish()

@@ -88,7 +88,7 @@ def test_lightning_writes_over_the_checkpoints_of_lost_steps_but_not_over_anothe
 ):
     outputs = SimpleNamespace(is_own=lambda path: is_own, is_inherited=lambda path: False)
     monkeypatch.setattr(
-        "unbroken.integrations.lightning.repeated_saves.launch_record",
+        "unbroken.integrations.lightning.repeated_saves.job_files",
         lambda: SimpleNamespace(outputs=outputs),
     )
     options = {
