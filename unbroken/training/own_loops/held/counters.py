@@ -73,7 +73,7 @@ def _is_left_out(value: Any) -> bool:
         and not origins.is_open_class(kind)
         and not origins.belongs_to_process(kind)
         and str(kind.__module__).partition(".")[0] not in _OF_THE_PROCESS
-        and not issubclass(kind, nn.Module | Optimizer | DataLoader)
+        and not isinstance(value, nn.Module | Optimizer | DataLoader)  # or their stand-ins
     )
 
 
