@@ -99,6 +99,7 @@ WINDOW = [
     ],
     ids=["poison", "window", "own"],
 )
+@pytest.mark.checkpoints_only  # the faults name their generations
 def test_I13_killed_while_it_goes_back_and_replays(
     tmp_path: Path, case: Case, faults: list[dict[str, Any]]
 ) -> None:
