@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import torch
@@ -130,9 +130,6 @@ def _find_objects(
         root.frame,
         {name: value for name, value in known.variables.items() if value is not variables[name]},
     )
-    for name, value in known.variables.items():
-        if type(value) is Cursor and name in root.live_at_head:
-            value.maker = maker_of(ast.Name(name), root.site, root.frame)
     modules = dict(known.of_type(torch.nn.Module))
     if steps_in_backward() and (bindings is not None or has_hooks(modules.values())):
         found = optimizers_in_hooks(modules.items())
@@ -321,6 +318,9 @@ class LoopRun(Adapter):
         LOADERS.streams = self.own_loop.streams
         LOADERS.may_skip = self.own_loop.may_skip
         root = self._levels[0]
+        for name, value in self._known.variables.items():
+            if type(value) is Cursor and name in root.live_at_head:
+                self._find_maker(value, ast.Name(name))
         try:
             if self.is_resumed:
                 self._begin_resume()
@@ -410,16 +410,18 @@ class LoopRun(Adapter):
             if self._resuming is not None:
                 self._resuming.follow_loader(level, iterable)
         elif level is self._levels[0] and issubclass(type(iterable), Iterator):
-            self._find_maker(level)
+            node = cast(ast.For, level.site.node).iter
+            # An iterator that the body reads too stays its variable's.
+            if not isinstance(node, ast.Name) or node.id not in level.live_at_head:
+                self._find_maker(level.cursor, node)
         return _Iterations(self, level.cursor.start(() if self._is_finished else iterable))
 
     @guarded
-    def _find_maker(self, level: Level) -> None:
-        """An iterator that the body reads too stays the variable's."""
-        assert level.cursor is not None and isinstance(level.site.node, ast.For)
-        node = level.site.node.iter
-        if not isinstance(node, ast.Name) or node.id not in level.live_at_head:
-            level.cursor.maker = maker_of(node, level.site, level.frame)
+    def _find_maker(self, cursor: Cursor, node: ast.expr) -> None:
+        root = self._levels[0]
+        cursor.maker = maker_of(node, root.site, root.frame)
+        # It refers to the frame, whose variables must be freed when the function returns.
+        self.exits.callback(setattr, cursor, "maker", None)
 
     @metered
     def next_iteration(self) -> bool:
