@@ -13,6 +13,7 @@ import stat
 import sys
 import threading
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 import msgspec
@@ -110,25 +111,30 @@ class CompileCaches:
 
     def _store(self) -> None:
         keys, inductor = compilers.new_artifacts(self._known)
-        folder, kernels = "", dict[str, list[Path]]()
-        if "triton" in sys.modules and self._local_rank == "0":  # a host's ranks share that cache
-            folder, kernels = compilers.new_triton_kernels(self._known, self._began_at)
-        if keys or kernels:
-            entries = Entries(sorted([*keys, *kernels]), inductor, {}, folder)
-            self._known.update(entries.keys)
-            files = [path for of_kernel in kernels.values() for path in of_kernel]
+        has_triton = "triton" in sys.modules and self._local_rank == "0"  # one cache for each host
+        if keys or has_triton:
             self._writer = threading.Thread(
-                target=self._write, args=(entries, files), name="compile-caches", daemon=True
+                target=self._write,
+                args=(keys, inductor, has_triton),
+                name="compile-caches",
+                daemon=True,
             )
             self._writer.start()
 
-    def _write(self, entries: Entries, kernel_files: list[Path]) -> None:
-        name = self._prefix + text_digest(*entries.keys)[:32]
+    def _write(self, keys: list[str], inductor: bytes, has_triton: bool) -> None:
         with self._part.guard(), self._costing_time("written"):
+            folder, kernels = "", dict[str, list[Path]]()
+            if has_triton:  # its cache may be large, and on a file server
+                folder, kernels = compilers.new_triton_kernels(self._known, self._began_at)
+            entries = Entries(sorted([*keys, *kernels]), inductor, {}, folder)
+            if not entries.keys:
+                return
+            self._known.update(entries.keys)
+            name = self._prefix + text_digest(*entries.keys)[:32]
             stored = self._stored()
             if name not in stored and len(stored) < MAX_FILES:
-                for path in kernel_files:
-                    entries.triton[os.path.relpath(path, entries.triton_folder)] = path.read_bytes()
+                for path in chain(*kernels.values()):
+                    entries.triton[os.path.relpath(path, folder)] = path.read_bytes()
                 data = msgspec.msgpack.encode(entries)
                 if len(data) <= MAX_BYTES:
                     self._create(name, [xxh3_128_digest(data), data])
