@@ -15,8 +15,6 @@ import sys
 from collections.abc import Container, Mapping
 from typing import Any
 
-from torch import nn
-from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from unbroken.data.dataset_state import STATISTICS
@@ -66,6 +64,7 @@ class LibraryCounters:
 
 
 def _is_left_out(value: Any) -> bool:
+    """Models, optimizers, schedulers and loaders are saved in other ways."""
     kind: Any = type(value)
     return (
         kind_of(value) is Kind.OBJECT
@@ -73,7 +72,8 @@ def _is_left_out(value: Any) -> bool:
         and not origins.is_open_class(kind)
         and not origins.belongs_to_process(kind)
         and str(kind.__module__).partition(".")[0] not in _OF_THE_PROCESS
-        and not isinstance(value, nn.Module | Optimizer | DataLoader)  # or their stand-ins
+        and not hasattr(kind, "state_dict")
+        and not isinstance(value, DataLoader)  # or a stand-in for one
     )
 
 
