@@ -18,6 +18,7 @@ from unbroken.core.faults import read_strikes
 from unbroken.health.drains import read_drains
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.rescue.rescuer import TOO_SHORT
 
 pytestmark = pytest.mark.long
 
@@ -67,7 +68,9 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     killed, frozen, node_lost, damaged, drained, flipped, broken = (
         fault["steps_redone"] for fault in result["faults"]
     )
-    assert damaged and flipped and not (killed or node_lost or drained or broken)
+    assert damaged and flipped and not (killed or drained or broken)
+    # By then, the job may have found its steps too short for a rescue.
+    assert not node_lost or TOO_SHORT in Path(result["report"]).read_text()
     # The frozen rank is woken for its stack, which may let the others finish the step that hung.
     after_hang = read_accounts(Repository.open(DiskTier(str(folder / "interrupted"))))[2]
     assert frozen <= 1 and after_hang.base_step >= plan.hang.step - 1
