@@ -57,7 +57,7 @@ def test_I13_three_hosts_resume_at_a_newer_step_than_the_storage_has(tmp_path, p
 
         nodes = train(cluster, start())
         cluster.until(lambda: len(common_steps()) == 2, "two snapshots are on all disks")
-        time.sleep(random.uniform(1, 3))
+        time.sleep(random.uniform(1, 3))  # so that the kill comes at a random moment of a step
         for node in nodes:
             node.freeze()
         for node in nodes:
@@ -88,7 +88,7 @@ def test_I13_so_does_a_single_node(tmp_path, plain):  # noqa: F811
     with Cluster(tmp_path, script, workers=3, loopback=True, env=env) as cluster:
         node = cluster.start(0, nodes=1)
         cluster.until(lambda: len(steps_on(tmp_path / "disk")) == 2, "two snapshots")
-        time.sleep(random.uniform(1, 3))
+        time.sleep(random.uniform(1, 3))  # so that the kill comes at a random moment of a step
         node.kill()
         kept = steps_on(tmp_path / "disk")
         (tmp_path / "pace").unlink()
