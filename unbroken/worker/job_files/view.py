@@ -24,6 +24,7 @@ from unbroken.worker.job_files.undo import status_from
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Output
 from unbroken.worker.record.hook import Hook
+from unbroken.worker.standby.parking import wait_for_promotion
 
 HIDDEN = (
     "{path} is hidden from the set-up, because the run continues from its own newest step. To go "
@@ -119,6 +120,8 @@ class View(ExitStack):
         path = self.path_of(file)
         if for_reading and path in files.undo.unavailable and job_caller() is not None:
             self._refuse_to_read(path)
+        if files.outputs.is_cache(path) and files.outputs.is_from_later(path, record.phase):
+            wait_for_promotion(f"before it reads {path}, which the job still writes")
         if files.is_replaying and files.outputs.is_cache(path) and not exists(path):
             record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
         if not (files.outputs.hidden or self.aliases or files.versions):
