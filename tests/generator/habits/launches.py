@@ -200,6 +200,40 @@ habit(
 )
 habit(
     "layout",
+    "own_launcher",
+    2,
+    "Composer",
+    tags="spawned ranks",
+    needs="python own_loop",
+    values={"ranks": 2},
+    layout=FUNCTIONS,
+    top="""
+    import signal, subprocess, time
+
+    def launch():
+        meeting = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": os.environ["FREE_PORT"]}
+        ranks = [
+            subprocess.Popen(
+                [sys.executable, *sys.argv],
+                env=os.environ | meeting | {"RANK": str(rank), "WORLD_SIZE": "2"},
+            )
+            for rank in range(2)
+        ]
+        while not any(codes := [one.poll() for one in ranks]) and None in codes:
+            time.sleep(0.005)
+        for one in ranks:
+            one.terminate()
+        sys.exit(max(code if code >= 0 else 128 - code for code in [one.wait() for one in ranks]))
+    """,
+    main="""
+    if "RANK" not in os.environ:
+        launch()
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+    train(seed)
+    """,
+)
+habit(
+    "layout",
     "spawn_members",
     4,
     "MatDeepLearn",
