@@ -247,3 +247,18 @@ def test_a_loop_that_stays_unprotected_is_told_so_and_keeps_its_checkpoint(tmp_p
     assert warning in job.errors.partition("SIGKILL")[0]
     assert job.output.count("saved 4") == 1 and "would overwrite" in job.errors
     assert "kernel log" not in job.errors
+
+
+@pytest.mark.warm
+def test_state_that_first_changes_on_one_rank_before_the_last_snapshot_is_saved(tmp_path):
+    def run():
+        flags = ["--loops", "--nproc-per-node", 3]
+        env = {"UNBROKEN_LOSE_AT_MOST": None}
+        return Job(tmp_path, [LOOPS / "average_on_rank_0.py"], attach=flags, env=env).finish()
+
+    first = run()
+    assert "WARNING" not in first.errors
+    expected = results(first)
+    (tmp_path / "out-0").unlink()
+    again = run()
+    assert results(again) == expected and "Resumed from step 6 " in again.errors

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 import msgspec
 import torch
@@ -30,7 +30,7 @@ from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state.flatten import Item
 from unbroken.state.per_rank import Distrust, record_items
-from unbroken.state.training_state import TrainingState
+from unbroken.state.training_state import HELD, TrainingState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.differences.groups import Classifier, Member, classifier_of, reduced_by
 
@@ -48,10 +48,12 @@ class Differences:
 
     Attributes:
         separate: The groups that have been seen to differ. The set only grows within a generation.
+        compared: The pieces of the newest comparison between the ranks.
     """
 
     def __init__(self, state: TrainingState) -> None:
         self.separate: set[str] = set()
+        self.compared: Container[Piece] = ()
         self._state = state
         self._members: dict[str, Member] = {}
         self._distrust: Distrust = ""
@@ -93,6 +95,7 @@ class Differences:
         stages = self._state.parts.stages
         self._rank = exchange.rank
         self.separate = set()
+        self.compared = ()
         self._ranks = range(exchange.world_size)
         self._members = {}
         if stages is not None:  # only the ranks of one stage are compared
@@ -136,8 +139,8 @@ class Differences:
     ) -> list[Item]:
         """Return the items as a snapshot holds them. Uses no collective.
 
-        With `cautious`, small pieces that scripts change are also saved per rank. That is for a
-        snapshot which could not be repeated. `members` is what a `classifier` returns for the
+        With `cautious`, the pieces that may have begun to differ are also saved per rank. That is
+        for a snapshot which could not be repeated. `members` is what a `classifier` returns for the
         items, if the caller has that.
         """
         self._members = self.classifier()(items) if members is None else members
@@ -159,7 +162,7 @@ class Differences:
         for item in items:
             member = self._members.get(item.piece.pointer)
             is_own = member is not None and (
-                member.group in self.separate or (cautious and member.is_minor)
+                member.group in self.separate or (cautious and self._may_differ(item.piece, member))
             )
             stored.append(self._as_own(item, member) if member is not None and is_own else item)
         record = record_items(
@@ -169,6 +172,11 @@ class Differences:
             is_partitioned=any(item.is_partial for item in items),
         )
         return stored + self._state.as_stored(record)
+
+    def _may_differ(self, piece: Piece, member: Member) -> bool:
+        """A held tensor joins the state when it first changes, and perhaps on one rank only."""
+        is_new = piece.pointer.startswith(HELD) and not member.mesh and piece not in self.compared
+        return member.is_minor or is_new
 
     @property
     def trust(self) -> object:
@@ -212,6 +220,8 @@ class Differences:
         ]
         found |= fingerprints(untrusted)
         total, num_failed = _add(self._all, [self.term(found), items is None])
+        if not num_failed:
+            self.compared = found
         return not num_failed and total % MODULUS != 0 and self.compare(found)
 
     def compare(self, found: Mapping[Piece, bytes]) -> bool:

@@ -179,6 +179,7 @@ class IntegrityMonitor:
                 return True
             self._agreed_step = max(step, self._agreed_step)
             self._checked_step = step
+            self._differences.compared = found
         if self._awaits_first_step:  # experts that start equal differ from now on
             self._awaits_first_step = False
             self._compare_live()
@@ -200,7 +201,7 @@ class IntegrityMonitor:
 
     def compare_at_boundary(self) -> None:
         """Find the state that differs on purpose, right before a snapshot. Call on all ranks."""
-        self._compare_live()
+        self._compare_live(is_at_boundary=True)
         self._compared_step = self._counters.step
 
     def expect_differences(self) -> None:
@@ -321,10 +322,12 @@ class IntegrityMonitor:
         self._differences.watch(items)
         return [item for item in items if is_compared(item.piece)]
 
-    def _compare_live(self) -> None:
+    def _compare_live(self, *, is_at_boundary: bool = False) -> None:
         if not self._differences.is_active:
             return
         try:
+            if is_at_boundary:  # this finds the held tensors that have changed for the first time
+                self._live.source.state()
             items = [*self._live.state.collect({}, {}, {}), *self._live.facts()]
         except Exception:  # noqa: BLE001
             # The other ranks are waiting, and the next snapshot raises or reports it.
