@@ -39,6 +39,7 @@ from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from typing_extensions import Self
 
+from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.meter import METER, decorated, metered, unmetered
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.core.patches import Patch
@@ -595,9 +596,9 @@ class Adapter:
         just ended.
         """
         if self.loop_phase is LoopPhase.IN_STEP:
-            self.own_loop.log_anytime(metrics)
+            self.own_loop.log_anytime(with_valid_names(metrics))
         else:
-            self.own_loop.log(metrics)
+            self.own_loop.log(with_valid_names(metrics))
 
     @_if_open
     def save(self, *, milestone: bool = False) -> None:

@@ -347,3 +347,15 @@ def test_an_unsupported_version_of_transformers_is_named(monkeypatch: pytest.Mon
         unbroken.MissingExtra, match=r"this needs transformers: pip install 'unbroken\[hf\]'"
     ):
         versions.require("transformers", huggingface.UNTESTED, extra="hf")
+
+
+def test_a_log_entry_with_a_reserved_name_is_left_out_of_the_journal(tmp_path, capfd):
+    ours = huggingface.UnbrokenCallback(tmp_path / "run")
+    trainer = make(tmp_path / "output", ours, collate=stacked, logging_steps=1)
+    log = trainer.log
+    trainer.log = lambda logs, *args: log(logs | {"step": 1, "_runtime": 1.0, "own": 2.0}, *args)
+    trainer.train()
+    assert "unexpected error" not in capfd.readouterr().err
+    rows = map(json.loads, (tmp_path / "run/metrics.jsonl").read_text().splitlines())
+    names = {name for row in rows for name in row}
+    assert "own" in names and "_runtime" not in names

@@ -51,6 +51,20 @@ def check_name(name: str) -> None:
         )
 
 
+def with_valid_names(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out what `check_name` refuses. A trainer's log was not written for the journal."""
+    return {name: value for name, value in metrics.items() if _is_valid_name(name)}
+
+
+@lru_cache(maxsize=4096)
+def _is_valid_name(name: str) -> bool:
+    try:
+        check_name(name)
+    except ValueError:
+        return False
+    return True
+
+
 def check_value(name: str, value: Any) -> Value:
     """Return the value if it is a float, a bool, a 64-bit int or a short string.
 

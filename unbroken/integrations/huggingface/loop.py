@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from unbroken.checkpoint.importing.foreign import trainer_state
+from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.meter import metered
@@ -523,7 +524,8 @@ class TrainerLoop(Adapter):
 
 def numbers_in(logs: Mapping[str, Any]) -> dict[str, int | float]:
     """Return the entries of a Trainer's log that are metrics."""
-    return {name: value for name, value in logs.items() if isinstance(value, int | float)}
+    named = with_valid_names(logs).items()
+    return {name: value for name, value in named if isinstance(value, int | float)}
 
 
 def _recent_loss(trainer: Any) -> float:

@@ -19,6 +19,7 @@ from contextlib import nullcontext, suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
@@ -678,7 +679,7 @@ class FittedLoop(Adapter):
     def _log(self, metrics: Mapping[str, Any], step: int | None = None) -> None:
         self.original["log_metrics"](metrics, step=step)
         if self.loop_phase.has_started:
-            self.own_loop.log(metrics)
+            self.own_loop.log(with_valid_names(metrics))
 
 
 def _read_up_to(fetcher: Any, num: int) -> None:
