@@ -504,12 +504,11 @@ class OptimizerState:
                 # Empty entries and the order stay as load code made them: a custom state dict shows
                 # both.
                 del live[key]
-            live.update(
-                {
-                    key: dict(values) if type(values) is dict else values
-                    for key, values in state.items()
-                }
-            )
+            # A first step adds the entries in this order, and the job's own checkpoints keep it.
+            groups_now = getattr(self._members[path], "param_groups", ())
+            ordered = [one for group in groups_now for one in group["params"] if one in state]
+            for key in (*ordered, *state):
+                live[key] = dict(state[key]) if type(state[key]) is dict else state[key]
 
     def _call_load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Run the optimizer's own load code, but keep its containers: torch replaces them, which
