@@ -85,10 +85,11 @@ def script_code(path: str) -> CodeType | None:
 def hooked_code(path: str) -> CodeType | None:
     """Return the code of a file with hooks, or None if it needs none."""
     code = compile_with_hooks(project.read(path), path)
-    if code is not None and has_training_site():
-        from unbroken.worker.attach.placeholder import expect_training
+    if code is not None:
+        from unbroken.worker.attach.placeholder import expect_training, is_training_program
 
-        expect_training()
+        if not is_training_program() and has_training_site():
+            expect_training()
     return code
 
 

@@ -12,7 +12,7 @@ import functools
 from collections.abc import Iterator
 
 from unbroken.integrations.loops.liveness import Scope
-from unbroken.integrations.loops.sites import SOURCES, Site, Source, last_name, own_nodes
+from unbroken.integrations.loops.sites import Site, Source, last_name, own_nodes, sources_with
 
 _OUTSIDE = frozenset(
     "exists is_file is_set isfile monotonic monotonic_ns now perf_counter time time_ns utcnow".split()  # noqa: E501, SIM905
@@ -100,7 +100,7 @@ def _assignments(
     """
     name = last_name(variable)
     if isinstance(variable, ast.Attribute):
-        scopes = [(one, inner) for one in SOURCES.values() for inner in one.ordinary]
+        scopes = [(one, inner) for one in sources_with(rf"\.\s*{name}\b") for inner in one.ordinary]
         name = f".{name}"
     else:
         is_local = name in _bindings(scope) and not _declares(scope, name)
@@ -146,7 +146,7 @@ def _unpacked(statement: ast.AST) -> dict[ast.AST, ast.AST]:
 def _returns(function: str) -> Iterator[tuple[ast.AST, Source, Scope]]:
     scopes = (
         (source, scope)
-        for source in SOURCES.values()
+        for source in sources_with(rf"def\s+{function}\b")
         for scope in source.ordinary
         if getattr(scope, "name", None) == function
     )

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+from unbroken.core.garbage import without_collections
 from unbroken.core.installed import is_in_site_packages, is_installed
 from unbroken.core.optional_part import PACKAGE
 from unbroken.integrations.loops.sites import ENGINES, Source
@@ -39,11 +40,9 @@ def includes(module: str, path: str) -> bool:
     """Return True if a module is part of the project."""
     if not may_include(module, path):
         return False
-    return (
-        module.startswith(ENGINES)
-        or module.partition(".")[0] in packages
-        or not is_installed(module, path)
-    )
+    # Megatron-Core shares its package with the programs on it.
+    is_named = module.partition(".")[0] in packages and not module.startswith("megatron.core")
+    return is_named or module.startswith(ENGINES) or not is_installed(module, path)
 
 
 def may_include(module: str, path: str) -> bool:
@@ -89,11 +88,14 @@ def has_training_loop(package: str) -> bool:
     likely = {path for path in paths if _BACKWARD in read(path)}
     if not likely:
         return False
-    likely.update(
-        path for path in paths if "train" in os.path.basename(path) or _STEP.search(read(path))
-    )
-    sources = list(filter(None, map(parsed, likely)))
-    return any(site.trains_with(sources) for source in sources for site in source.sites.values())
+    named = {path for path in paths if "train" in os.path.basename(path)}
+    likely.update(path for path in paths if _STEP.search(read(path)))
+    sources: list[Source] = []
+    for group in (named, likely - named):  # the first usually tells
+        sources += filter(None, map(parsed, group))
+        if any(site.trains_with(sources) for source in sources for site in source.sites.values()):
+            return True
+    return False
 
 
 def read(path: str) -> bytes:
@@ -108,7 +110,8 @@ def read(path: str) -> bytes:
 def parsed(path: str) -> Source | None:
     """Analyse a file without adding it to the project. Returns None if it is not valid Python."""
     try:
-        return Source(path, ast.parse(read(path), path))
+        with without_collections():
+            return Source(path, read(path))
     except (SyntaxError, ValueError, RecursionError):
         return None
 

@@ -19,7 +19,8 @@ import ast
 from types import CodeType
 from typing import Any
 
-from unbroken.integrations.loops.sites import SOURCES, Source, own_nodes
+from unbroken.core.garbage import without_collections
+from unbroken.integrations.loops.sites import SOURCES, Source
 
 # Imported at each call, so that the script gets no new variable, and its functions also work in a
 # process that receives them by value.
@@ -32,20 +33,12 @@ def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
     Returns None if it needs no hook, or if the ordinary compiler should report its errors.
     """
     try:
-        source = SOURCES[path] = Source(path, ast.parse(text, path))
-        assignments = (
-            node
-            for scope in source.ordinary
-            for node in own_nodes(scope)
-            if isinstance(node, ast.Assign)
-        )
-        iterators = {
-            (node.lineno, node.col_offset) for node in assignments if _is_iter_call(node.value)
-        }
-        if not source.sites and not iterators:
+        with without_collections():
+            source = SOURCES[path] = Source(path, text)
+        if not source.sites and not source.iterators:
             return None
         # The analysis keeps the first tree.
-        tree = _Rewriter(source, iterators).visit(ast.parse(text, path))
+        tree = _Rewriter(source).visit(ast.parse(text, path))
         return compile(tree, path, "exec", dont_inherit=True)
     except (SyntaxError, ValueError, RecursionError):
         # Also for blocks that are now nested too deeply.
@@ -53,9 +46,8 @@ def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
 
 
 class _Rewriter(ast.NodeTransformer):
-    def __init__(self, source: Source, iterators: set[tuple[int, int]]) -> None:
+    def __init__(self, source: Source) -> None:
         self._source = source
-        self._iterators = iterators
         self._exits = {
             _span(one.condition): (line, number)
             for line, site in source.sites.items()
@@ -83,10 +75,11 @@ class _Rewriter(ast.NodeTransformer):
         )
         return self._enclosed(node, node.test)
 
-    def visit_Assign(self, node: ast.Assign) -> ast.stmt:
-        if (node.lineno, node.col_offset) in self._iterators and isinstance(node.value, ast.Call):
-            node.value = _call("iterator", node.value, node.value.func, *node.value.args)
-        return node
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        is_kept = (node.lineno, node.col_offset) in self._source.iterators
+        if is_kept and isinstance(node.func, ast.Name):
+            return _call("iterator", node, node.func, *node.args)
+        return self.generic_visit(node)
 
     def _enclosed(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:
         context = _call("loop", header, self._source.path, loop.lineno)
@@ -107,9 +100,3 @@ def _call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.e
         ast.copy_location(node, place)
     call.args += [argument for argument in arguments if isinstance(argument, ast.expr)]
     return call
-
-
-def _is_iter_call(node: ast.expr) -> bool:
-    if not isinstance(node, ast.Call) or getattr(node.func, "id", "") != "iter":
-        return False
-    return len(node.args) == 1 and not node.keywords and not isinstance(node.args[0], ast.Starred)

@@ -29,6 +29,9 @@ _TRAINS = re.compile(r"train|epoch|(^|_)fit($|_)", re.IGNORECASE)
 _DRIVER = re.compile(r"main|train|(^|_)(fit|run|loop|learn)($|_)", re.IGNORECASE)
 _COMPILER = re.compile(r"jit|compile|script|vectorize")
 _ADDS_HOOK = ("register_post_accumulate_grad_hook", "register_hook")
+_MAY_ADD_HOOK = re.compile("|".join([*_ADDS_HOOK, "apply_optimizer_in_backward"]).encode())
+_MAY_CALL_ITER = re.compile(rb"\biter\s*\(")
+_DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 
 ENGINES = ("ignite.engine",)
 """The packages whose loops call a step function of the script.
@@ -95,7 +98,9 @@ class Site:
 
     def may_train_now(self) -> bool:
         """Like `is_training`, but judged by the modules that have been imported so far."""
-        return self.trains_with(SOURCES.values())
+        reaching = _names_that_reach(tuple(SOURCES.values()))
+        own = self.summary
+        return all(mark in own.marks or not own.names.isdisjoint(reaching[mark]) for mark in _BOTH)
 
     def trains_with(self, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS) -> bool:
         """Return True if the loop reaches a backward pass and a step through the functions of these
@@ -136,50 +141,66 @@ class Site:
 
 
 class Source:
-    """One parsed file of the project.
+    """One file of the project.
+
+    A package may have a thousand. So only a file with a site keeps its syntax tree, which takes a
+    hundred times the memory of the text. That of another is built again if it is needed.
 
     Attributes:
         sites: By line, the loops that may turn out to train. Only these are rewritten.
-        ordinary: The module and those of its functions that the interpreter runs as they are.
-            Of the generators, only those with a site.
+        iterators: The line and the column of each `iter(loader)` whose result is kept.
         backward_hooks: What the hooks do that the file adds to the backward pass.
         is_engine: The file is from one of `ENGINES`.
     """
 
-    def __init__(self, path: str, tree: ast.Module) -> None:
+    def __init__(self, path: str, text: bytes) -> None:
         self.path = path
-        self._tree = tree
+        self.text = text
         self.functions: dict[str, list[Summary]] = defaultdict(list)
         self.sites: dict[int, Site] = {}
-        self.ordinary: list[Scope] = []
-        self.backward_hooks = list(filter(None, map(_hook_of, ast.walk(tree))))
         self.is_engine = os.path.dirname(path).endswith(_ENGINE_FOLDERS)
-        self._imported = {
-            (name.asname or name.name).partition(".")[0]
-            for name in ast.walk(tree)
-            if isinstance(name, ast.alias)
-        }
+        self._by_line: dict[int, Summary] = {}
         self._summaries: dict[ast.AST, Summary] = {}
         self._liveness: dict[Scope, Liveness] = {}
-        self._scopes: dict[int, Function] = {}
-        scopes = list(_scopes(tree, None))
-        for scope, owner in scopes:
-            if not isinstance(scope, ast.Module):
-                self.functions[f".{scope.name}" if owner else scope.name].append(
-                    self._summary(scope)
-                )
-                self._scopes[min([scope.lineno, *(one.lineno for one in scope.decorator_list)])] = (
-                    scope
-                )
-        keys: Counter[str] = Counter()
-        interpreted = [(scope, owner) for scope, owner in scopes if not _is_compiled(scope)]
-        for scope, owner in interpreted:
-            if not _is_generator(scope):
-                self.ordinary.append(scope)
-                self._add_sites(scope, owner, keys)
-        # These come last, so that the others keep the keys that checkpoints have for them.
-        for scope, _ in interpreted:
-            self._add_indirect_sites(scope, keys)
+        calls = ast.walk(self._tree) if _MAY_ADD_HOOK.search(text) else ()
+        self.backward_hooks = list(filter(None, map(_hook_of, calls)))
+        self._imported = {
+            (name.asname or name.name).partition(".")[0]
+            for statement in _statements(self._tree, is_deep=True)
+            if isinstance(statement, ast.Import | ast.ImportFrom)
+            for name in statement.names
+        }
+        self._find_sites()
+        self.iterators = {
+            (call.lineno, call.col_offset)
+            for scope in (self.ordinary if _MAY_CALL_ITER.search(text) else ())
+            for call in filter(_is_iter_call, _kept_values(scope))
+        }
+        self._summaries = {}
+        if not self.sites:
+            for name in ("_tree", "_scopes", "ordinary"):
+                vars(self).pop(name, None)
+
+    @functools.cached_property
+    def _tree(self) -> ast.Module:
+        return ast.parse(self.text, self.path)
+
+    @functools.cached_property
+    def _scopes(self) -> list[tuple[Scope, ast.ClassDef | None]]:
+        return list(_scopes(self._tree, None))
+
+    @functools.cached_property
+    def ordinary(self) -> list[Scope]:
+        """The module and those of its functions that the interpreter runs as they are.
+
+        Of the generators, only those with a site.
+        """
+        with_sites = {site.scope for site in self.sites.values()}
+        return [
+            scope
+            for scope, _ in self._scopes
+            if scope in with_sites or not (_is_compiled(scope) or self._is_generator(scope))
+        ]
 
     @functools.cached_property
     def digest(self) -> str:
@@ -208,11 +229,39 @@ class Source:
         return self._liveness[scope]
 
     def scope_of(self, code: CodeType) -> Scope | None:
-        return self._tree if code.co_name == "<module>" else self._scopes.get(code.co_firstlineno)
+        if code.co_name == "<module>":
+            return self._tree
+        return self._functions_by_line.get(code.co_firstlineno)
+
+    @functools.cached_property
+    def _functions_by_line(self) -> dict[int, Function]:
+        return {_first_line(one): one for one, _ in self._scopes if isinstance(one, Function)}
 
     def summary_of(self, code: CodeType) -> Summary | None:
-        scope = self.scope_of(code)
-        return None if scope is None else self._summaries.get(scope)
+        return None if code.co_name == "<module>" else self._by_line.get(code.co_firstlineno)
+
+    def _find_sites(self) -> None:
+        for scope, owner in self._scopes:
+            if isinstance(scope, Function):
+                summary = self._by_line[_first_line(scope)] = self._summary(scope)
+                self.functions[f".{scope.name}" if owner else scope.name].append(summary)
+        keys: Counter[str] = Counter()
+        with_loops = [
+            (scope, owner, self._is_generator(scope))
+            for scope, owner in self._scopes
+            if _loops(scope) and not _is_compiled(scope)
+        ]
+        for scope, owner, is_generator in with_loops:
+            if not is_generator:
+                self._add_sites(scope, owner, keys)
+        # These come last, so that the others keep the keys that checkpoints have for them.
+        for scope, _, is_generator in with_loops:
+            if is_generator or self.backward_hooks:
+                self._add_indirect_sites(scope, keys, is_generator=is_generator)
+
+    def _is_generator(self, scope: Scope) -> bool:
+        nodes = own_nodes(scope) if b"yield" in self.text else ()
+        return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in nodes)
 
     def _add_sites(self, scope: Scope, owner: ast.ClassDef | None, keys: Counter[str]) -> None:
         name = getattr(scope, "name", "")
@@ -222,9 +271,7 @@ class Source:
             getattr(member, "name", "") == "forward" for member in owner.body
         )
         is_driver = not name or (bool(_DRIVER.search(name)) and "step" not in name)
-        for node in own_nodes(scope):
-            if not isinstance(node, ast.For | ast.While):
-                continue
+        for node in _loops(scope):
             summary = self._summary(node)
             reached = list(reached_by(summary, [self]))
             may_train = is_driver or any(
@@ -233,20 +280,15 @@ class Source:
             if _trains(reached) or (may_train and not is_in_model):
                 self._add_site(scope, node, keys)
 
-    def _add_indirect_sites(self, scope: Scope, keys: Counter[str]) -> None:
+    def _add_indirect_sites(self, scope: Scope, keys: Counter[str], *, is_generator: bool) -> None:
         """Add a generator's loops that train, and those whose step is in a hook of this file."""
-        is_generator = _is_generator(scope)
-        if not (is_generator or self.backward_hooks):
-            return
         hooks = {".backward": self.backward_hooks}
-        for node in own_nodes(scope):
-            if not isinstance(node, ast.For | ast.While) or node.lineno in self.sites:
+        for node in _loops(scope):
+            if node.lineno in self.sites:
                 continue
             summary = self._summary(node)
             if self.is_engine or _trains(reached_by(summary, [self], hooks)):
                 self._add_site(scope, node, keys).is_in_generator = is_generator
-                if scope not in self.ordinary:
-                    self.ordinary.append(scope)
 
     def _add_site(self, scope: Scope, node: Loop, keys: Counter[str]) -> Site:
         prefix = f"{os.path.basename(self.path)} {getattr(scope, 'name', '')}"
@@ -283,6 +325,12 @@ SOURCES: dict[str, Source] = {}
 """The project's files that this process has compiled, by path."""
 
 
+def sources_with(pattern: str) -> list[Source]:
+    """Return the files whose text has a match, so that the others need no syntax tree."""
+    search = re.compile(pattern.encode()).search
+    return [source for source in SOURCES.values() if search(source.text)]
+
+
 def has_training_site() -> bool:
     """Return True if a file that has been compiled so far has a training loop."""
     return any(
@@ -296,10 +344,25 @@ def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
     """
     for child in ast.iter_child_nodes(scope):
         yield child
-        if not isinstance(
-            child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Lambda
-        ):
+        if not isinstance(child, _DEFINITIONS):
             yield from own_nodes(child)
+
+
+def _statements(node: ast.AST, *, is_deep: bool = False) -> Iterator[ast.AST]:
+    """Like `own_nodes` without the expressions, which are nine tenths of the nodes.
+
+    With `is_deep`, also those in functions and classes.
+    """
+    for block in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, block, ()):
+            yield child
+            has_block = hasattr(child, "body") or type(child) is ast.Match
+            if has_block and (is_deep or not isinstance(child, _DEFINITIONS)):
+                yield from _statements(child, is_deep=is_deep)
+
+
+def _loops(scope: Scope) -> list[Loop]:
+    return [node for node in _statements(scope) if isinstance(node, ast.For | ast.While)]
 
 
 def last_name(node: ast.AST) -> str:
@@ -332,8 +395,9 @@ def _is_exit(statement: ast.stmt) -> bool:
 
 def _marks(call: ast.Call) -> frozenset[str]:
     name = last_name(call.func)
-    if name == "backward":
-        return frozenset({name})
+    # The second is what programs call the schedule that Megatron-Core returns.
+    if name in ("backward", "forward_backward_func"):
+        return frozenset({"backward"})
     if (
         name == "step"
         and isinstance(call.func, ast.Attribute)
@@ -398,13 +462,32 @@ def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[Summary]]:
     return functions
 
 
+@functools.lru_cache(maxsize=1)
+def _names_that_reach(sources: tuple[Source, ...]) -> dict[str, set[str]]:
+    """Return, for each mark, the functions that have it or may call one that has."""
+    callers: dict[str, list[str]] = defaultdict(list)
+    found: dict[str, set[str]] = {mark: set() for mark in _BOTH}
+    for name, summaries in _functions_of(sources).items():
+        for summary in summaries:
+            for called in summary.names:
+                callers[called].append(name)
+            for mark in summary.marks:
+                found[mark].add(name)
+    for names in found.values():
+        todo = list(names)
+        for name in todo:
+            todo += set(callers[name]) - names
+            names.update(callers[name])
+    return found
+
+
 def _scopes(
     node: ast.AST, owner: ast.ClassDef | None
 ) -> Iterator[tuple[Scope, ast.ClassDef | None]]:
     """Yield the module and each function, with the class that it is a method of."""
     if isinstance(node, ast.Module | ast.FunctionDef):
         yield node, owner
-    for child in own_nodes(node):
+    for child in _statements(node):
         if isinstance(child, ast.FunctionDef | ast.ClassDef):
             yield from _scopes(child, node if isinstance(node, ast.ClassDef) else None)
 
@@ -418,8 +501,24 @@ def _is_compiled(scope: Scope) -> bool:
     )
 
 
-def _is_generator(scope: Scope) -> bool:
-    return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in own_nodes(scope))
+def _first_line(function: Function) -> int:
+    """Return the line that its code object has."""
+    return min([function.lineno, *(one.lineno for one in function.decorator_list)])
+
+
+def _kept_values(scope: Scope) -> Iterator[ast.expr]:
+    """Yield what is assigned, and what Megatron's wrapper of an iterator is given."""
+    for node in own_nodes(scope):
+        if isinstance(node, ast.Assign):
+            yield node.value
+        elif isinstance(node, ast.Call) and last_name(node.func) == "RerunDataIterator":
+            yield from node.args
+
+
+def _is_iter_call(node: ast.expr) -> bool:
+    if not isinstance(node, ast.Call) or getattr(node.func, "id", "") != "iter":
+        return False
+    return len(node.args) == 1 and not node.keywords and not isinstance(node.args[0], ast.Starred)
 
 
 def _contains(outer: ast.AST, inner: ast.stmt) -> bool:

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.trial import trial_in_force
 from unbroken.diagnosis.errors import kind_of_exception
-from unbroken.integrations.loops.sites import SOURCES, last_name
+from unbroken.integrations.loops.sites import last_name, sources_with
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.current import training_outputs
@@ -120,7 +120,8 @@ def newest_checkpoint(outputs: Iterable[str]) -> str:
 
 def _resume_arguments(checkpoint: str) -> list[str]:
     """Find an option such as `--resume PATH` among the project's calls of argparse."""
-    for node in (node for source in SOURCES.values() for node in ast.walk(source.ordinary[0])):
+    sources = sources_with("add_argument")
+    for node in (node for source in sources for node in ast.walk(source.ordinary[0])):
         if not isinstance(node, ast.Call) or last_name(node.func) != "add_argument":
             continue
         flags = (str(one.value) for one in node.args if isinstance(one, ast.Constant))
