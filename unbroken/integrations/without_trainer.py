@@ -57,7 +57,6 @@ _PROTECTORS = (
     "lightning.pytorch.trainer.trainer",
     "pytorch_lightning.trainer.trainer",
     "torchtitan.trainer",
-    "megatron.training.training",
 )
 
 _is_settled = False

@@ -7,7 +7,8 @@ TORCH_COMPILE_DISABLE=1 to skip compilation.
 
 A GPU has a random generator of its own, and an exact resume depends on that. Here torch's default
 generator plays the device's, and a second one plays the host's: it serves `torch.get_rng_state`,
-`torch.set_rng_state` and the seed that a DataLoader draws.
+`torch.set_rng_state` and the seed that a DataLoader draws. unbroken cannot see that one. So for a
+program that saves it, set the variable to "one generator".
 """
 
 import atexit
@@ -15,10 +16,12 @@ import collections
 import contextlib
 import functools
 import importlib.util
+import os
 import sys
 import time
 import types
 import typing
+import warnings
 
 TOLD_THE_TRUTH = ("torch", "unbroken")
 """Packages that get torch's own answers."""
@@ -82,12 +85,18 @@ class Stream(contextlib.nullcontext):
 def install(torch):
     if not hasattr(typing, "override"):  # all that Megatron needs of Python 3.12
         typing.override = lambda method: method
+        warnings.warn = functools.partial(_warn, warnings.warn)
     _keep_tensors_on_cpu(torch)
     _pretend_device(torch)
     _split_generators(torch)
     _stand_in_for_apex(torch)
+    _replace_nccl(torch)
     # A thread of Gloo that frees a tensor during Python's shutdown aborts the process.
     atexit.register(time.sleep, 0.2)
+
+
+def _warn(warn, message, category=None, stacklevel=1, source=None, *, skip_file_prefixes=()):
+    warn(message, category, stacklevel + 1, source)
 
 
 def _pretend(owner, name, fake):
@@ -130,6 +139,8 @@ def _keep_tensors_on_cpu(torch):
     for name in ("new_empty", "new_full", "new_ones", "new_tensor", "new_zeros"):
         redirect(torch.Tensor, name)
     redirect(torch.Tensor, "to", positional=True)
+    redirect(torch.nn.Module, "to", positional=True)
+    redirect(torch.nn.Module, "to_empty")
     torch.Tensor.cuda = torch.Tensor.pin_memory = lambda tensor, *args, **kwargs: tensor
     torch.Tensor.record_stream = _answer(None)
 
@@ -179,24 +190,42 @@ def _pretend_device(torch):
             "max_memory_allocated",
             "max_memory_reserved",
             "device_memory_used",
+            "power_draw",
         ],
         0,
     )
     answers |= dict.fromkeys(
         ["set_device", "set_stream", "synchronize", "empty_cache", "reset_peak_memory_stats"]
     )
+    answers["reset_accumulated_memory_stats"] = None
     answers |= dict.fromkeys(["current_stream", "default_stream", "stream"], Stream())
     for name, value in answers.items():
         _pretend(torch.cuda, name, _answer(value))
     for name in ("range_push", "range_pop"):
         _pretend(torch.cuda.nvtx, name, _answer(None))
+    _pretend(torch._utils, "_get_available_device_type", _answer("cuda"))
     _pretend(torch.accelerator, "empty_host_cache", _answer(None))
     _pretend(torch.accelerator.memory, "empty_host_cache", _answer(None))
     torch.cuda.Stream, torch.cuda.Event = Stream, Event
 
 
+def _replace_nccl(torch):
+    """For a program that has no option for the backend or for the device of its mesh."""
+    init = torch.distributed.init_process_group
+    mesh = torch.distributed.device_mesh.init_device_mesh
+
+    def init_process_group(backend=None, *args, **kwargs):
+        return init("gloo" if backend == "nccl" else backend, *args, **kwargs)
+
+    torch.distributed.init_process_group = init_process_group
+    torch.distributed.device_mesh.init_device_mesh = lambda device_type, *args, **kwargs: mesh(
+        "cpu", *args, **kwargs
+    )
+
+
 def _split_generators(torch):
-    device, host = torch.default_generator, torch.Generator()
+    device = torch.default_generator
+    host = device if os.environ["SABOTAGE_CUDA_ON_CPU"] == "one generator" else torch.Generator()
     real_seed, real_random = torch.manual_seed, torch.Tensor.random_
 
     def seed_both(seed):

@@ -79,6 +79,7 @@ class LoopGraph(ObjectGraph):
         variables: The live variables of the loop's frame.
         namespace: That frame's globals if it is a module's, whose other variables are dead.
         selected: The user's choice of variables.
+        of_engine: Further classes whose objects are not looked into, because an engine saves them.
 
     Attributes:
         places: The holder and the key of each tensor and array. The holder of a variable is None.
@@ -90,8 +91,10 @@ class LoopGraph(ObjectGraph):
         variables: Mapping[str, Any],
         namespace: Mapping[str, Any] | None,
         selected: Variables = NO_VARIABLES,
+        of_engine: tuple[type, ...] = (),
     ) -> None:
         super().__init__()
+        self._saved_by_others = (*_SAVED_BY_OTHERS, *of_engine)
         self.selected = selected
         self.savable_loaders: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
         self._iterator_names: dict[int, list[str]] = {}
@@ -216,8 +219,10 @@ class LoopGraph(ObjectGraph):
     def visit(self, path: str, value: Any) -> None:
         if type(value) is Cursor:
             self.add(f"{path}.origin", value.origin, path)
-        elif not issubclass(type(value), _SAVED_BY_OTHERS):
+        elif not issubclass(type(value), self._saved_by_others):
             super().visit(path, value)
+            if self.lost[-1:] == [path] and _is_logger(self._holder_of(*self._parents[path])):
+                self.lost.pop()
 
     def entries_of(self, value: Any) -> dict[Any, Any] | None:
         cls: Any = type(value)
@@ -273,6 +278,11 @@ class LoopGraph(ObjectGraph):
         if holder is not None:
             entries.put(holder, key, cursor)
         return cursor
+
+
+def _is_logger(holder: Any) -> bool:
+    """Its file and its queue only take what the training puts out."""
+    return any("Logger" in base.__name__ for base in type(holder).__mro__)
 
 
 def _children(path: str, value: Any) -> Iterator[tuple[str, Any]]:

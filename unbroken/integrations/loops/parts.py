@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Iterable, Set
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.megatron_core import CoreTraining
 from unbroken.state import sharded
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.discovery import entries, origins
@@ -34,14 +36,17 @@ class FoundParts:
     Attributes:
         engines: The DeepSpeed engines among the models. Each brings its own optimizer and
             scheduler.
+        megatron: The objects of Megatron-Core, which then are all that is trained.
         wrappers: The DDP wrappers.
-        torch_optimizers: The optimizers, and those inside the engines.
         is_wide: The loop's variables have no module with its optimizer. So the search has gone
             into all objects, and tensors count as a model.
     """
 
-    def __init__(self, known: LoopGraph, *, is_wide: bool = False) -> None:
+    def __init__(
+        self, known: LoopGraph, *, is_wide: bool = False, megatron: CoreTraining | None = None
+    ) -> None:
         self._known = known
+        self.megatron = megatron
         self.is_wide = is_wide
         modules = _distinct(
             (path, _without_fabric(module)) for path, module in known.of_type(nn.Module)
@@ -53,7 +58,7 @@ class FoundParts:
             if is_engine(module) and module.optimizer is not None
         }
         self.engines = list(engines.values())
-        optimizers = self._optimizers()
+        optimizers = {} if megatron else self._optimizers()
         self.optimizers = _keyed(optimizers)
         self.parameters = [
             parameter
@@ -62,6 +67,8 @@ class FoundParts:
             for parameter in group["params"]
         ]
         self.models = _keyed(engines | _covering(modules, set(map(id, self.parameters))))
+        if megatron is not None:
+            self.models = {str(number): chunk for number, chunk in enumerate(megatron.chunks)}
         if is_wide and self.parameters and not self.models:
             self.models = {"": _module_of(self.parameters)}
         self.wrappers = list(_distinct(ddp_wrappers(modules).items()).values())
@@ -94,12 +101,23 @@ class FoundParts:
         }
 
         self._layers = [_layers_with_state(module) for module in self.models.values()]
-        self.torch_optimizers = [
-            *optimizers.values(),
-            *(_innermost(engine.optimizer) for engine in self.engines),
-        ]
         num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters)
         self.num_turns = max(1, math.ceil(num_tensors / MAX_SAMPLED))
+
+    @functools.cached_property
+    def torch_optimizers(self) -> list[Optimizer]:
+        """The optimizers, and those inside the engines."""
+        if self.megatron is not None:
+            return self.megatron.engine.optimizers
+        inner = (_innermost(engine.optimizer) for engine in self.engines)
+        return [*self.optimizers.values(), *inner]
+
+    def engine_steps(self) -> int:
+        """Return the steps of the engines, which `is_update` does not count."""
+        count = 0 if self.megatron is None else self.megatron.global_steps
+        for engine in self.engines:
+            count += int(engine.global_steps)
+        return count
 
     def is_update(self, optimizer: Optimizer) -> bool:
         """Return False for an optimizer of something else, such as a probe or an
@@ -107,7 +125,7 @@ class FoundParts:
         """
         if id(optimizer) in self._members:
             return True
-        return not self.engines and any(
+        return not (self.engines or self.megatron) and any(
             id(parameter) in self._trained
             for group in optimizer.param_groups
             for parameter in group["params"]

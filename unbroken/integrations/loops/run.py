@@ -29,7 +29,7 @@ from unbroken.core.trial import PROGRESS, trial_in_force
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
-from unbroken.integrations.loops import frames
+from unbroken.integrations.loops import frames, megatron_core
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import Sampler, carried_tensors
 from unbroken.integrations.loops.evidence import Evidence, listed
@@ -110,6 +110,9 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
         exits.callback(LOADERS.remove)
         exits.callback(REPEATING.clear)
+        if parts.megatron is not None and not parts.megatron.prepare(directory, exits):
+            train_without_run()
+            return None
         run = LoopRun(root, known, parts, directory, bindings)
         if not run.start():
             return None
@@ -121,10 +124,14 @@ def _find_objects(
     root: Level, selected: Variables, bindings: Bindings | None
 ) -> tuple[LoopGraph, FoundParts]:
     variables = frames.read(root.frame, root.live_around)
+    of_engine = megatron_core.engine_classes()
+    if of_engine and _has_run_without("engine"):
+        of_engine = ()
     known = LoopGraph(
         variables,
         root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None,
         selected,
+        of_engine,
     )
     frames.write(
         root.frame,
@@ -135,7 +142,8 @@ def _find_objects(
         found = optimizers_in_hooks(modules.items())
         if unknown := {path: one for path, one in found.items() if known.path_of(one) is None}:
             known.add_enclosed(unknown)
-    parts = FoundParts(known)
+    megatron = megatron_core.CoreTraining.among(known) if of_engine else None
+    parts = FoundParts(known, megatron=megatron)
     if not parts.models:
         enclosed = known.find_enclosed()
         has_optimizer = any(issubclass(type(one), Optimizer) for one in enclosed.values())
@@ -228,7 +236,7 @@ class LoopRun(Adapter):
         found, world_size = self._found, dist.get_world_size() if dist.is_initialized() else 1
         search = {"search": "wide"} if found.is_wide else {}
         search |= {"found": "indirectly"} if self._bindings else {}
-        return TrainingSetup(
+        setup = TrainingSetup(
             model=found.models,
             optimizer=found.optimizers,
             scheduler=found.schedulers,
@@ -243,6 +251,7 @@ class LoopRun(Adapter):
             batches_per_step=world_size,
             dataset=next((loader.dataset for loader in self._known.loaders.values()), None),
         )
+        return setup if found.megatron is None else found.megatron.complete(setup)
 
     def holds(self) -> Mapping[str, Any]:
         return {"script": self._found.held(self._referenced)}
@@ -284,6 +293,7 @@ class LoopRun(Adapter):
         state[PartedDigest.NAMES] = DIGEST_PARTS.format(
             " or ".join(self._carried) or "a tensor variable"
         )
+        state |= megatron_core.rank_state(self._found.megatron)
         return state | self._evidence.state(now)
 
     def _capture(self, live: Names) -> Capture:
@@ -583,10 +593,7 @@ class LoopRun(Adapter):
             self._stepped.add(id(optimizer))
 
     def _updates(self) -> int:
-        count = self._num_updates
-        for engine in self._found.engines:
-            count += int(engine.global_steps)
-        return count
+        return self._num_updates + self._found.engine_steps()
 
     def _remember_top(self, level: Level) -> None:
         level.top = self._capture(level.live_at_head)
@@ -798,7 +805,9 @@ class LoopRun(Adapter):
         assert self._live is not None
         stack = Stack(self._levels, self._live)
         resume.arrive(stack)
-        restore_gradients(self._found.optimizers.values(), self.own_loop.rank_state["gradients"])
+        saved = self.own_loop.rank_state
+        restore_gradients(self._found.optimizers.values(), saved["gradients"])
+        megatron_core.restore(self._found.megatron, saved, is_resplit=LOADERS.is_resplit)
         self._referenced = self._capture(self._live).referenced
         unrestored = sorted(
             path

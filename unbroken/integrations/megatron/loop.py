@@ -15,37 +15,21 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from unbroken.core.errors import Refused, describe
-from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.data.kept_batch import StepSplit
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.megatron import state as job
 from unbroken.integrations.megatron.kept_batch import keep_default_batch, kept_batch
+from unbroken.integrations.megatron.parts import LIBRARIES, MegatronParts, find_parts
 from unbroken.integrations.megatron.state import RecordedBatches
 from unbroken.integrations.named_checkpoints import of_megatron
 from unbroken.integrations.plain_values import filled
 from unbroken.state.discovery.origins import assigned_in
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
-from unbroken.training.config import Options, configure
-from unbroken.training.live_state import device_of
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.own_loops.safeguard import guarded
-from unbroken.worker.attach.trainings import has_run
-
-UNPROTECTED = (
-    "WARNING: unbroken cannot take snapshots of Megatron-LM with {feature}. The job gets "
-    "restarts, health checks and failure reports. Give it --save and --load, so that a restart "
-    "resumes from Megatron's own checkpoints."
-)
-
-_LIBRARIES = frozenset(("apex", "megatron", "transformer_engine"))
-"""The engine and `ModuleState` describe their state.
-
-Their other attributes are caches and whole gradient buffers.
-"""
 
 _LOGGED = {
     "learning_rate": "learning-rate",
@@ -65,7 +49,7 @@ class MegatronLoop(Adapter):
     untested = (0, 22)
 
     _engine: MegatronEngine
-    _chunks: list[Any]
+    _parts: MegatronParts
     _plan: StepSplit | None = None
     _has_tried = False
     _has_loaded = False
@@ -131,7 +115,7 @@ class MegatronLoop(Adapter):
             "seq_length": args.seq_length,
         }
         return TrainingSetup(
-            model=self._chunks,
+            model=self._parts.chunks,
             optimizer=None,
             extras={EXTRAS_KEY: self._engine},
             settings=order
@@ -150,22 +134,18 @@ class MegatronLoop(Adapter):
             kept_batch=kept_batch(megatron, self._plan),
             engines={"": self._engine},
             discovery=lambda: job.global_roots(megatron, self._assigned)._replace(
-                libraries=_LIBRARIES
+                libraries=LIBRARIES
             ),
         )
 
     def rank_state(self) -> dict[str, Any]:
-        return {
-            "generators": job.read_generators(self.trainer),
-            "modules": self._module_state.read(),
-        }
+        return self._parts.rank_state()
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         change = self.own_loop.split_change
         # Else this may be another rank's state.
         if change is None or change.before["world_size"] == change.now["world_size"]:
-            job.write_generators(self.trainer, saved["generators"])
-            self._module_state.write(saved["modules"])
+            self._parts.load_rank_state(saved)
 
     def _resplit(self, saved: dict[str, Any], change: Any) -> int | None:
         """The default sampler deals one sequence of samples, so any split continues at the first
@@ -200,11 +180,10 @@ class MegatronLoop(Adapter):
         self._try_to_open(chunks, optimizer, scheduler)
         if self.is_resumed:
             job.write_progress(self.trainer, self._first_counters())
-            if self._engine.has_stale_weights:
-                for chunk in chunks:
-                    chunk.start_param_sync(force_sync=True)
+            self._parts.gather_weights()
         elif self.is_open:  # Megatron may have loaded a checkpoint since
-            self._read_counters()
+            self._engine.progress = job.read_progress(self.trainer)
+            self._parts.read_updates()
         return chunks, optimizer, scheduler
 
     def _first_counters(self) -> Mapping[str, Any]:
@@ -220,60 +199,17 @@ class MegatronLoop(Adapter):
         if self._has_tried or optimizer is None:
             return
         self._has_tried = True
-        self._chunks = list(chunks)
-        feature = ""
-        try:
-            self._engine, self._module_state = job.describe_state(
-                self.trainer, self._chunks, optimizer, scheduler
-            )
-        except Refused as error:
-            feature = str(error)
-        except Exception as error:  # noqa: BLE001
-            # Another version, whose job would run without us (I23).
-            feature = f"these objects ({describe(error)})"
-
-        # A feature may show on one pipeline stage only, and all ranks must open the run or none.
-        world_size = dist.get_world_size()
-        first = world_size - self._largest(world_size - dist.get_rank() if feature else 0)
-        if first < world_size:
-            self._go_on_unprotected(
-                feature or f"a feature of rank {first}", says_so=first == dist.get_rank()
-            )
-            return
-        self._engine.create_moments()
-        self._read_counters()
-        ExistingRun(self.directory, self.run_options).go_back_to(
-            lambda: of_megatron(self.trainer.get_args())
+        args = self.trainer.get_args()
+        parts = find_parts(
+            chunks, optimizer, scheduler, args, program="Megatron-LM", directory=self.directory
         )
-        self.open()
-
-    def _go_on_unprotected(self, feature: str, *, says_so: bool) -> None:
-        self.abandon()
-        if has_run(str(self.directory)):
-            raise Refused(
-                f"{self.directory} holds a run, which Megatron-LM cannot resume with {feature}. "
-                "Remove that, or use a new folder"
-            )
-        if configure(None, None, Options()).if_unprotected == "stop":
-            raise Refused(
-                f"unbroken cannot take snapshots of Megatron-LM with {feature}. Remove that, or "
-                "unset UNBROKEN_IF_UNPROTECTED"
-            )
-        if says_so:
-            logger.warning(UNPROTECTED.format(feature=feature))
-
-    def _read_counters(self) -> None:
+        if parts is None:
+            self.abandon()
+            return
+        self._parts, self._engine = parts, parts.engine
         self._engine.progress = job.read_progress(self.trainer)
-        self._engine.updates = self._largest(self._engine.read_updates())
-
-    def _device(self) -> torch.device:
-        return device_of({"": torch.nn.ModuleList(self._chunks)})
-
-    def _largest(self, value: int) -> int:
-        """Return the maximum over all ranks."""
-        values = torch.tensor([value], device=self._device())
-        dist.all_reduce(values, dist.ReduceOp.MAX)
-        return int(values.item())
+        ExistingRun(self.directory, self.run_options).go_back_to(lambda: of_megatron(args))
+        self.open()
 
     # -- the loop ----------------------------------------------------------------------------------
 
@@ -341,7 +277,7 @@ class MegatronLoop(Adapter):
         with self.own_loop.streams.aside():
             self._batches.skip(self.trainer.get_num_microbatches())
         self.trainer.get_rerun_state_machine().current_iteration += 1
-        return tuple(filled(None, result, self._device()))
+        return tuple(filled(None, result, self._parts.device))
 
     @guarded
     def _keep_step(self, iteration: int) -> None:

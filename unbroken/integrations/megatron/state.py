@@ -11,49 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from typing_extensions import Self
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import Refused
 from unbroken.integrations.adapter import Origin, Roots
-from unbroken.state.megatron.engine import MegatronEngine
-from unbroken.state.megatron.records import FLOPS, SAMPLE_COUNTERS, TRACKER_FILE, Parallel
+from unbroken.state.megatron.records import FLOPS, SAMPLE_COUNTERS, TRACKER_FILE
 
 _DATA_OPTIONS = ("data_path", "train_data_path", "data_args_path", "per_split_data_args_path")
 _MAX_NAME_CHARS = 200
-
-
-def describe_state(
-    megatron: Any, chunks: Sequence[Any], optimizer: Any, scheduler: Any
-) -> tuple[MegatronEngine, ModuleState]:
-    """Return views of this rank's state.
-
-    Raises Refused with the name of a feature that is not supported.
-    """
-    args = megatron.get_args()
-    if args.dataloader_type == "external":
-        raise Refused("--dataloader-type external")
-    if getattr(args, "perform_rl_step", False):
-        raise Refused("--perform-rl-step")
-
-    mpu = megatron.mpu
-    metadata = {
-        "singleton_local_shards": False,
-        "dp_cp_group": mpu.get_data_parallel_group(with_context_parallel=True),
-    }
-    described = [
-        model.sharded_state_dict(metadata=metadata) for model in megatron.unwrap_model(list(chunks))
-    ]
-    parallel = Parallel(
-        tensor=mpu.get_tensor_model_parallel_world_size(),
-        expert_tensor=mpu.get_expert_tensor_parallel_world_size(),
-        pipeline=mpu.get_pipeline_model_parallel_world_size(),
-    )
-    engine = MegatronEngine(chunks, described, optimizer, scheduler, args=args, parallel=parallel)
-    engine.ranks_per_batch = dist.get_world_size() // mpu.get_data_parallel_world_size()
-    return engine, ModuleState(chunks)
 
 
 class ModuleState:
@@ -83,27 +49,6 @@ class ModuleState:
         """Restore what `read` returned."""
         for name, state in saved.items():
             self._modules[name].set_extra_state(state)
-
-
-def read_generators(megatron: Any) -> dict[str, torch.Tensor]:
-    """Return the random states for dropout in tensor-parallel and expert layers."""
-    states = megatron.tensor_parallel.get_cuda_rng_tracker().get_states()
-    return {
-        name: state if torch.is_tensor(state) else state.get_state()
-        for name, state in states.items()
-    }
-
-
-def write_generators(megatron: Any, saved: Mapping[str, torch.Tensor]) -> None:
-    """Restore what `read_generators` returned."""
-    tracker = megatron.tensor_parallel.get_cuda_rng_tracker()
-    states = tracker.get_states()
-    for name, state in saved.items():
-        if isinstance(states.get(name), torch.Generator):  # CUDA graphs refer to this very object
-            states[name].set_state(state.cpu())
-        else:
-            states[name] = state.cpu().clone()
-    tracker.set_states(states)
 
 
 def read_progress(

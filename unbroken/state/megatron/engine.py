@@ -46,11 +46,12 @@ class MegatronEngine(Engine):
         chunks: This rank's models, one for each virtual pipeline stage.
         described: Their sharded state dicts.
         optimizer: Megatron's optimizer.
-        scheduler: Its `OptimizerParamScheduler`.
+        scheduler: Its `OptimizerParamScheduler`, or None.
         args: Megatron's arguments.
         parallel: The parallel sizes.
 
     Attributes:
+        optimizers: The torch optimizers inside Megatron's.
         progress: The iteration and the numbers of samples at the last boundary. The adapter keeps
             them up to date.
         updates: Adam's step count. The adapter counts it too, because a rank that updates no
@@ -76,10 +77,10 @@ class MegatronEngine(Engine):
         _require_supported(args)
         self._scheduler = scheduler
         self._wrappers = masters.wrappers_of(optimizer)
-        self._optimizers = [
+        self.optimizers = [
             wrapper.optimizer for wrapper in self._wrappers if wrapper.optimizer is not None
         ]
-        if not self._optimizers:
+        if not self.optimizers:
             raise Refused("a rank that trains no parameter")
         self._masters = {
             id(parameter): master
@@ -115,7 +116,7 @@ class MegatronEngine(Engine):
 
     def read_updates(self) -> int:
         """Return the step count that this rank's optimizers have."""
-        return max(map(masters.read_updates, self._optimizers))
+        return max(map(masters.read_updates, self.optimizers))
 
     def create_moments(self) -> None:
         """Allocate the optimizer's state before its first step."""
@@ -130,17 +131,18 @@ class MegatronEngine(Engine):
         return {
             "progress": dict(self.progress),
             "updates": self.updates,
-            "scheduled": self._scheduler.num_steps,
+            "scheduled": 0 if self._scheduler is None else self._scheduler.num_steps,
             "scalers": scalers,
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         self.progress = dict(saved["progress"])
         self.updates = saved["updates"]
-        for optimizer in self._optimizers:
+        for optimizer in self.optimizers:
             masters.write_updates(optimizer, self.updates)
-        self._scheduler.num_steps = saved["scheduled"]
-        self._scheduler.step(0)  # sets each group's learning rate and weight decay
+        if self._scheduler is not None:
+            self._scheduler.num_steps = saved["scheduled"]
+            self._scheduler.step(0)  # sets each group's learning rate and weight decay
         for scaler in self._scalers():
             for state in saved["scalers"]:
                 scaler.load_state_dict(scaler_state(state))
@@ -148,7 +150,7 @@ class MegatronEngine(Engine):
     def optimizer_state(
         self, key: str, parameters: Mapping[str, torch.Tensor]
     ) -> BlockOptimizerState:
-        return BlockOptimizerState(self._optimizers, self._trained, self._masters, self._templates)
+        return BlockOptimizerState(self.optimizers, self._trained, self._masters, self._templates)
 
     def ranges(self) -> Iterator[tuple[torch.Tensor, Box, int]]:
         for block in self._trained:
@@ -194,6 +196,8 @@ class MegatronEngine(Engine):
         return [scaler for scaler in found if scaler is not None and scaler.state_dict()]
 
     def _schedule(self) -> dict[str, Any]:
+        if self._scheduler is None:
+            return {}
         return {
             name: value
             for name, value in records.plain_values(self._scheduler.state_dict()).items()

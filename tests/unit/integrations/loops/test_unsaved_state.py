@@ -191,3 +191,18 @@ def test_a_librarys_counter_is_named_although_no_step_is_repeated(tmp_path, caps
     script.attached()
     assert "WARNING: points.num_generated could not be given" in capsys.readouterr().err
     assert script.certificate().grade == "inexact"
+
+
+@pytest.mark.filterwarnings(
+    "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
+)
+def test_the_queue_and_the_file_of_a_logger_are_no_hidden_state(tmp_path, capsys):
+    setup = (
+        "import queue\nclass FileLogger: pass\nlog = FileLogger()\n"
+        "log.waiting = queue.Queue(); log.file = open(folder / 'log', 'a+')"
+    )
+    script = Script(tmp_path, setup + LOOP.replace("hidden", "log.waiting.qsize()"))
+    script.attached(8)
+    assert script.attached() is not None
+    assert "WARNING" not in capsys.readouterr().err
+    assert script.certificate().grade != "inexact"

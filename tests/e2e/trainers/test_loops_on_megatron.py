@@ -1,0 +1,60 @@
+"""`--loops` protects a loop of any program on Megatron-Core. It runs on CPUs through
+`cuda_on_cpu`.
+"""
+
+import os
+
+import pytest
+
+import unbroken
+from tests.e2e.trainers.test_loops import LOOPS, results
+from tests.rigs.attached import Job
+from tests.rigs.stacks import megatron_path
+from tests.stacks.comparison import STEP_S, strike, weights
+
+pytestmark = pytest.mark.long
+
+
+def start(folder, ranks, *arguments, attach=None):
+    command = ["torchrun", "--standalone", "--nproc-per-node", ranks, LOOPS / "on_megatron_core.py"]
+    env = {
+        "SABOTAGE_CUDA_ON_CPU": "1",
+        "SABOTAGE_UPDATES": "1",
+        "SABOTAGE_STEP_S": "0" if attach is None else str(STEP_S),
+        "TORCH_COMPILE_DISABLE": "1",
+        "UNBROKEN_LOSE_AT_MOST": None,
+    }
+    path = [os.environ.get("MEGATRON_LM") or megatron_path()]
+    return Job(folder, [*command, *arguments], attach=attach, env=env, path=path)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "tensor", "pipeline", "optimizer"),
+    [(3, 1, 1, "distributed"), (4, 2, 2, "constant"), (2, 2, 1, "torch")],
+)
+def test_I13_three_kills_end_in_the_plain_bits(tmp_path, ranks, tensor, pipeline, optimizer):
+    layout = ranks, tensor, pipeline, optimizer
+    plain = start(tmp_path / "plain", *layout).finish()
+    job = start(tmp_path / "job", *layout, attach=["--loops"])
+    try:
+        strike(job, 15)
+    finally:
+        job.finish()
+    assert weights(job.folder) == weights(plain.folder) and results(job) == results(plain)
+    assert job.outcome["restarts"] == 3 and "inexact" not in job.errors
+    if optimizer != "torch":
+        assert "unbroken: WARNING" not in job.errors
+        assert unbroken.open(job.run).export(tmp_path / "exported").step == 15
+
+
+@pytest.mark.parametrize(
+    ("flags", "optimizer", "warning"),
+    [
+        ([], "distributed", "no trainer to attach to"),
+        (["--loops"], "sgd", "cannot take snapshots of Megatron-Core with --optimizer sgd"),
+    ],
+)
+def test_a_job_without_snapshots_says_so(tmp_path, flags, optimizer, warning):
+    job = start(tmp_path, 1, 1, 1, optimizer, attach=flags).finish()
+    assert job.errors.count(warning) == 1 and results(job)
+    assert flags or "unbroken run --loops" in job.errors

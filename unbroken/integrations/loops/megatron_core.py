@@ -1,0 +1,168 @@
+"""Megatron-Core below a loop other than Megatron-LM's, as in Megatron-Bridge, ms-swift's `megatron`
+and MindSpeed-LLM.
+
+Its model and optimizer are saved as those of Megatron-LM are. The loop's counters and its data are
+variables like those of any other loop.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack
+from types import SimpleNamespace
+from typing import Any
+
+import torch.distributed as dist
+
+from unbroken.core.patches import Patch
+from unbroken.integrations.adapter import TrainingSetup
+from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.megatron.parts import (
+    LIBRARIES,
+    find_parts,
+    read_generators,
+    write_generators,
+)
+from unbroken.state.megatron.engine import EXTRAS_KEY
+from unbroken.state.megatron.records import FLOPS, plain_values
+from unbroken.training.optimizer_hooks import after_each_step
+
+_OPTIMIZER = "megatron.core.optimizer.optimizer", "MegatronOptimizer"
+_SCHEDULER = "megatron.core.optimizer_param_scheduler", "OptimizerParamScheduler"
+_WRAPPER = "megatron.core.distributed.data_parallel_base", "_BaseDataParallel"
+
+
+def engine_classes() -> tuple[type, ...]:
+    """Return the classes whose state `CoreTraining` saves. Imports nothing."""
+    return (*_imported(*_OPTIMIZER), *_imported(*_SCHEDULER))
+
+
+def rank_state(training: CoreTraining | None) -> dict[str, Any]:
+    """Return an entry for the loop's rank state, if it uses Megatron-Core.
+
+    The layers have generators of their own, also under one of torch's optimizers.
+    """
+    if training is not None:
+        return {"megatron": training.rank_state()}
+    generators = read_generators()
+    return {"megatron": {"generators": generators}} if generators else {}
+
+
+def restore(training: CoreTraining | None, saved: Mapping[str, Any], *, is_resplit: bool) -> None:
+    """Call on all ranks with the loop's rank state, before the first resumed step."""
+    if training is not None:
+        training.restore(saved["megatron"], is_resplit=is_resplit)
+    elif "megatron" in saved and not is_resplit:
+        write_generators(saved["megatron"]["generators"])
+
+
+class CoreTraining:
+    """The objects of Megatron-Core among a loop's variables.
+
+    Attributes:
+        chunks: The wrapped models, one for each virtual pipeline stage.
+        global_steps: The calls of the optimizer's `step`, also those after an overflow.
+    """
+
+    def __init__(self, chunks: list[Any], optimizers: list[Any], scheduler: Any) -> None:
+        self.chunks = chunks
+        self.global_steps = 0
+        self._optimizer, *self._others = optimizers
+        self._scheduler = scheduler
+        self._has_updated = False
+
+    @classmethod
+    def among(cls, known: LoopGraph) -> CoreTraining | None:
+        """Return None unless the loop has an optimizer of Megatron's, and a model for it."""
+        found = [one for _, one in known.of_type(_imported(*_OPTIMIZER))]
+        members = {id(member) for one in found for member in getattr(one, "chained_optimizers", ())}
+        optimizers = [one for one in found if id(one) not in members]
+        wrapped = (one for _, one in known.of_type(_imported(*_WRAPPER)))
+        chunks = [one for one in wrapped if any(p.requires_grad for p in one.parameters())]
+        if not optimizers or not chunks:
+            return None
+        scheduler = next((one for _, one in known.of_type(_imported(*_SCHEDULER))), None)
+        return cls(chunks, optimizers, scheduler)
+
+    def prepare(self, directory: str, exits: ExitStack) -> bool:
+        """Call on all ranks. Returns False if the job must train without snapshots."""
+        settings = vars(self.chunks[0].ddp_config) | vars(self._optimizer.config)
+        args = SimpleNamespace(**plain_values(settings), rank=dist.get_rank())
+        parts = find_parts(
+            self.chunks,
+            [self._optimizer, *self._others] if self._others else self._optimizer,
+            self._scheduler,
+            args,
+            program="Megatron-Core",
+            directory=directory,
+        )
+        if parts is None:
+            return False
+        self._parts = parts
+        self.engine = parts.engine
+        self.engine.progress = {"iteration": self.engine.updates, FLOPS: 0.0}
+        self._plain_step = self._optimizer.step
+        exits.enter_context(Patch(self._optimizer, step=self._step))
+        for optimizer in self.engine.optimizers:
+            exits.callback(after_each_step(self._updated, optimizer).remove)
+        return True
+
+    def complete(self, setup: TrainingSetup) -> TrainingSetup:
+        """Add the engine to what the loop has found."""
+        return dataclasses.replace(
+            setup,
+            model=self.chunks,
+            optimizer=None,
+            scheduler=None,
+            engines={"": self.engine},
+            extras=setup.extras | {EXTRAS_KEY: self.engine},
+            settings={**setup.settings, "engine": "megatron"},
+            discovery=lambda: setup.discovery()._replace(libraries=LIBRARIES),
+        )
+
+    def rank_state(self) -> dict[str, Any]:
+        """Return what the engine leaves to the loop."""
+        return self._parts.rank_state() | {
+            "rates": [float(group["lr"]) for group in self._groups_without_schedule()],
+            "has_hooks": self._has_hooks,
+        }
+
+    def restore(self, saved: Mapping[str, Any], *, is_resplit: bool) -> None:
+        """Restore what `rank_state` returned, and gather the weights."""
+        self._parts.gather_weights()
+        # These loops turn the hooks on after their first iteration, which a restart leaves out.
+        # Without them, no rank would gather the weights that the others have updated.
+        if saved["has_hooks"] and not self._has_hooks:
+            for chunk in self.chunks:
+                chunk.enable_forward_pre_hook()
+        for group, rate in zip(self._groups_without_schedule(), saved["rates"], strict=False):
+            group["lr"] = rate
+        if not is_resplit:  # else this may be another rank's state
+            self._parts.load_rank_state(saved)
+
+    @property
+    def _has_hooks(self) -> bool:
+        return bool(self.chunks[0].remove_forward_pre_hook_handles)
+
+    def _groups_without_schedule(self) -> list[dict[str, Any]]:
+        optimizers = self.engine.optimizers if self._scheduler is None else []
+        return [group for optimizer in optimizers for group in optimizer.param_groups]
+
+    def _step(self, *args: Any, **kwargs: Any) -> Any:
+        self._has_updated = False
+        result = self._plain_step(*args, **kwargs)
+        self.global_steps += 1
+        self.engine.last_norm = result[1]
+        self.engine.progress["iteration"] += 1
+        if self._has_updated:
+            self.engine.updates += 1
+        return result
+
+    def _updated(self, *_: Any) -> None:
+        self._has_updated = True
+
+
+def _imported(module: str, name: str) -> tuple[type, ...]:
+    return (getattr(sys.modules[module], name),) if module in sys.modules else ()
