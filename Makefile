@@ -139,7 +139,8 @@ area-%:
 	$(PYTEST) $(if $(ONLY),$(BY_FILE)) --tier long --area $* --timeout 900 --junit-xml build/tests/$*.xml
 	$(call remember,$*)
 
-STACKS ?= trl llamafactory swift axolotl torchtitan megatron sentence-transformers open_clip litgpt torchtune verl
+STACKS ?= trl llamafactory swift axolotl torchtitan megatron sentence-transformers open_clip litgpt torchtune verl \
+	flagembedding lingua automodel bridge
 megatron stacks: $(BIN)/uv
 	PATH="$(abspath $(BIN)):$$PATH" sh tests/stacks/install.sh $(if $(filter stacks,$@),$(STACKS),$@)
 
@@ -147,7 +148,7 @@ $(BIN)/uv: $(STAMP)
 	$(INSTALL) -c constraints.txt uv
 	touch $@
 
-test-stacks: stacks ## Kill the unchanged commands of TRL, LLaMA-Factory, ms-swift, Axolotl, torchtitan, Megatron-LM, open_clip, litgpt, torchtune and verl, installed from PyPI. Downloads a 270 MB model.
+test-stacks: stacks ## Kill the unchanged commands of the public programs in STACKS, installed from PyPI and GitHub. Downloads a 270 MB model.
 	$(BIN)/python -m pytest $(BY_FILE) tests/stacks/kills.py tests/stacks/megatron_kills.py tests/stacks/program_kills.py tests/stacks/verl_kills.py $(STACKS_ARGS)
 
 test-versions: $(BASE) ## Test on old and new versions of Python, torch and transformers. LEGS selects. Needs micromamba and 15 GB.

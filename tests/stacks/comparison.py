@@ -19,6 +19,8 @@ from unbroken.worker.standby.parking import TITLE
 STEP_S = 0.1
 """Each backward pass of the killed job waits this long, in place of a device."""
 
+TENSOR_FILES = (".safetensors", ".distcp")
+
 DATE = re.compile(
     r"20\d\d-\d\d-\d\d[T ,_]\d\d[-:]\d\d[-:]\d\d|(?<![\d.])1[6-9]\d{8}(?!\d)|(?<=tfevents\.).*"
 )
@@ -92,7 +94,11 @@ def results(program, folder):
     return {
         "weights": weights(folder),
         "files": [name(path) for path in files],
-        "checkpoints": {name(path): _tensors(path) for path in files if zipfile.is_zipfile(path)},
+        "checkpoints": {
+            name(path): _tensors(path)
+            for path in files
+            if path.suffix in TENSOR_FILES or zipfile.is_zipfile(path)
+        },
         "logs": {
             name(path): lines(path) for pattern in program.logs for path in work.glob(pattern)
         },
@@ -102,8 +108,10 @@ def results(program, folder):
 def _tensors(path):
     """Return a digest of the storages in a `torch.save` file, in any order.
 
-    Its pickle may hold dates and the program's classes.
+    Its pickle may hold dates and the program's classes. The other formats are compared whole.
     """
+    if path.suffix in TENSOR_FILES:
+        return hashlib.sha256(path.read_bytes()).hexdigest()
     with zipfile.ZipFile(path) as archive:
         storages = sorted(archive.read(name) for name in archive.namelist() if "/data/" in name)
     return hashlib.sha256(b"".join(storages)).hexdigest()

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Install training stacks from PyPI, each beside unbroken in an environment of its own: tests/stacks/install.sh STACK...
+# Install training stacks from PyPI or GitHub, each beside unbroken in an environment of its own: tests/stacks/install.sh STACK...
 # Each environment links to the torch of the `python` on PATH, so no other build is downloaded. Needs uv.
 set -eu
 here=$(dirname "$0")
@@ -20,18 +20,24 @@ for stack in "$@"; do
     chmod +x "$env/bin/torchrun"
     # LLaMA-Factory imports torchaudio, which has no build for this torch. Text models never call it.
     test "$stack" != llamafactory || touch "$packages/torchaudio.py"
-    if [ "$stack" = megatron ]; then
-        # The wheel asks for Python 3.12, and runs `make` in a folder for which it has no Makefile.
-        uv pip install --quiet --python "$env/bin/python" --python-version 3.12 --no-deps "$(sed -n 's/^# wheel: //p' "$wanted")"
-        echo 'all:' >"$packages/megatron/core/datasets/Makefile"
-    fi
-    if [ "$stack" = open_clip ]; then
+    # These ask for Python 3.12, or for packages that need a GPU.
+    sed -n 's/^# wheel: //p' "$wanted" | xargs -r uv pip install --quiet --python "$env/bin/python" --python-version 3.12 --no-deps
+    # Megatron runs `make` in a folder for which it has no Makefile.
+    test ! -d "$packages/megatron" || echo 'all:' >"$packages/megatron/core/datasets/Makefile"
+    if [ -d "$packages/torchvision" ]; then
         # PyPI's torchvision cannot load its operators beside a CPU build of torch. Its transforms do not need them.
-        uv pip install --quiet --python "$env/bin/python" --no-deps "$(sed -n 's/^# wheel: //p' "$wanted")"
         rm "$packages/torchvision/_meta_registrations.py" # it may be a hard link into uv's cache
         touch "$packages/torchvision/_meta_registrations.py"
-        # DDP refuses device_ids on CPUs.
-        sed -i 's/device_ids=\[device\]/device_ids=None/' "$packages/open_clip_train/main.py"
     fi
+    # DDP refuses device_ids on CPUs.
+    test "$stack" != open_clip || sed -i 's/device_ids=\[device\]/device_ids=None/' "$packages/open_clip_train/main.py"
+    sed -n 's/^# git: //p' "$wanted" | while read -r url commit; do
+        test -d "$env/checkout" || git clone --quiet --no-checkout "$url" "$env/checkout"
+        git -C "$env/checkout" checkout --quiet --force "$commit"
+    done
+    # It would compile kernels for a GPU at its import.
+    test "$stack" != automodel || uv pip uninstall --quiet --python "$env/bin/python" triton
+    # It lists an operator of xformers, which needs a GPU.
+    test "$stack" != lingua || sed -i '/xformers_flash.flash_fwd/d' "$env/checkout/lingua/distributed.py"
     cat "$wanted" pyproject.toml >"$env/installed"
 done

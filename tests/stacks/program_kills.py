@@ -19,8 +19,20 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("prepare", [programs.open_clip, programs.litgpt, programs.torchtune])
-@pytest.mark.parametrize("flags", [[], ["--standby", "hot"]], ids=["default", "standbys"])
+WITH_STANDBYS = [programs.open_clip, programs.litgpt, programs.torchtune]
+OTHERS = [programs.flag_embedding, programs.lingua, programs.automodel, programs.bridge]
+
+
+@pytest.mark.parametrize(
+    ("prepare", "flags"),
+    [
+        *(pytest.param(one, [], id=one.__name__) for one in (*WITH_STANDBYS, *OTHERS)),
+        *(
+            pytest.param(one, ["--standby", "hot"], id=f"{one.__name__}-standbys")
+            for one in WITH_STANDBYS
+        ),
+    ],
+)
 def test_weights_logs_and_files_equal_the_plain_commands(
     prepare, flags, tmp_path_factory, tmp_path
 ):
@@ -42,6 +54,6 @@ def test_weights_logs_and_files_equal_the_plain_commands(
     assert bool(was_standby[-1]) == bool(flags)
     assert results(program, job.folder) == expected
     assert job.errors.count("Resumed") >= 3 and not re.search(
-        "inexact|cannot be saved|was recomputed", job.errors
+        "unbroken: WARNING|inexact|cannot be saved|was recomputed", job.errors
     )
     assert_certified(job)

@@ -7,10 +7,11 @@ import random
 import subprocess
 from dataclasses import dataclass, field
 
-from tests.rigs.attached import Job
+from tests.rigs.attached import UNMODIFIED, Job
 from tests.stacks.recipes import ENVIRONMENTS, make_inputs
 
 TORCHRUN = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc_per_node"]
+ON_CPUS = {"SABOTAGE_CUDA_ON_CPU": "1"}
 
 
 @dataclass
@@ -22,6 +23,7 @@ class Program:
         logs: Patterns for its text logs.
         timings: A regular expression for what differs between the logs of two plain runs, other
             than dates.
+        path: Folders to import from.
     """
 
     stack: str
@@ -29,6 +31,7 @@ class Program:
     logs: tuple = ()
     timings: str = "^$"
     env: dict = field(default_factory=dict)
+    path: tuple = ()
 
     def start(self, folder, *, attach=None, env=None):
         """Start it in `folder / "work"`, which then holds nothing but its own files."""
@@ -47,6 +50,7 @@ class Program:
             attach=attach,
             env=variables,
             programs=ENVIRONMENTS / self.stack / "bin",
+            path=self.path,
             cwd=work,
         )
 
@@ -170,4 +174,122 @@ def torchtune(inputs):
     command = ["tune", "run", "full_finetune_single_device", "--config", inputs / "tiny.yaml"]
     return Program(
         "torchtune", command, logs=("out/logs/*.txt",), timings=r"tokens_per_second_per_gpu:\S+"
+    )
+
+
+def flag_embedding(inputs):
+    """Its dataset ignores the index, and deals batches from a plan with a counter."""
+    from transformers import BertConfig, BertModel
+
+    make_inputs(inputs)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+    BertModel(BertConfig(vocab_size=259, num_hidden_layers=1, **sizes)).save_pretrained(
+        inputs / "model"
+    )
+    rows = [
+        {"query": f"{n} squared", "pos": [str(n * n)], "neg": [str(n), str(n + 1), str(2 * n)]}
+        for n in range(48)
+    ]
+    (inputs / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    flags = f"""--model_name_or_path {inputs}/model --train_data {inputs}/pairs.jsonl --cache_path ../cache --output_dir out
+        --same_dataset_within_batch True --train_group_size 2 --per_device_train_batch_size 2 --num_train_epochs 3
+        --learning_rate 0.01 --query_max_len 16 --passage_max_len 16 --save_steps 10 --report_to none --use_cpu
+        --ddp_backend gloo --ddp_find_unused_parameters True --dataloader_drop_last True"""  # noqa: E501
+    module = "FlagEmbedding.finetune.embedder.encoder_only.m3"
+    command = [*TORCHRUN, "2", "-m", module, *flags.split()]
+    return Program("flagembedding", command, logs=("out/config.json",))
+
+
+def automodel(inputs):
+    """NeMo Automodel. Its checkpoints hold the state of torchdata's loader."""
+
+    def target(name, **options):
+        return {"_target_": name, **options}
+
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    make_inputs(inputs)
+    # On CPUs, it leaves the buffers of rotary embeddings uninitialised.
+    sizes = {"n_embd": 16, "n_head": 2, "n_layer": 1, "n_positions": 128}
+    config = GPT2Config(vocab_size=259, bos_token_id=1, eos_token_id=2, **sizes)
+    GPT2LMHeadModel(config).save_pretrained(inputs / "model")
+    parts = "nemo_automodel.components"
+    config = {
+        "step_scheduler": {
+            "global_batch_size": 4,
+            "local_batch_size": 2,
+            "ckpt_every_steps": 5,
+            "num_epochs": 4,
+        },
+        "seed": 1,
+        "dist_env": {"backend": "gloo", "timeout_minutes": 10},
+        "model": target(
+            "nemo_automodel.NeMoAutoModelForCausalLM.from_pretrained",
+            pretrained_model_name_or_path=f"{inputs}/model",
+            torch_dtype="float32",
+            attn_implementation="sdpa",
+            force_hf=True,
+        ),
+        "distributed": {"strategy": "ddp"},
+        "checkpoint": {"enabled": True, "checkpoint_dir": "out"},
+        "loss_fn": target(f"{parts}.loss.masked_ce.MaskedCrossEntropy"),
+        "dataset": target(
+            f"{parts}.datasets.llm.chat_dataset.ChatDataset",
+            path_or_dataset_id=f"{inputs}/data/train.jsonl",
+        ),
+        "dataloader": target(
+            "torchdata.stateful_dataloader.StatefulDataLoader",
+            collate_fn=target(f"{parts}.datasets.utils.default_collater"),
+            shuffle=True,
+        ),
+        "optimizer": target("torch.optim.AdamW", lr=0.01),
+    }
+    (inputs / "tiny.yaml").write_text(json.dumps(config))
+    command = [*TORCHRUN, "2", "-m", "nemo_automodel.recipes.llm.train_ft"]
+    return Program(
+        "automodel",
+        [*command, "--config", inputs / "tiny.yaml"],
+        logs=("out/training.jsonl",),
+        timings=r'"(timestamp|tps\w*|mfu|\w*time\w*)": [^,}]*',
+        env={"SABOTAGE_CUDA_ON_CPU": "one generator"},
+    )
+
+
+def lingua(inputs):
+    """Its loader is a generator that a process fills, and it removes its older checkpoints."""
+    (inputs / "text").mkdir()
+    (inputs / "text/text.chunk.00.jsonl").write_text(
+        "".join(json.dumps({"text": f"{n} squared is {n * n}."}) + "\n" for n in range(120))
+    )
+    config = {
+        "dump_dir": "out",
+        "steps": 30,
+        "optim": {"lr": 0.01, "warmup": 2},
+        "distributed": {"fsdp_type": "full_shard", "model_dtype": "fp32"},
+        "model": {"dim": 16, "n_layers": 1, "n_heads": 2, "multiple_of": 16},
+        "data": {"root_dir": str(inputs), "sources": {"text": 1.0}, "batch_size": 2}
+        | {"prefetch_size": 4, "seq_len": 32, "tokenizer": {"name": "bytes"}},
+        "checkpoint": {"dump": {"every": 4, "keep": 2}},
+        "logging": {"freq": 1},
+    }
+    (inputs / "tiny.yaml").write_text(json.dumps(config))
+    return Program(
+        "lingua",
+        [*TORCHRUN, "2", "-m", "apps.main.train", f"config={inputs}/tiny.yaml"],
+        logs=("out/metrics.jsonl", "out/checkpoints/*/train_state_*.json"),
+        timings=r'"(speed/\w+|created_at)": [^,}]*',
+        env=ON_CPUS | {"SABOTAGE_EMPTY_PACKAGES": "xformers"},
+        path=(ENVIRONMENTS / "lingua/checkout",),
+    )
+
+
+def bridge(inputs):
+    """Megatron-Bridge, which has a loop of its own and resumes from its own checkpoints."""
+    empty = "transformer_engine modelopt megatron.energon fla megatron.bridge.diffusion"
+    empty += " megatron.core.extensions.transformer_engine"
+    return Program(
+        "bridge",
+        [*TORCHRUN, "3", UNMODIFIED / "bridge_pretrain.py"],
+        logs=("out/latest_checkpointed_iteration.txt",),
+        env=ON_CPUS | {"SABOTAGE_EMPTY_PACKAGES": empty, "TORCH_COMPILE_DISABLE": "1"},
     )

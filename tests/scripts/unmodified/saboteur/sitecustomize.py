@@ -8,7 +8,7 @@ SABOTAGE_DIR.
 With SABOTAGE_WORKERS, each rank lists its pid and steps. With SABOTAGE_AFTER_SNAPSHOT, a kill in an
 evaluation or a save waits for that step's snapshot. With SABOTAGE_UPDATES, each rank lists its pid
 and a digest of the weights after each update of any optimizer. SABOTAGE_PAUSE_S stretches each save
-and each batch of an evaluation.
+and each batch of an evaluation. SABOTAGE_EMPTY_PACKAGES lists packages for `empty_packages`.
 
 For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume
 from its newest checkpoint.
@@ -310,7 +310,8 @@ def in_optimizers(module):
         digest = hashlib.sha256()
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                digest.update(parameter.detach().float().numpy().tobytes())
+                local = getattr(parameter, "_local_tensor", parameter)
+                digest.update(local.detach().float().numpy().tobytes())
         append(f"updates-{os.environ.get('RANK', '0')}", f"{os.getpid()} {digest.hexdigest()[:16]}")
 
     def backward(*args, **kwargs):
@@ -335,14 +336,17 @@ PATCHES = {
     "torchtitan.trainer": in_torchtitan,
     "torchtitan.components.checkpointer.dcp": in_torchtitan_save,
 }
+if "SABOTAGE_CUDA_ON_CPU" in os.environ:
+    PATCHES["megatron.training.training"] = in_megatron
+    PATCHES["megatron.core.dist_checkpointing.serialization"] = in_megatron_save
 if "SABOTAGE_UPDATES" in os.environ:
     PATCHES = {"torch.optim.optimizer": in_optimizers}
 if "SABOTAGE_CUDA_ON_CPU" in os.environ:
-    PATCHES |= {
-        "torch": give_torch_a_gpu,
-        "megatron.training.training": in_megatron,
-        "megatron.core.dist_checkpointing.serialization": in_megatron_save,
-    }
+    PATCHES["torch"] = give_torch_a_gpu
+if "SABOTAGE_EMPTY_PACKAGES" in os.environ:
+    from tests.scripts.unmodified import empty_packages
+
+    empty_packages.install(os.environ["SABOTAGE_EMPTY_PACKAGES"].split())
 
 
 class Finder:
