@@ -86,6 +86,13 @@ def test_I29_a_person_never_gets_another_model_unwarned(runner, seed):
         "background,kill,starts_server,large_checkpoints",
         "shell_script,kill,script_fails,preparation",
         "kill,snapshot_every_3,neighbour_in_out,empties_oldest_folder,keeps_previous,counts_in_file",
+        "own_launcher,kill_twice",
+        "own_launcher,shell_script,kill_twice",
+        "own_launcher,relaunch",
+        "nproc_1,standby_and_kill,label_cache",
+        "yields_steps,torchrun_3,kill_twice,appends_jsonl",
+        "engine,torchrun_3,kill_twice,saves_each_epoch",
+        "steps_in_backward,kill_twice,appends_jsonl",
     ],
 )
 def test_programs_that_were_once_harmed(runner, names):

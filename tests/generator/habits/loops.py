@@ -77,6 +77,87 @@ habit(
             <end_epoch>
     """,
 )
+UPDATE = """
+def update(net, optimizer, batch):
+    loss = (net(batch[:, :4]) - batch[:, 4:]).square().mean()
+    mark("step")
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    return loss.item()
+"""
+habit(
+    "loop",
+    "yields_steps",
+    2,
+    **OWN_LOOP,
+    excludes="loader",
+    top=UPDATE,
+    loop="""
+    def steps(loader):
+        for epoch in range(EPOCHS):
+            for batch in loader:
+                yield epoch, update(net, optimizer, batch)
+
+    for epoch, value in steps(torch.utils.data.DataLoader(data[rank::world], 8, shuffle=True)):
+        step += 1
+        <step>
+        if step % BATCHES == 0:
+            <end_epoch>
+    """,
+)
+habit(
+    "loop",
+    "engine",
+    2,
+    "Ignite",
+    **OWN_LOOP,
+    excludes="loader",
+    top=UPDATE
+    + """
+class Engine:
+    def __init__(self, process):
+        self.process, self.output = process, None
+
+    def run(self, loader):
+        for batch in loader:
+            self.output = self.process(batch)
+""",
+    loop="""
+    loader = torch.utils.data.DataLoader(data[rank::world], 8, shuffle=True)
+    engine = Engine(lambda batch: update(net, optimizer, batch))
+    for epoch in range(EPOCHS):
+        engine.run(loader)
+        step, value = step + BATCHES, engine.output
+        <step>
+        <end_epoch>
+    """,
+)
+habit(
+    "loop",
+    "steps_in_backward",
+    2,
+    "torchtune",
+    **OWN_LOOP,
+    excludes="loader ranks",
+    loop="""
+    for parameter in model.parameters():
+        def hook(_, own=torch.optim.AdamW([parameter], lr=<lr>)):
+            own.step()
+            own.zero_grad()
+
+        parameter.register_post_accumulate_grad_hook(hook)
+    loader = torch.utils.data.DataLoader(data, 8, shuffle=True)
+    for epoch in range(EPOCHS):
+        for batch in loader:
+            loss = (net(batch[:, :4]) - batch[:, 4:]).square().mean()
+            mark("step")
+            loss.backward()
+            step, value = step + 1, loss.item()
+            <step>
+        <end_epoch>
+    """,
+)
 habit(
     "loop",
     "trainer",
