@@ -46,6 +46,11 @@ class FileServer:
         self._head.run("mfsmaster", "-c", self._data / "master.cfg", "stop")
         self._head.run("mfschunkserver", "-c", self._data / "chunks.cfg", "stop")
 
+    def throttle(self, mb_per_s: int) -> None:
+        """Limit what the server sends. The traffic between the hosts stays as fast."""
+        rule = f"tc qdisc add dev eth0 root tbf rate {mb_per_s}mbps burst 256k latency 100ms"
+        self._head.run(*rule.split())
+
     def add_host(self, name: str, **options: object) -> Host:
         """Boot a user's host that has the folder, with the client's default caches."""
 

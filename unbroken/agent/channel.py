@@ -359,7 +359,8 @@ def agent_environment() -> dict[str, str]:
     env |= {
         name: os.path.abspath(env[name])
         for name in _PATH_VARIABLES
-        if os.path.exists(env.get(name, ""))
+        # The others may hold something else. That folder may be still to be made.
+        if os.path.exists(env.get(name, "")) or (name == "UNBROKEN_LOCAL_DISK" and env.get(name))
     }
     env |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
     return env

@@ -41,6 +41,7 @@ def test_I13_three_hosts_resume_at_a_newer_step_than_the_storage_has(tmp_path, p
     script = ["--attach", tmp_path / "run", "--loops", LOOP, tmp_path / "out", STEPS]
     env = ENV | {"UNBROKEN_NODE_TIMEOUT_S": "16", "UNBROKEN_LOSE_AT_MOST": "1h"}
     with Cluster(tmp_path, script, backend="static", workers=1, env=env) as cluster:
+        cluster.server.throttle(mb_per_s=25)
         disks = [cluster.server.network.folder / f"disk{number}" for number in range(3)]
 
         def start():

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.rigs.fake_trainer import pieces_of
+from unbroken.agent.channel import agent_environment
 from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.messages import NeedSlots, SnapshotPart
 from unbroken.core.records import SlotIndex
@@ -180,3 +181,9 @@ def test_a_link_in_place_of_the_users_folder_is_refused(tmp_path):
     (tmp_path / f"unbroken-{os.geteuid()}").symlink_to(tmp_path)
     with pytest.raises(UnbrokenError, match="is a link"):
         Node(tmp_path)
+
+
+def test_the_agent_finds_a_relative_folder_that_does_not_exist_yet(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("UNBROKEN_LOCAL_DISK", "disk")
+    assert agent_environment()["UNBROKEN_LOCAL_DISK"] == str(tmp_path / "disk")
