@@ -164,7 +164,7 @@ check: $(STAMP) ## Format, lint, types, import order.
 # Some shells export a NAME of their own.
 CHOSEN := $(if $(filter command line,$(origin NAME)),$(NAME))
 
-bench: bench-$(or $(CHOSEN),quick) ## Run the benchmark NAME.
+bench: bench-$(or $(CHOSEN),short-steps) ## Run the benchmark NAME.
 
 campaign: campaign-$(or $(CHOSEN),all) ## Run the fault campaign NAME.
 

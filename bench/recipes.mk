@@ -3,14 +3,8 @@ BENCH := $(BIN)/python -W ignore -m bench
 # $(call record,NAME[,MODULE AND ARGUMENTS[,VARIABLES]]) runs a benchmark and writes bench/results/NAME.json with its commit.
 record = $3 $(BENCH).record $1 $2
 
-bench-quick: $(STAMP) ## The short benchmarks, and the default.
-	$(BIN)/python -m bench
-
-bench-short-steps: $(STAMP) $(ENGINES) ## What attaching costs three jobs with short steps. 16 minutes on an idle machine.
+bench-short-steps: $(STAMP) $(ENGINES) ## The default: what attaching costs three jobs with short steps. 16 minutes on an idle machine.
 	$(call record,short_steps)
-
-bench-stacks: stacks ## Kill to next step under those commands, beside torchrun's restarts, and the cost of attaching. Needs an idle machine.
-	$(call record,stacks)
 
 campaign-exact: $(STAMP) ## The long form of the exactness tests.
 	UNBROKEN_CAMPAIGN=1 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 600 tests/e2e/run/test_exact.py
@@ -43,11 +37,6 @@ campaign-fleet: $(STAMP) $(ENGINES) ## 200 faults and incidents in a ZeRO 3 job,
 	$(call record,fleet_bugs,fleet bugs)
 	$(call record,fleet_model,fleet model)
 
-campaign-diagnosis: $(STAMP) ## 132 hangs, mismatches and errors, the hangs again on a simulated device, and 20 healthy jobs.
-	$(BENCH).diagnosis faults
-	$(BENCH).diagnosis faults --device standin --jobs 4 --per-job 5
-	$(BENCH).diagnosis healthy
-
 bench-steering: $(STAMP) ## Time lost with and without --steer when the fault rate rises tenfold. 3 minutes on an idle machine.
 	$(call record,steering)
 
@@ -66,10 +55,7 @@ campaign-fuzz: $(STAMP) ## The long form of the parsers' fuzz tests, about 20 mi
 	UNBROKEN_FUZZ=60 $(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 tests/fuzz
 
 bench-bounds: $(STAMP) ## Check speed bounds: import, restart, stop, growth with size. Needs an idle machine.
-	$(BENCH).bounds
-
-bench-ettr: $(STAMP) ## 50 live faults beside torchrun with DCP, and the prediction of the simulator. Up to 12 minutes on an idle machine.
-	$(call record,ettr)
+	$(BENCH).overhead.bounds
 
 $(VENV)/torchft: $(STAMP)
 	rm -rf $@
@@ -77,9 +63,8 @@ $(VENV)/torchft: $(STAMP)
 	$(INSTALL) --target $@ opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1
 	touch $@
 
-bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, their ETTR, and the loss under approximations. 16 minutes.
+bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside torchft, and the loss under approximations.
 	$(call record,policies,policies pauses,PYTHONPATH=$(abspath $<))
-	$(call record,policies_ettr,policies ettr)
 	$(call record,compensation)
 
 bench-planner: $(STAMP) ## Time and memory of simulate at 131,072 GPUs, and of status and report at a million steps.
@@ -107,22 +92,13 @@ bench-verl: $(STAMP) ## What attaching and a kill cost verl. Needs root and `mak
 bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a real set-up, with and without hot standbys. Downloads a 270 MB model.
 	$(call record,real_restart,real_restart --arms hot default early_wait --kills 3)
 
-bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
-	$(call record,lost_time)
-
-bench-overhead: $(STAMP) ## What keeping a run costs, against plain training and torch's own checkpoints; leave the machine alone meanwhile.
-	$(call record,overhead,run_throughput --others)
-
 bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
 	$(call record,snapshot_stall,snapshot_cost stall)
-	$(call record,throughput,snapshot_cost throughput)
+	$(call record,throughput_tuned,snapshot_cost throughput --compute tuned)
 
-bench-store: $(STAMP) ## Saving and loading 706 and 831 MB against the raw disk and others; then what histories of checkpoints take.
-	$(call record,store,checkpoint_libraries)
+bench-store: $(STAMP) ## Saving and loading beside safetensors; then what histories of checkpoints take.
+	$(call record,load,verified_loads)
 	$(call record,history,history_size)
 
-bench-scale: $(STAMP) servers ## 4,096 stand-in ranks on 512 nodes against an S3 server, and a folder of 10,000 checkpoints.
-	$(call record,scale,storage_scale)
-
 bench-predict: $(STAMP) ## Score failure prediction on the Calchas data in DATA=DIR.
-	$(BIN)/python -m bench.predict "$(or $(DATA),$(error Set DATA to the directory of the Calchas data))"
+	$(BIN)/python -m bench.scale.predict "$(or $(DATA),$(error Set DATA to the directory of the Calchas data))"

@@ -3,8 +3,8 @@ measured.
 
     python -m bench.record NAME [MODULE [ARGUMENTS]]
 
-The module defaults to NAME. A benchmark that fails prints its output and leaves the published file
-alone.
+The module is named without its group, and defaults to NAME. A benchmark that fails prints its
+output and leaves the published file alone.
 """
 
 from __future__ import annotations
@@ -44,9 +44,16 @@ def with_commit(output: str, commit: str) -> dict | list[dict]:
     raise ValueError("the benchmark's output does not end with JSON")
 
 
+def module_of(name: str) -> str:
+    """Return the full name of a benchmark, which is in one of the groups."""
+    for path in (*CHECKOUT.glob(f"bench/*/{name}.py"), *CHECKOUT.glob(f"bench/*/{name}")):
+        return f"bench.{path.parent.name}.{name}"
+    sys.exit(f"There is no benchmark {name!r}. bench/README.md lists them")
+
+
 def record(name: str, module: str = "", *arguments: str) -> None:
     commit = current_commit()
-    command = [sys.executable, "-W", "ignore", "-m", f"bench.{module or name}", *arguments]
+    command = [sys.executable, "-W", "ignore", "-m", module_of(module or name), *arguments]
     done = subprocess.run(command, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True, check=False)
     print(done.stdout, end="", flush=True)
     if done.returncode:

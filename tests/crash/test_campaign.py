@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.crash import SHARES, _alone, points_of, run, skipped
+from bench.campaigns.crash import SHARES, _alone, points_of, run, skipped
 from tests.rigs import crash_points, powerloss
 from tests.rigs.crash_faults import MUTANTS
 from tests.rigs.s3_server import S3Server
@@ -97,7 +97,9 @@ def test_I1_I2_I3_I9_nothing_acknowledged_is_lost_whatever_ends_the_writer(kind:
     print(f"seed {SEED}: {points}")
     assert len(points) >= COUNTS[kind] * 2 // 3
     assert [
-        f"python -m bench.crash --point {name}: {wrong}" for name, wrong in run(points) if wrong
+        f"python -m bench.campaigns.crash --point {name}: {wrong}"
+        for name, wrong in run(points)
+        if wrong
     ] == []
 
 
@@ -110,7 +112,9 @@ def test_I1_I2_I3_I9_nothing_acknowledged_is_lost_in_a_bucket_either(
     points = points_of("s3", 6, SEED) + points_of("s3kill", 2, SEED)
     print(f"seed {SEED}: {points}")
     assert [
-        f"python -m bench.crash --point {name}: {wrong}" for name, wrong in run(points) if wrong
+        f"python -m bench.campaigns.crash --point {name}: {wrong}"
+        for name, wrong in run(points)
+        if wrong
     ] == []
 
 

@@ -1,8 +1,8 @@
 """Check how work grows with input size by counting function calls, which does not depend on the
 machine's load.
 
-Work inside a single C function is not counted. `bench/bounds.py` measures the same growth in
-seconds.
+Work inside a single C function is not counted. `bench/overhead/bounds.py` measures the same
+growth in seconds.
 """
 
 from __future__ import annotations

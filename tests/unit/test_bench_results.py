@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from bench.record import CHECKOUT, with_commit
+from bench.record import CHECKOUT, module_of, with_commit
 
 
 def test_every_result_names_its_commit():
@@ -29,3 +29,14 @@ def test_the_commit_is_added_to_the_json_that_ends_the_output():
     assert with_commit('[{"s": 2}]', "abc") == [{"commit": "abc", "s": 2}]
     with pytest.raises(ValueError, match="does not end with JSON"):
         with_commit("done\n", "abc")
+
+
+def test_every_result_is_cited_and_every_recipe_names_a_benchmark():
+    pages = "".join(
+        (CHECKOUT / page).read_text() for page in ("bench/README.md", "docs/benchmarks.md")
+    )
+    names = [file.name for file in CHECKOUT.glob("bench/results/*.json")]
+    assert [name for name in names if f"results/{name})" not in pages] == []
+    recipes = (CHECKOUT / "bench/recipes.mk").read_text()
+    for name, module in re.findall(r"\t\$\(call record,(\w+)(?:,(\w+))?", recipes):
+        assert module_of(module or name).count(".") == 2

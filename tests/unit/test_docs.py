@@ -143,8 +143,9 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
 @pytest.mark.parametrize("document", DOCS, ids=lambda path: path.name)
 def test_benchmarks_exist_and_only_their_page_links_to_results(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
-    named = set(re.findall(r"\bbench[./]([a-z_]\w*)", text))
-    assert named <= {path.stem for path in (ROOT / "bench").iterdir()}
+    for name in re.findall(r"\bbench[./]([a-z_]\w*(?:[./][a-z_]+)?)", text):
+        path = ROOT / "bench" / name.removesuffix(".py").replace(".", "/")
+        assert name.startswith("results") or path.exists() or path.with_suffix(".py").exists()
     if document.name != "benchmarks.md":
         assert not re.findall(r"\]\([./]*bench/results/.*?\)", text)
 

@@ -5,7 +5,7 @@ Only bytes are checked.
 
 import pytest
 
-from bench.nodes import agents, launchers
+from bench.scale.nodes import agents, launchers
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

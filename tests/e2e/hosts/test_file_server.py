@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from bench.folder_calls import count_calls
+from bench.scale.folder_calls import count_calls
 from tests.e2e.cluster.test_elastic import start_in_order
 from tests.e2e.hosts.test_given_ranks import STEPS, plain  # noqa: F401
 from tests.rigs.deployed import ENV, LOOP, TORCHRUN, files_in, kill_worker, train

@@ -2,7 +2,7 @@
 
 Ignoring the sign, a float's pattern grows with its value, followed by infinity and then NaN. The
 signed and unsigned integer maxima of a block therefore decide exactly, without warnings or
-temporaries. Costs 0.03 to 0.05 s per GB, a third of hashing (`bench/nan_scan.py`).
+temporaries. Costs about a third of hashing.
 """
 
 from __future__ import annotations

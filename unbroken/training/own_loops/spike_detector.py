@@ -1,6 +1,6 @@
 """Find spikes in a loss or a gradient norm.
 
-`python -m bench.spikes` scores the rule on recorded curves.
+`python -m bench.campaigns.spikes` scores the rule on recorded curves.
 
 A value is compared with the median of the last few, which follows a falling curve. The noise is a
 quantile of such differences. A noisy curve needs a wider margin even in units of its noise: it
