@@ -225,7 +225,8 @@ def _replace_nccl(torch):
 
 def _split_generators(torch):
     device = torch.default_generator
-    host = device if os.environ["SABOTAGE_CUDA_ON_CPU"] == "one generator" else torch.Generator()
+    is_shared = os.environ.get("SABOTAGE_CUDA_ON_CPU") == "one generator"
+    host = device if is_shared else torch.Generator()
     real_seed, real_random = torch.manual_seed, torch.Tensor.random_
 
     def seed_both(seed):

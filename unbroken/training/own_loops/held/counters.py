@@ -24,6 +24,9 @@ from unbroken.state.discovery.kinds import Kind, kind_of
 _OF_THE_PROCESS = {*sys.stdlib_module_names, "unbroken"}
 """The counters of these packages describe files, buffers and calls."""
 
+_OF_ACCUMULATION = {"Accelerator": {"step"}}
+"""Only its remainder by the number of micro-batches matters, which is 0 between two steps."""
+
 
 class LibraryCounters:
     """Create it before a restore.
@@ -89,7 +92,7 @@ def _incremented_by(kind: type) -> frozenset[str]:
                 previous.argrepr == "+=" or previous.opname == "INPLACE_ADD"
             ):
                 names.add(store.argval)
-    return frozenset(names)
+    return frozenset(names - _OF_ACCUMULATION.get(kind.__name__, set()))
 
 
 def _matters(instruction: dis.Instruction) -> bool:
