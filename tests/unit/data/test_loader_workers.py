@@ -66,8 +66,17 @@ def workers_of(pid: int) -> list[psutil.Process]:
     return [
         child
         for child in mother.children()
-        if child.is_running() and child.cmdline() == mother.cmdline()
+        if child not in _EARLIER and child.is_running() and child.cmdline() == mother.cmdline()
     ]
+
+
+_EARLIER = set()
+
+
+@pytest.fixture(autouse=True)
+def earlier_children():
+    """Other test files in this process may have left persistent workers."""
+    _EARLIER.update(psutil.Process().children())
 
 
 @pytest.mark.parametrize("kind", ["batches", "torchdata"])
