@@ -220,7 +220,7 @@ habit(
             for rank in range(2)
         ]
         while not any(codes := [one.poll() for one in ranks]) and None in codes:
-            time.sleep(0.005)
+            time.sleep(0.005)  # it polls its ranks, as Composer's launcher does
         for one in ranks:
             one.terminate()
         sys.exit(max(code if code >= 0 else 128 - code for code in [one.wait() for one in ranks]))

@@ -100,7 +100,7 @@ def _assignments(
     """
     name = last_name(variable)
     if isinstance(variable, ast.Attribute):
-        scopes = [(one, inner) for one in sources_with(rf"\.\s*{name}\b") for inner in one.ordinary]
+        scopes = [(one, inner) for one in sources_with(rf"\.\s*{name}") for inner in one.ordinary]
         name = f".{name}"
     else:
         is_local = name in _bindings(scope) and not _declares(scope, name)
@@ -146,7 +146,7 @@ def _unpacked(statement: ast.AST) -> dict[ast.AST, ast.AST]:
 def _returns(function: str) -> Iterator[tuple[ast.AST, Source, Scope]]:
     scopes = (
         (source, scope)
-        for source in sources_with(rf"def\s+{function}\b")
+        for source in sources_with(rf"def\s+{function}")
         for scope in source.ordinary
         if getattr(scope, "name", None) == function
     )

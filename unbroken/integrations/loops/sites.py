@@ -143,8 +143,8 @@ class Site:
 class Source:
     """One file of the project.
 
-    A package may have a thousand. So only a file with a site keeps its syntax tree, which takes a
-    hundred times the memory of the text. That of another is built again if it is needed.
+    A package may have a thousand. So only a file with a site keeps its syntax tree, which takes far
+    more memory than the text. That of another is built again if it is needed.
 
     Attributes:
         sites: By line, the loops that may turn out to train. Only these are rewritten.
@@ -349,7 +349,7 @@ def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
 
 
 def _statements(node: ast.AST, *, is_deep: bool = False) -> Iterator[ast.AST]:
-    """Like `own_nodes` without the expressions, which are nine tenths of the nodes.
+    """Like `own_nodes` without the expressions, which are most of the nodes.
 
     With `is_deep`, also those in functions and classes.
     """

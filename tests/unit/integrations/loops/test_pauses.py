@@ -131,3 +131,17 @@ def test_only_a_clock_a_file_or_a_signal_makes_a_pause(condition):
         compile_with_hooks(SCRIPT.replace("CONDITION", condition).encode(), "train.py")
         (site,) = sites.SOURCES["train.py"].sites.values()
         assert is_pause(site, site.exits[0].condition) == (condition in PAUSES)
+
+
+@pytest.mark.parametrize("condition", ["停止()", "job.已停"])
+def test_a_pause_is_found_through_a_name_that_is_not_ascii(condition):
+    text = (
+        "def 停止():\n    return os.path.exists('STOP')\n"
+        "job.已停 = os.path.exists('STOP')\n"
+        "for batch in loader:\n    loss.backward()\n    optimizer.step()\n"
+        f"    if {condition}:\n        break\n"
+    )
+    source = sites.Source("train.py", text.encode())
+    with mock.patch.dict(sites.SOURCES, {"train.py": source}, clear=True):
+        (site,) = source.sites.values()
+        assert is_pause(site, site.exits[0].condition)
