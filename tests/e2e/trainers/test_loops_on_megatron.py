@@ -52,6 +52,7 @@ def test_I13_three_kills_end_in_the_plain_bits(tmp_path, ranks, tensor, pipeline
     [
         ([], "distributed", "no trainer to attach to"),
         (["--loops"], "sgd", "cannot take snapshots of Megatron-Core with --optimizer sgd"),
+        (["--loops"], "two", "cannot take snapshots of Megatron-Core with several optimizers"),
     ],
 )
 def test_a_job_without_snapshots_says_so(tmp_path, flags, optimizer, warning):

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed as dist
+from torch.optim import Optimizer
 
 from unbroken.core.patches import Patch
 from unbroken.integrations.adapter import TrainingSetup
@@ -77,12 +78,15 @@ class CoreTraining:
     def among(cls, known: LoopGraph) -> CoreTraining | None:
         """Return None unless the loop has an optimizer of Megatron's, and a model for it."""
         found = [one for _, one in known.of_type(_imported(*_OPTIMIZER))]
-        members = {id(member) for one in found for member in getattr(one, "chained_optimizers", ())}
-        optimizers = [one for one in found if id(one) not in members]
+        chained = [member for one in found for member in getattr(one, "chained_optimizers", ())]
+        optimizers = [one for one in found if id(one) not in map(id, chained)]
         wrapped = (one for _, one in known.of_type(_imported(*_WRAPPER)))
         chunks = [one for one in wrapped if any(p.requires_grad for p in one.parameters())]
         if not optimizers or not chunks:
             return None
+        # Nothing would save one of torch's beside Megatron's, so it counts as a further optimizer.
+        inner = {id(vars(one).get("optimizer")) for one in (*found, *chained)}
+        optimizers += [one for _, one in known.of_type(Optimizer) if id(one) not in inner]
         scheduler = next((one for _, one in known.of_type(_imported(*_SCHEDULER))), None)
         return cls(chunks, optimizers, scheduler)
 

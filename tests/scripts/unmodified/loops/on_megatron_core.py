@@ -2,7 +2,7 @@
 
 Usage: on_megatron_core.py TENSOR PIPELINE OPTIMIZER
 
-OPTIMIZER is "distributed", "constant" for one without a scheduler, "torch", or "sgd".
+OPTIMIZER is "distributed", "constant" for one without a scheduler, "torch", "sgd" or "two".
 """
 
 import sys
@@ -61,6 +61,8 @@ class Trainer:
         name = "sgd" if kind == "sgd" else "adam"
         settings = OptimizerConfig(optimizer=name, lr=0.01, min_lr=0, clip_grad=0, **sharing)
         self.optimizer = get_megatron_optimizer(settings, [self.model])
+        if kind == "two":
+            self.second = torch.optim.Adam([torch.zeros(1, requires_grad=True)])
         if overlaps:
             schedule = (0.0, 0.01, 0.0, 2, STEPS, "cosine", 0.0, 0.0, STEPS, "constant")
             self.scheduler = OptimizerParamScheduler(self.optimizer, *schedule)
