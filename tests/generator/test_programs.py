@@ -93,7 +93,18 @@ def test_I29_a_person_never_gets_another_model_unwarned(runner, seed):
         "yields_steps,torchrun_3,kill_twice,appends_jsonl",
         "engine,torchrun_3,kill_twice,saves_each_epoch",
         "steps_in_backward,kill_twice,appends_jsonl",
+        "numbered_by_accelerate,kill_twice",
     ],
 )
 def test_programs_that_were_once_harmed(runner, names):
     assert_unharmed(runner.check(Program(complete(names.split(",")), 66)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "names", ["trainer,evaluation_out_of_memory", "torchrun_3,rank_leaves_out_a_batch"]
+)
+def test_a_programs_own_passing_fault_does_no_harm(runner, names):
+    result = runner.check(Program(complete([*names.split(","), "appends_jsonl"]), 66))
+    assert_unharmed(result)
+    assert result.struck == ["its own"]

@@ -87,6 +87,9 @@ class Trial(contextlib.ExitStack):
         except Hang:
             outcome.code = None
         self._kill_all()
+        if Path(f"{self._listener.getsockname()}.due").exists():  # see `progress.is_due`
+            outcome.was_interrupted = True
+            self.struck.append("its own")
         outcome.files = self._files()
         outcome.output = self._output()
         outcome.problems += exposed_secrets(self._work)

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from accelerate import Accelerator, DistributedType
+from accelerate.utils import ProjectConfiguration
 
 import unbroken
 from tests.e2e.follow.test_own_loop import units_of
@@ -133,6 +134,26 @@ def test_an_error_of_the_loader_is_rescued_before_the_scripts_handler_runs(tmp_p
         one_pass(seen)
     one_pass(seen)
     assert seen == [(0, index, sum(range(index + 1))) for index in range(NUM)]
+
+
+def test_save_state_goes_on_with_its_numbers(tmp_path):
+    def saved_in_epochs(count):
+        project = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True)
+        accelerator, model = Accelerator(cpu=True, project_config=project), torch.nn.Linear(4, 1)
+        model, optimizer, loader = accelerator.prepare(
+            model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(torch.eye(4), 2)
+        )
+        run = follow(tmp_path / "run", accelerator, model=model, optimizer=optimizer, loader=loader)
+        for _ in run.epochs(count):
+            for x in run.batches():
+                accelerator.backward(loss := model(x).sum())
+                optimizer.step()
+                accelerator.save_state()
+                run.step(loss)
+        return sorted(path.name for path in (tmp_path / "checkpoints").iterdir())
+
+    saved_in_epochs(1)
+    assert saved_in_epochs(2) == [f"checkpoint_{number}" for number in range(4)]
 
 
 def test_megatron_is_refused_by_name(tmp_path: Path) -> None:

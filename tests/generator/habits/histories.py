@@ -25,6 +25,29 @@ for name, faults in {"standby": ["standby"], "standby_and_kill": ["standby", "ki
         excludes="several spawned",
         values={"faults": faults, "flags": "--standby hot"},
     )
+habit(
+    "history",
+    "evaluation_out_of_memory",
+    2,
+    imports="from progress import is_due",
+    epoch="""
+    if epoch == 1 and is_due():
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 12.00 GiB")
+    """,
+)
+habit(
+    "history",
+    "rank_leaves_out_a_batch",
+    8,
+    needs="ranks epochs",
+    excludes="own_order stage_counts_epochs",  # a loader without a length
+    imports="from progress import is_due",
+    batch="""
+    if (rank, step) == (1, 5) and is_due():
+        continue  # as after catching "out of memory"
+    """,
+    shuffle="torch.distributed.all_reduce(torch.zeros(1))",
+)
 
 habit("settings", "defaults", 55)
 habit("settings", "snapshot_every_3", 25, env={"UNBROKEN_SNAPSHOT_EVERY": "3 steps"})

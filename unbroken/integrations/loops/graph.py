@@ -38,7 +38,6 @@ _LIBRARY_ATTRIBUTES = {
     "Accelerator": (
         "step",
         "gradient_state",
-        "project_configuration",
         "scaler",
         "_models",
         "_optimizers",
@@ -46,7 +45,6 @@ _LIBRARY_ATTRIBUTES = {
         "_dataloaders",
         "_custom_objects",
     ),
-    "ProjectConfiguration": ("iteration",),
     "GradientState": ("sync_gradients",),
     "DataLoaderAdapter": ("iteration", "base_dataloader"),
     "AcceleratedScheduler": ("scheduler",),
@@ -62,9 +60,10 @@ _LIBRARY_ATTRIBUTES = {
     "DistributedSampler": ("epoch",),
     "tqdm": ("n", "last_print_n", "iterable"),
 }
-"""What a library's objects contribute to the training, by the name of a base class.
+"""The way through a library's objects to the parts of a training and to the data's position, by the
+name of a base class. Stored runs refer to these attributes.
 
-Their other attributes belong to the process.
+Other state in a library needs no entry: see `held.counters`.
 """
 
 _LOADER_ATTRIBUTES = ("dataset", "collate_fn")

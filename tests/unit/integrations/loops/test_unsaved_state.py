@@ -183,9 +183,22 @@ def test_an_error_loses_no_finished_step(tmp_path, capsys):
     assert "WARNING" not in capsys.readouterr().err and script.certificate().grade == "sequence"
 
 
-def test_a_librarys_counter_is_named_although_no_step_is_repeated(tmp_path, capsys):
-    setup = "from scipy.stats import qmc\npoints = qmc.Sobol(1, seed=0)"
-    script = Script(tmp_path, setup + LOOP.replace("hidden", "points.random(1).item()"))
+SOBOL = "from scipy.stats import qmc\npoints = qmc.Sobol(1, seed=0)"
+SOBOL_LOOP = LOOP.replace("hidden", "points.random(1).item()")
+
+
+@pytest.mark.parametrize("tick", [6, 7])
+def test_a_librarys_object_that_counts_is_restored(tmp_path, capsys, tick):
+    script = Script(tmp_path, SOBOL + SOBOL_LOOP)
+    expected = script.plain()
+    script.attached(fail_after=tick)
+    assert script.attached() == expected
+    assert "WARNING" not in capsys.readouterr().err
+    assert script.certificate().grade != "inexact"
+
+
+def test_a_counter_beside_something_opaque_is_named_although_no_step_is_repeated(tmp_path, capsys):
+    script = Script(tmp_path, SOBOL + "\npoints.handle = object()" + SOBOL_LOOP)
     script.attached(fail_after=7)
     assert "WARNING" not in capsys.readouterr().err
     script.attached()

@@ -3,6 +3,7 @@ or is named (I24).
 """
 
 import copy
+import functools
 import itertools
 import math
 import random
@@ -267,25 +268,58 @@ def test_an_unchanged_entry_that_the_script_has_dropped_does_not_cost_the_others
     assert restarted.holder.state == {"step": 7}
 
 
-def keep_sampler(model, callback):
+def keep_sampler(model, callback, kind="Sobol"):
     from scipy.stats import qmc
 
-    callback.sampler = qmc.Sobol(2, seed=0)
+    callback.sampler = getattr(qmc, kind)(2, seed=0)
+    return callback
+
+
+@pytest.mark.parametrize("kind", ["Sobol", "Halton", "LatinHypercube"])
+def test_a_librarys_object_that_counts_is_restored(kind):
+    build = functools.partial(keep_sampler, kind=kind)
+    process = Process(build)
+    for _ in range(2):
+        process.holder.sampler.random(1)
+        restarted = Process(build, process.snapshot())
+        assert not restarted.held.mismatch
+        expected = copy.deepcopy(process.holder.sampler).random(1)
+        assert (copy.deepcopy(restarted.holder.sampler).random(1) == expected).all()
+        process = restarted
+
+
+def keep_accelerator(model, callback, total_limit=2):
+    from accelerate import Accelerator, utils
+
+    callback.accelerator = object.__new__(Accelerator)
+    callback.accelerator.project_configuration = utils.ProjectConfiguration(total_limit=total_limit)
+    return callback.accelerator.project_configuration
+
+
+def test_a_counter_that_its_holder_increments_is_restored_and_the_settings_are_not():
+    first = Process(keep_accelerator)
+    first.holder.iteration += 3
+    restarted = Process(functools.partial(keep_accelerator, total_limit=5), first.snapshot())
+    assert (restarted.holder.iteration, restarted.holder.total_limit) == (3, 5)
+
+
+def keep_sampler_with_handle(model, callback):
+    keep_sampler(model, callback).sampler.handle = object()
     return callback
 
 
 @pytest.mark.parametrize("num_draws", [0, 2])
-def test_a_counter_in_a_librarys_object_is_named_after_a_restart(num_draws):
-    first = Process(keep_sampler)
+def test_a_counter_beside_something_opaque_is_named_after_a_restart(num_draws):
+    first = Process(keep_sampler_with_handle)
     for _ in range(num_draws):
         first.holder.sampler.random(1)
-    restarted = Process(keep_sampler, first.snapshot())
+    restarted = Process(keep_sampler_with_handle, first.snapshot())
     assert restarted.held.mismatch == (
         "Callback.sampler could not be given its earlier values" if num_draws else ""
     )
 
 
 def test_a_number_that_a_library_only_assigns_raises_no_alarm():
-    first = Process(keep_sampler)
+    first = Process(keep_sampler_with_handle)
     first.holder.sampler.bits = 31
-    assert not Process(keep_sampler, first.snapshot()).held.mismatch
+    assert not Process(keep_sampler_with_handle, first.snapshot()).held.mismatch

@@ -1,8 +1,8 @@
-"""Notice the counters in libraries' objects that a restart does not bring back.
+"""Find the libraries' objects that count: SciPy's `Sobol` its draws, Accelerate its checkpoints.
 
-Such an object is not saved, because its attributes may describe native memory or the process. A
-counter is an integer that its class increments, such as the draws of SciPy's `Sobol`. Snapshots
-record those that have moved, and a restart compares them.
+A counter is an integer that the class of its object increments, or that of the object's holder. If
+the object has only plain data, it is saved like one of the script's. Any other may describe native
+memory or the process. Snapshots only record its counters, and a restart compares them.
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ import functools
 import inspect
 import itertools
 import sys
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
+from types import MethodType
 from typing import Any
 
 from torch.utils.data import DataLoader
 
 from unbroken.data.dataset_state import STATISTICS
 from unbroken.state.discovery import origins
+from unbroken.state.discovery.graph import MAX_ITEMS
 from unbroken.state.discovery.kinds import Kind, kind_of
 
 _OF_THE_PROCESS = {*sys.stdlib_module_names, "unbroken"}
@@ -27,9 +29,25 @@ _OF_THE_PROCESS = {*sys.stdlib_module_names, "unbroken"}
 _OF_ACCUMULATION = {"Accelerator": {"step"}}
 """Only its remainder by the number of micro-batches matters, which is 0 between two steps."""
 
+_PLAIN = (Kind.SCALAR, Kind.IMMUTABLE, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR)
+_MAX_DEPTH = 3
+
+
+def plain_counting_objects(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield by path those among `objects`, and in the libraries' objects among them, that count and
+    have only plain data.
+    """
+    for path, value in objects.items():
+        if not _is_left_out(value):
+            continue
+        below = ((f"{path}.{name}", child) for name, child in [*vars(value).items()])
+        for place, one in [(path, value), *below]:
+            if _is_left_out(one) and _is_plain(vars(one), one) and _counts(one, type(value)):
+                yield place, one
+
 
 class LibraryCounters:
-    """Create it before a restore.
+    """The counters of the libraries' objects. Create it before a restore.
 
     Args:
         objects: By path, all that the training can reach.
@@ -45,8 +63,7 @@ class LibraryCounters:
         self._first: list[tuple[str, Any, dict[str, Any], str, int]] = [
             (f"{path}.{name}", type(objects[path]), attributes, name, value)
             for path, attributes in watched.values()
-            for name, value in attributes.items()
-            if type(value) is int and not STATISTICS.search(name)
+            for name, value in _integers(attributes)
         ]
 
     def read(self) -> dict[str, int]:
@@ -57,7 +74,7 @@ class LibraryCounters:
             if (now := attributes.get(name)) is not first
             and type(now) is int
             and now != first
-            and name in _incremented_by(kind)
+            and _increments(kind, name)
         }
 
     def differing(self, saved: Mapping[str, int]) -> list[str]:
@@ -80,19 +97,41 @@ def _is_left_out(value: Any) -> bool:
     )
 
 
-@functools.lru_cache(maxsize=256)
-def _incremented_by(kind: type) -> frozenset[str]:
-    """Return the attributes that stand on the left of `+=` in the methods of a class."""
+def _is_plain(value: Any, owner: Any, depth: int = 0) -> bool:
+    kind = kind_of(value)
+    if kind in (Kind.DICT, Kind.SEQUENCE, Kind.TUPLE):
+        items = dict.values(value) if kind is Kind.DICT else value
+        is_small = depth < _MAX_DEPTH and len(items) <= MAX_ITEMS
+        return is_small and all(_is_plain(item, owner, depth + 1) for item in list(items))
+    is_own_method = type(value) is MethodType and value.__self__ is owner
+    return kind in _PLAIN or is_own_method or issubclass(type(value), type)
+
+
+def _integers(attributes: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
+    for name, value in attributes.items():
+        if type(value) is int and not STATISTICS.search(name):
+            yield name, value
+
+
+def _counts(value: Any, holder: Any) -> bool:
+    kinds: set[Any] = {type(value), holder}
+    return any(_increments(kind, name) for name, _ in _integers(vars(value)) for kind in kinds)
+
+
+@functools.lru_cache(maxsize=4096)
+def _increments(kind: type, name: str) -> bool:
+    """Return True if an attribute of this name stands on the left of `+=` in a class's methods."""
+    if name in _OF_ACCUMULATION.get(kind.__name__, ()):
+        return False
     members = (member for base in kind.__mro__ for member in vars(base).values())
-    names = set()
-    for method in filter(inspect.isfunction, members):
-        instructions = dis.get_instructions(inspect.unwrap(method))
-        for previous, store in itertools.pairwise(one for one in instructions if _matters(one)):
-            if store.opname == "STORE_ATTR" and (
-                previous.argrepr == "+=" or previous.opname == "INPLACE_ADD"
-            ):
-                names.add(store.argval)
-    return frozenset(names - _OF_ACCUMULATION.get(kind.__name__, set()))
+    methods = map(inspect.unwrap, filter(inspect.isfunction, members))
+    return any(
+        (store.opname, store.argval) == ("STORE_ATTR", name)
+        and (previous.argrepr == "+=" or previous.opname == "INPLACE_ADD")
+        for method in methods
+        if inspect.isfunction(method) and name in method.__code__.co_names
+        for previous, store in itertools.pairwise(filter(_matters, dis.get_instructions(method)))
+    )
 
 
 def _matters(instruction: dis.Instruction) -> bool:

@@ -31,6 +31,7 @@ from unbroken.state.optimizer_state import members
 from unbroken.state.packing import SCALARS
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
+from unbroken.training.own_loops.held.counters import plain_counting_objects
 from unbroken.training.own_loops.held.roots import Roots, frame_of, top_level_variables
 
 MAX_DEPTH = 32
@@ -111,6 +112,7 @@ class HeldGraph(ObjectGraph):
             for name, root in roots.objects.items()
         }
         self._only_names: dict[int, set[str]] = {}
+        self._counting_ids: set[int] = set()
         self._depth = 0
         self._code: deque[Any] = deque()
         self._is_following_code = False
@@ -135,6 +137,7 @@ class HeldGraph(ObjectGraph):
                 p for group in optimizer.param_groups for p in group["params"]
             ):
                 self._add_optimized(f"{path} parameter {number}", parameter, path)
+        self._add_counting({**roots.named(), **self.objects})
 
     def leaves(self, path: str) -> list[torch.Tensor]:
         """Return the plain tensors that hold this rank's values of one of `tensors`, or none if
@@ -232,7 +235,7 @@ class HeldGraph(ObjectGraph):
             return {
                 name: child for name, child in found.items() if name in self._only_names[id(value)]
             }
-        if kind_of(value) in (Kind.DICT, Kind.CODE):
+        if kind_of(value) in (Kind.DICT, Kind.CODE) or id(value) in self._counting_ids:
             return found
         cls: Any = type(value)
         theirs = origins.library_attributes(cls, self._libraries)
@@ -362,6 +365,22 @@ class HeldGraph(ObjectGraph):
         self.add(path, parameter, parent)
         if self.path_of(parameter) in self.tensors:
             self.with_gradients[f"{path} gradient"] = parameter
+
+    def _add_counting(self, objects: Mapping[str, Any]) -> None:
+        """Look into the libraries' objects that count. An adapter saves what its roots hold.
+
+        They come last, so that they rename nothing that a stored run refers to.
+        """
+        others = {path: one for path, one in objects.items() if id(one) not in self._ignored_names}
+        for place, value in plain_counting_objects(others):
+            if id(value) in self.ignored_ids or self.path_of(value) in self.holders:
+                continue
+            self._counting_ids.add(id(value))
+            path = self.register(place, value)
+            self.classes[path] = type(value)
+            self.owners[path] = Owner(path, has_tensors=True)  # so its numbers are training state
+            self._visit_entries(path, value)
+        self.walk()
 
     # -- modules -----------------------------------------------------------------------------------
 
