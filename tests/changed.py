@@ -5,6 +5,7 @@ Each changed file adds to the choice:
 1. A test file adds itself.
 2. Another file of `tests` or `examples` adds the test files that name it, directly or through
    the rigs and scripts that name it. If there are none, it adds those of the nearest folder above.
+   The files of a stored run count as its folder.
 3. A source file adds the folder of `tests/unit` that mirrors its package, and the scenarios in the
    longest row of `SCENARIOS` that its path begins with.
 
@@ -120,6 +121,8 @@ def users_of(path, texts):
 
 
 def for_helper(path, texts):
+    # A stored run is named as a whole.
+    path = next((run for run in path.parents if (run / "run.json").exists()), path)
     reached, pending = {path}, [path]
     while pending:
         users = users_of(pending.pop(), texts) - reached

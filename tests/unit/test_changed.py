@@ -25,3 +25,9 @@ def test_a_script_chooses_the_tests_that_reach_it_through_a_rig():
 def test_a_test_chooses_itself_and_a_page_or_a_deleted_test_nothing():
     test = "tests/e2e/run/test_once.py"
     assert choose([test, "README.md", "tests/e2e/run/test_deleted.py"]) == {test: [test]}
+
+
+def test_a_file_of_a_stored_run_chooses_the_tests_that_name_its_folder():
+    chosen = choose(["tests/golden/pieces/megatron_core/run.json"])
+    assert "tests/e2e/trainers/test_loops_on_megatron.py" in chosen
+    assert "tests/e2e/network/test_slurm.py" not in chosen
