@@ -2,13 +2,16 @@
 `cuda_on_cpu`.
 """
 
+import ast
 import os
+import shutil
 
 import pytest
 
 import unbroken
 from tests.e2e.trainers.test_loops import LOOPS, results
 from tests.rigs.attached import Job
+from tests.rigs.paths import ROOT
 from tests.rigs.stacks import megatron_path
 from tests.stacks.comparison import STEP_S, strike, weights
 
@@ -45,6 +48,24 @@ def test_I13_three_kills_end_in_the_plain_bits(tmp_path, ranks, tensor, pipeline
     if optimizer != "torch":
         assert "unbroken: WARNING" not in job.errors
         assert unbroken.open(job.run).export(tmp_path / "exported").step == 15
+
+
+@pytest.mark.parametrize(
+    ("golden", "step", "ranks", "optimizer"),
+    [("megatron_core_0.3.0", 5, 1, "torch"), ("megatron_core", 4, 2, "distributed")],
+)
+def test_a_stored_run_resumes(tmp_path, golden, step, ranks, optimizer):
+    """SIGTERM has stopped each. Another CPU may round the first steps differently.
+
+    The runs depend on the code of the script and of Megatron-Core.
+    """
+    layout = ranks, 1, 1, optimizer
+    plain = start(tmp_path / "plain", *layout).finish()
+    shutil.copytree(ROOT / "tests/golden/pieces" / golden, tmp_path / "job/run")
+    job = start(tmp_path / "job", *layout, attach=["--loops"]).finish()
+    assert f"Resumed from step {step} " in job.errors and "unbroken: WARNING" not in job.errors
+    got, expected = (ast.literal_eval((one.folder / "out-0").read_text()) for one in (job, plain))
+    assert got == pytest.approx(expected, abs=1e-3)
 
 
 @pytest.mark.parametrize(

@@ -82,9 +82,10 @@ class Evidence:
                 run.
         """
         before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored)
-        edited = [
-            name for name, digest in before.sources.items() if self._own.sources.get(name) != digest
-        ]
+        # Another release may have found training loops in other files.
+        named = ((os.path.basename(path), source) for path, source in SOURCES.items())
+        present = {(name, source.digest) for name, source in named if name in before.sources}
+        edited = [name for name, digest in before.sources.items() if (name, digest) not in present]
         if edited and not attempt() and configure(None, None, Options()).if_changed != "continue":
             raise Refused(
                 f"{listed(edited)} has changed since step {step} of {directory} was saved. "

@@ -19,7 +19,9 @@ from torch.optim import Optimizer
 
 from unbroken.core.patches import Patch
 from unbroken.integrations.adapter import TrainingSetup
+from unbroken.integrations.loops import project
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.sites import SOURCES
 from unbroken.integrations.megatron.parts import (
     LIBRARIES,
     find_parts,
@@ -38,6 +40,20 @@ _WRAPPER = "megatron.core.distributed.data_parallel_base", "_BaseDataParallel"
 def engine_classes() -> tuple[type, ...]:
     """Return the classes whose state `CoreTraining` saves. Imports nothing."""
     return (*_imported(*_OPTIMIZER), *_imported(*_SCHEDULER))
+
+
+def is_left_out_of_project() -> bool:
+    """Return True if Megatron-Core is imported, and only the rest of its package is analysed."""
+    core = sys.modules.get("megatron.core")
+    return "megatron" in project.packages and core is not None and core.__file__ not in SOURCES
+
+
+def add_to_project() -> None:
+    """Add the imported modules, without hooks. A run of 0.3.0 has their globals."""
+    for name, module in list(sys.modules.items()):
+        path = vars(module).get("__file__") if name.startswith("megatron.core") else None
+        if path and (source := project.parsed(path)):
+            SOURCES[path] = source
 
 
 def rank_state(training: CoreTraining | None) -> dict[str, Any]:

@@ -125,8 +125,11 @@ def _find_objects(
 ) -> tuple[LoopGraph, FoundParts]:
     variables = frames.read(root.frame, root.live_around)
     of_engine = megatron_core.engine_classes()
-    if of_engine and _has_run_without("engine"):
+    is_left_out = megatron_core.is_left_out_of_project()
+    if (of_engine or is_left_out) and _has_run_without("engine"):
         of_engine = ()
+        if is_left_out:
+            megatron_core.add_to_project()
     known = LoopGraph(
         variables,
         root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None,
@@ -236,6 +239,7 @@ class LoopRun(Adapter):
         found, world_size = self._found, dist.get_world_size() if dist.is_initialized() else 1
         search = {"search": "wide"} if found.is_wide else {}
         search |= {"found": "indirectly"} if self._bindings else {}
+        search |= {"engine": "megatron"} if megatron_core.is_left_out_of_project() else {}
         setup = TrainingSetup(
             model=found.models,
             optimizer=found.optimizers,
