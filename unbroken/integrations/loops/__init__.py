@@ -22,5 +22,6 @@ In the loop:
     skipping    leaves out a bad step                  digests     what a repeated step is compared
                                                                    by
     unbound     warns that no restart can succeed      way_out     handles an error after a restore
-    new_loaders describes a loader that the loop built
+    opening     opens a loop's run                     new_loaders describes a loader that the loop
+                                                                   built
 """

@@ -8,15 +8,20 @@ from __future__ import annotations
 import operator
 from collections import UserDict
 from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
-from typing import Any
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any
 
 import torch
 from blake3 import blake3
 
+from unbroken.core.codec.digest import text_digest
 from unbroken.snapshot.capture import sampling
-from unbroken.state import sharded, tensors, zero3
+from unbroken.state import packing, sharded, tensors, zero3
 from unbroken.training.own_loops.batch_digest import content_digest, thinned
+
+if TYPE_CHECKING:
+    from unbroken.integrations.loops.graph import LoopGraph
+    from unbroken.integrations.loops.parts import FoundParts
 
 MAX_WHOLE = 1 << 14
 """A tensor of a batch with more elements is sampled, so that a batch of images costs no more than
@@ -28,6 +33,37 @@ MAX_MEMBERS = 16
 
 def batch_digest(batch: Any) -> str:
     return content_digest(thinned(batch, MAX_WHOLE))
+
+
+class StateDigests:
+    """The digests of the state after each step of one loop."""
+
+    def __init__(self, known: LoopGraph, parts: FoundParts) -> None:
+        self._known = known
+        self._parts = parts
+        self._samplers = [Sampler() for _ in range(parts.num_turns)]
+        self._carried: list[str] = []
+
+    @property
+    def names(self) -> str:
+        """What a message calls the batches' digest and each of ours, on a line each."""
+        variables = " or ".join(self._carried) or "a tensor variable"
+        state = "state of the random generators\nstate of the model or optimizer"
+        return f"batch\n{state}\nvalue of {variables}"
+
+    def take(
+        self, step: int, frames: list[dict[str, Any]], streams: dict[str, Any]
+    ) -> tuple[str, str, str]:
+        carried = carried_tensors(frames, self._known.path_of)
+        self._carried = list(carried)
+        turn = step % self._parts.num_turns
+        # Libraries draw from Python's generator in their threads.
+        generators = packing.fingerprint_of(streams | {"python": None})
+        return (
+            text_digest(generators or b""),
+            self._samplers[turn].digest(self._parts.state_tensors(turn)),
+            Sampler().digest(chain(*carried.values())),
+        )
 
 
 class Sampler:

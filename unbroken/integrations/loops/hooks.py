@@ -133,7 +133,7 @@ class _Entered:
         with uncatchable():
             if not _fits():
                 return
-            from unbroken.integrations.loops.run import open_run
+            from unbroken.integrations.loops.opening import open_run
 
             _run, _owner = open_run(self._site, self._frame, self._bindings), os.getpid()
         self._is_root = _run is not None
@@ -174,7 +174,7 @@ def _fits() -> bool:
     attachment = attachment_in_force()
     assert attachment is not None, "the hooks check this first"
     directory = functools.partial(next_directory, attachment)
-    return fits_libraries(directory, adapter="unbroken.integrations.loops.run")
+    return fits_libraries(directory, adapter="unbroken.integrations.loops.opening")
 
 
 def _is_engines_break(error: BaseException) -> bool:

@@ -10,7 +10,6 @@ import contextlib
 import os
 import traceback
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from types import FrameType
 from typing import Any, cast
 
@@ -31,16 +30,13 @@ from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.loops import frames, megatron_core
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.digests import Sampler, carried_tensors
+from unbroken.integrations.loops.digests import StateDigests
 from unbroken.integrations.loops.evidence import Evidence, listed
 from unbroken.integrations.loops.generators import follow_generator, runs_in
 from unbroken.integrations.loops.gradients import gradient_state, restore_gradients
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.indirect import (
-    has_hooks,
     inner_sites,
-    optimizers_in_hooks,
-    steps_in_backward,
     training_bindings,
 )
 from unbroken.integrations.loops.levels import Level, Stack
@@ -58,21 +54,13 @@ from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
 from unbroken.integrations.loops.unbound import UnboundNotice
 from unbroken.integrations.loops.way_out import may_be_from_restore, way_out
-from unbroken.state import packing
-from unbroken.state.discovery.selected import Variables
-from unbroken.store.repository import Repository
-from unbroken.store.tiers.choose import tier_at
 from unbroken.training.collectives.together import as_connection_lost
-from unbroken.training.config import Options, configure
 from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
 from unbroken.training.recomputed import PartedDigest
-from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.repeated_code import REPEATING
-from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.exits import uncatchable
-from unbroken.worker.job_files.own_checkpoints import train_without_run
 from unbroken.worker.link import Ask, Doubted, tell
 
 NOT_REACHED = (
@@ -80,90 +68,6 @@ NOT_REACHED = (
     "the script and its arguments, or use a new run folder with UNBROKEN_START_FROM={directory}. "
     "{way_out}"
 )
-
-DIGEST_PARTS = "batch\nstate of the random generators\nstate of the model or optimizer\nvalue of {}"
-
-
-def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> LoopRun | None:
-    """Open a run as the outermost training loop is entered. Returns None if this loop gets none.
-
-    `bindings` are those of a loop that trains only through its variables.
-    """
-    if has_open_session():  # the script uses `follow` or `Run`
-        return None
-    if bindings is not None and _has_run_without("found"):
-        return None
-    root = Level(site, frame, 0, 0)
-    selected = configure(None, None, Options()).variables
-    # These are the script's arbitrary objects, and the job would run without us (I23).
-    found = OptionalPart(f"the protection of the loop at {site.place}").call(
-        lambda: _find_objects(root, selected, bindings)
-    )
-    if found is None:
-        train_without_run()
-        return None
-    known, parts = found
-    # Each iteration builds its own, as in a cross-validation. The loops inside it get the runs.
-    if not parts.models:
-        return None
-    with contextlib.ExitStack() as exits:
-        directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
-        exits.callback(LOADERS.remove)
-        exits.callback(REPEATING.clear)
-        if parts.megatron is not None and not parts.megatron.prepare(directory, exits):
-            train_without_run()
-            return None
-        run = LoopRun(root, known, parts, directory, bindings)
-        if not run.start():
-            return None
-        run.exits.push(exits.pop_all())
-    return run
-
-
-def _find_objects(
-    root: Level, selected: Variables, bindings: Bindings | None
-) -> tuple[LoopGraph, FoundParts]:
-    variables = frames.read(root.frame, root.live_around)
-    of_engine = megatron_core.engine_classes()
-    is_left_out = megatron_core.is_left_out_of_project()
-    if (of_engine or is_left_out) and _has_run_without("engine"):
-        of_engine = ()
-        if is_left_out:
-            megatron_core.add_to_project()
-    known = LoopGraph(
-        variables,
-        root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None,
-        selected,
-        of_engine,
-    )
-    frames.write(
-        root.frame,
-        {name: value for name, value in known.variables.items() if value is not variables[name]},
-    )
-    modules = dict(known.of_type(torch.nn.Module))
-    if steps_in_backward() and (bindings is not None or has_hooks(modules.values())):
-        found = optimizers_in_hooks(modules.items())
-        if unknown := {path: one for path, one in found.items() if known.path_of(one) is None}:
-            known.add_enclosed(unknown)
-    megatron = megatron_core.CoreTraining.among(known) if of_engine else None
-    parts = FoundParts(known, megatron=megatron)
-    if not parts.models:
-        enclosed = known.find_enclosed()
-        has_optimizer = any(issubclass(type(one), Optimizer) for one in enclosed.values())
-        if (has_optimizer or parts.optimizers) and not _has_run_without("search"):
-            known.add_enclosed(enclosed)
-            parts = FoundParts(known, is_wide=True)
-    return known, parts
-
-
-def _has_run_without(setting: str) -> bool:
-    """Return True if an earlier release has passed this loop over, and given its folder to the next
-    training. That run lacks the setting which says how this loop was found.
-    """
-    coming = nearest_training()
-    if coming is None or not has_run(coming.directory):
-        return False
-    return setting not in Repository.open(tier_at(coming.directory)).facts.options["data"]
 
 
 class LoopRun(Adapter):
@@ -210,11 +114,10 @@ class LoopRun(Adapter):
         self._learning_rate: float | None = None
         self._referenced: set[str] | None = None
         self._problem = ""
-        self._carried: list[str] = []
+        self._digests = StateDigests(known, parts)
         self._rereading = RereadNotice()
         self._unbound = UnboundNotice()
         self._known_cursors = dict(known.of_type(Cursor))
-        self._samplers = [Sampler() for _ in range(parts.num_turns)]
 
         # For skipping
         self._iterations = 0
@@ -294,9 +197,7 @@ class LoopRun(Adapter):
             "update_interval": self._interval,
             "has_dropped_no_data": self._has_dropped_no_data,
         }
-        state[PartedDigest.NAMES] = DIGEST_PARTS.format(
-            " or ".join(self._carried) or "a tensor variable"
-        )
+        state[PartedDigest.NAMES] = self._digests.names
         state |= megatron_core.rank_state(self._found.megatron)
         return state | self._evidence.state(now)
 
@@ -672,30 +573,19 @@ class LoopRun(Adapter):
 
     @guarded
     def _inspect(self, batches: str) -> PartedDigest:
-        """Look at the variables after a step, and return its digest in the order
-        of `DIGEST_PARTS`.
+        """Look at the variables after a step, and return its digest in the order of
+        `StateDigests.names`.
         """
         if not self.own_loop.needs_state_digest:
             return PartedDigest.of([text_digest(batches), *3 * [UNKNOWN_PART]])
-        with self.own_loop.checks.budget.spending():
-            return self._digest_with_state(batches)
-
-    def _digest_with_state(self, batches: str) -> PartedDigest:
         assert self._live is not None
-        variables = Stack(self._levels, self._live).read()
-        if process_rank() == 0:
-            self._rereading.check(self._cursors_in(variables))
-        carried = carried_tensors(variables, self._known.path_of)
-        self._carried = list(carried)
-
-        turn = self.own_loop.completed % self._found.num_turns
-        trained = self._samplers[turn].digest(self._found.state_tensors(turn))
-        # Libraries draw from that one in their threads.
-        streams = self.own_loop.streams.read() | {"python": None}
-        generators = text_digest(packing.fingerprint_of(streams) or b"")
-        return PartedDigest.of(
-            [text_digest(batches), generators, trained, Sampler().digest(chain(*carried.values()))]
-        )
+        loop = self.own_loop
+        with loop.checks.budget.spending():
+            variables = Stack(self._levels, self._live).read()
+            if process_rank() == 0:
+                self._rereading.check(self._cursors_in(variables))
+            of_state = self._digests.take(loop.completed, variables, loop.streams.read())
+            return PartedDigest.of([text_digest(batches), *of_state])
 
     def _cursors_in(self, variables: list[dict[str, Any]]) -> dict[str, Cursor]:
         """Return the cursors that the innermost level may read from, by a name for the user."""
