@@ -1,5 +1,7 @@
 """The choice of `make test-changed`."""
 
+import re
+
 from tests.changed import SCENARIOS, choose, expand
 from tests.rigs.paths import ROOT
 
@@ -31,3 +33,19 @@ def test_a_file_of_a_stored_run_chooses_the_tests_that_name_its_folder():
     chosen = choose(["tests/golden/pieces/megatron_core/run.json"])
     assert "tests/e2e/trainers/test_loops_on_megatron.py" in chosen
     assert "tests/e2e/network/test_slurm.py" not in chosen
+
+
+def test_the_rigs_and_benchmarks_that_the_long_tests_import_exist():
+    """`make test` does not collect those files."""
+    statement = re.compile(r"^from ((?:bench|tests)[\w.]*) import (\w+)", re.MULTILINE)
+    missing = []
+    for path in (ROOT / "tests").rglob("test_*.py"):
+        for module, name in statement.findall(path.read_text()):
+            place = ROOT.joinpath(*module.split("."))
+            init = place / "__init__.py"
+            is_there = place.with_suffix(".py").exists() or any(place.glob(f"{name}.py"))
+            is_there = (
+                is_there or (place / name).is_dir() or (init.exists() and name in init.read_text())
+            )
+            missing += [] if is_there else [f"{path.name}: {module}.{name}"]
+    assert missing == []

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 import unbroken
-from bench import diagnosis
 from tests.e2e.launcher.test_launcher_progress import TRAIN
+from tests.rigs import diagnosis
 from tests.rigs.commands import run_command
 from tests.rigs.journals import events
 from tests.rigs.launched import WARM, launched
@@ -35,9 +35,10 @@ pytestmark = pytest.mark.long
     ids=lambda job: job.stack,
 )
 def test_I20_the_rank_and_line_are_named_and_no_device_is_evicted(tmp_path, job):
-    report = diagnosis.faults([job], tmp_path)
-    assert report["passed"] and report["named"] == len(job.faults), report
-    assert unbroken.open(str(tmp_path / "0" / "run")).certify().certified
+    outcome = job.run(tmp_path)
+    assert (outcome["exit_code"], outcome["evicted"]) == (0, []), outcome
+    assert job.misnamed(tmp_path, outcome["failures"]) == []
+    assert unbroken.open(tmp_path / "run").certify().certified
 
 
 def shown_everywhere(job, folder):
