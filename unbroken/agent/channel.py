@@ -248,17 +248,22 @@ def accept(listener: socket.socket) -> Channel | None:
 
 
 def connect(
-    directory: str, start: bool, lineage: str = MAIN_LINEAGE, first_rank: int = 0
+    directory: str,
+    start: bool,
+    lineage: str = MAIN_LINEAGE,
+    first_rank: int = 0,
+    reply_s: float = REPLY_TIMEOUT_S,
 ) -> Channel:
     """Reach the agent of a lineage of a run folder; with `start`, start one if none answers and
     wait up to CONNECT_TIMEOUT_S for it.
 
     The agent has greeted us when this returns: the kernel also connects to one that is just dying.
+    One that runs already may be busy, and gets `reply_s` for that if this is longer.
     ConnectionError without an agent: at once without `start`, else with the agent's log path and
     its last lines.
     """
     path = address(directory, lineage, first_rank)
-    channel = _dial(path)
+    channel = _dial(path, max(reply_s, CONNECT_TIMEOUT_S))
     if channel is not None:
         return channel
     if not start:
@@ -282,7 +287,7 @@ def connect(
     return channel
 
 
-def _dial(path: str) -> Channel | None:
+def _dial(path: str, greeting_s: float = CONNECT_TIMEOUT_S) -> Channel | None:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     channel = Channel(connection)
     connection.settimeout(CONNECT_TIMEOUT_S)
@@ -291,7 +296,7 @@ def _dial(path: str) -> Channel | None:
         _, uid = channel.peer()
         if uid != os.geteuid():
             raise Refused(f"{path} is served by another user ({uid})")
-        channel.receive(CONNECT_TIMEOUT_S)
+        channel.receive(greeting_s)
     except (FileNotFoundError, ConnectionError):
         channel.close()
         return None

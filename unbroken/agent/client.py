@@ -189,7 +189,7 @@ class AgentClient:
         """
         deadline_s = clock.monotonic() + CONNECT_TIMEOUT_S
         while True:
-            link = cls(connect(directory, start, lineage, first_rank), clock)
+            link = cls(connect(directory, start, lineage, first_rank, timeout_s), clock)
             link._is_worker = hello.role == "worker"
             try:
                 welcome = link.ask(hello, Welcome, timeout_s)[0]

@@ -109,7 +109,7 @@ Without that snapshot, finished steps would be recomputed.
 """
 
 CONNECT_TIMEOUT_S = 20.0
-"""A trainer waits this long for its agent to answer; a cold start of the agent takes 0.3 s."""
+"""A trainer waits this long for a new agent to answer; a cold start of the agent takes 0.3 s."""
 
 REPLY_TIMEOUT_S = 120.0
 """Any single answer of the agent, except waiting for a drain."""

@@ -23,10 +23,12 @@ from unbroken.agent.channel import (
     listen,
     runtime_directory,
 )
+from unbroken.agent.client import AgentClient
 from unbroken.core.errors import Damaged, Refused
-from unbroken.core.limits import MAX_MESSAGE_BYTES
-from unbroken.core.messages import Note, Slots, Status, Welcome
+from unbroken.core.limits import MAX_MESSAGE_BYTES, REPLY_TIMEOUT_S
+from unbroken.core.messages import Hello, Note, Slots, Status, Welcome
 from unbroken.core.os import memory_file, wait_any
+from unbroken.core.ports import SystemClock
 
 
 @pytest.fixture
@@ -221,6 +223,21 @@ def test_listen_replaces_what_a_dead_agent_left(runtime: Path) -> None:
     for end in (dialled.result(), served):
         end.close()
     listener.close()
+
+
+def test_a_busy_agent_has_as_long_for_its_greeting_as_for_any_answer(runtime, monkeypatch):
+    """The timeout turned the protection of a job off, as if it were a bug."""
+    waits = []
+
+    def receive(_, timeout_s):
+        waits.append(timeout_s)
+        raise TimeoutError
+
+    monkeypatch.setattr(Channel, "receive", receive)
+    hello = Hello(role="worker", pid=os.getpid())
+    with listen(address("run")), pytest.raises(TimeoutError):
+        AgentClient.open("run", hello, SystemClock(), start=False)
+    assert waits == [REPLY_TIMEOUT_S]
 
 
 def test_an_agent_that_dies_before_it_greets_is_none(runtime: Path) -> None:
