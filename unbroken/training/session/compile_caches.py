@@ -65,8 +65,7 @@ class CompileCaches:
         self._clock = clock
         self._began_s = clock.monotonic()
         self._began_at = unix_time(clock)
-        self._local_rank = environment("LOCAL_RANK", "0")
-        self._prefix = f"{text_digest(torch.__version__)[:8]}-{self._local_rank}-"
+        self._local_rank = self._prefix = ""
         self._known: set[str] = set()
         self._has_loaded = False
         self._part = OptionalPart("the sharing of compile caches")
@@ -74,6 +73,9 @@ class CompileCaches:
 
     def open(self) -> None:
         """Have this host's caches filled before the process compiles. Triton gives no notice."""
+        # A hot standby that read this earlier could replace only one rank.
+        self._local_rank = environment("LOCAL_RANK", "0")
+        self._prefix = f"{text_digest(torch.__version__)[:8]}-{self._local_rank}-"
         if "triton" in sys.modules:
             self._load_once()
         else:
