@@ -108,3 +108,16 @@ def test_a_programs_own_passing_fault_does_no_harm(runner, names):
     result = runner.check(Program(complete([*names.split(","), "appends_jsonl"]), 66))
     assert_unharmed(result)
     assert result.struck == ["its own"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("parent", "seed", "phase"),
+    [("direct", 1, "setup"), ("shell_script", 1, "setup"), ("shell_script", 4, "after")],
+)
+def test_a_launcher_that_ends_its_ranks_outside_the_loop_asks_for_no_stop(
+    runner, parent, seed, phase
+):
+    result = runner.check(Program(complete(["own_launcher", "kill", parent]), seed))
+    assert_unharmed(result)
+    assert result.struck[0].startswith(f"kill@{phase}")

@@ -240,10 +240,6 @@ class OpenedInside(Struct, frozen=True, tag=True):
     run: Opened
 
 
-class GotSignal(Struct, frozen=True, tag=True):
-    """A worker with an open run has got a stop signal."""
-
-
 class Stopped(Struct, frozen=True, tag=True):
     """A worker exits with 0 after a stop signal, which its launcher may not have got."""
 
@@ -291,7 +287,6 @@ Request = (
     | Trained
     | Launching
     | OpenedInside
-    | GotSignal
     | Stopped
     | Ended
     | Blamed

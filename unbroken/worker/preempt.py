@@ -22,7 +22,7 @@ from unbroken.core.log import on_own_line
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import Clock, environment, stop_signals
 from unbroken.diagnosis.ranks import name_ranks
-from unbroken.worker.link import ATTEMPT_VARIABLE, Ask, GotSignal, Launch, Stopped, tell
+from unbroken.worker.link import ATTEMPT_VARIABLE, Ask, Launch, Stopped, tell
 from unbroken.worker.restarting import Restarting
 
 EVALUATION_S = 2.0
@@ -278,7 +278,6 @@ class StopRequest:
     def _arrive(self, number: int, frame: FrameType | None) -> None:
         if self._listening and not self.requested:
             self._note(signal.Signals(number))
-            tell(GotSignal())  # now, because the script's handler may exit
         later, previous = self._later.get(number), self._previous.get(number)
         if later is not None and not self._is_passing_on:
             self._is_passing_on = True  # it may call us again, as the handler that it has found

@@ -223,6 +223,11 @@ habit(
             time.sleep(0.005)  # it polls its ranks, as Composer's launcher does
         for one in ranks:
             one.terminate()
+        for one in ranks:
+            try:
+                one.wait(2)
+            except subprocess.TimeoutExpired:  # it waits for its peer in native code
+                one.kill()
         sys.exit(max(code if code >= 0 else 128 - code for code in [one.wait() for one in ranks]))
     """,
     main="""

@@ -52,9 +52,10 @@ class StopRequest:
         if self._pool.links.launch.replaces_signalled:
             self.obey()
             return
-        if self._pool.links.attempt.has_signalled_survivors:
-            return
         failed = set(self._pool.codes.values()) - {0}
+        # After a failure, such a program ends its other ranks, and may pass on their code.
+        if self._pool.has_own_ranks:
+            failed = {code for code in failed if code < 0}
         asked = [sig for sig in stop_signals() if failed & {-sig, 128 + sig}]
         if asked and not any(code < 0 and -code not in asked for code in failed):
             ranks = [

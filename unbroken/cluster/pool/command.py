@@ -115,6 +115,10 @@ class CommandPool(WorkerPool):
         )
 
     @property
+    def has_own_ranks(self) -> bool:
+        return self._placeholders.has_ranks
+
+    @property
     def has_only_own_errors(self) -> bool:
         """Whether the programs that were given up would have failed under the plain command too."""
         return all(set(placeholder.codes) == {1} for placeholder in self._given_up)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from unbroken.core.failures import Moment
-from unbroken.core.os import is_alive, peer_credentials, short_socket_path
+from unbroken.core.os import peer_credentials, short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.platforms import Copy
 from unbroken.core.ports import environment
@@ -37,8 +37,6 @@ class Attempt:
         paces, occupied: By rank.
         fits: What rank 0 has reported, if anything.
         has_driver: A framework has started the ranks, so the worker that exits is not one of them.
-        in_loop: The pids that have entered the loop of the unfinished run.
-        signalled: The pids that have got a stop signal.
     """
 
     skippable: int | None = None
@@ -52,16 +50,6 @@ class Attempt:
     fits: link.Fits | None = None
     has_driver: bool = False
     has_trainer: bool = False
-    in_loop: set[int] = field(default_factory=set)
-    signalled: set[int] = field(default_factory=set)
-
-    @property
-    def has_signalled_survivors(self) -> bool:
-        """Whether one rank has died without a stop signal, and others have got one.
-
-        A program that starts its own ranks ends them in this way after a failure.
-        """
-        return bool(self.signalled) and not all(map(is_alive, self.in_loop - self.signalled))
 
 
 class WorkerLinks:
@@ -192,7 +180,6 @@ class WorkerLinks:
                 self._opened(request.directory)
             case link.Closed():
                 self.unfinished = ""
-                self.attempt.in_loop = set()
             case link.Fault(finding, rank):
                 self.launch.faults[f"{finding.rule} {finding.device}"] = finding
                 if finding.severity == "failing":
@@ -207,9 +194,7 @@ class WorkerLinks:
                 self.attempt.doubted = request
             case link.Staged(stage):
                 self.stages[pid] = request
-                if stage == "loop":
-                    self.has_looped = True
-                    self.attempt.in_loop.add(pid)
+                self.has_looped |= stage == "loop"
                 self.detects_hangs &= request.hang_timeout is not None
                 self.hang_timeout_s = max(self.hang_timeout_s, request.hang_timeout or 0.0)
             case link.Sampled(evidence):
@@ -241,8 +226,6 @@ class WorkerLinks:
             case link.OpenedInside(opened):
                 self._inner_runs = [opened]
                 self._opened(opened.directory)
-            case link.GotSignal():
-                self.attempt.signalled.add(pid)
             case link.Stopped(signal, attempt):
                 self.stops[attempt] = signal
             case link.Ended(outcome):

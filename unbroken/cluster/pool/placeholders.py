@@ -37,12 +37,14 @@ class Placeholder:
         codes: The exit codes with which it has failed so far.
         is_expected: It has a training loop, a trainer or a launcher, or its script has trained.
         has_stepped: It has trained without a run, or in one of its own.
+        has_ranks: It has started ranks itself.
     """
 
     starting: Starting
     is_training: bool = False
     is_expected: bool = False
     has_stepped: bool = False
+    has_ranks: bool = False
     exited: Exited | None = None
     codes: list[int] = field(default_factory=list)
     answers: SimpleQueue[Answer] = field(default_factory=SimpleQueue)
@@ -67,13 +69,15 @@ def is_restarted(
     """
     if exited.is_wanted or exited.code in (0, -signal.SIGPIPE):
         return False
+    # Its code is that of the rank that was killed, or of one that it has ended then.
+    has_lost_rank = program.has_ranks and exited.code > 128
     if has_trained:
-        return exited.code < 0 or program.is_training or has_error
+        return exited.code < 0 or has_lost_rank or program.is_training or has_error
     if is_helper or not program.is_expected:
         return False
     if exited.code == Refused.exit_code:  # the restart policy then ends the whole command
         return has_error
-    is_killed = exited.code == -signal.SIGKILL
+    is_killed = exited.code == -signal.SIGKILL or has_lost_rank
     return is_killed and (program.has_stepped or len(program.codes) < MAX_SET_UP_KILLS)
 
 
@@ -91,6 +95,8 @@ class Placeholders:
         self.by_pid: dict[int, Placeholder] = {}
         self.has_command_stepped = False
         """The command has trained without a run, and in no program of its own."""
+        self.has_ranks = False
+        """The command or one of its programs has started ranks itself."""
         self._training_scripts: set[str] = set()
 
     def answer(self, pid: int, request: Request) -> Answer:
@@ -98,6 +104,9 @@ class Placeholders:
         known = self.by_pid.get(request.placeholder)
         if isinstance(request, Starting):
             if _is_one_of_several_ranks(request.variables):
+                self.has_ranks = True
+                if known is not None:
+                    known.has_ranks = True
                 return Answer()
             script = request.argv[0]
             is_expected = script in self._training_scripts or is_launcher(script)

@@ -170,6 +170,11 @@ class WorkerPool:
         """True if a hot standby would run what a restart runs."""
         return self.is_forked
 
+    @property
+    def has_own_ranks(self) -> bool:
+        """True if a worker has started the ranks itself, without a launcher of ours."""
+        return False
+
     def warm_up(self) -> None:
         """Wait for the fork server's imports, so that `start` does not block."""
         if self.setup.server is not None and self.can_fork:
