@@ -267,6 +267,8 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
                 + (f" ({duration(tier.at_risk_s)})" if tier.at_risk_s else ""),
             ]
         )
+    if "disk" not in status.tiers:
+        rows.append(["disk", "none yet", f"{status.step:,}"])
     planning.print_rows(rows)
     if status.wear is not None:
         out.print(f"Checkpoints write {status.wear}.")

@@ -112,3 +112,23 @@ def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
         20,
     )
     wait_until(lambda: agent_pid(directory) is None, "it ends", 20)
+
+
+def test_during_a_stop_only_the_launcher_names_a_time_limit(tmp_path, runtime, monkeypatch, capfd):
+    """Its grace period is far shorter than the worker's own wait."""
+    monkeypatch.setattr(agent_client, "WAIT_NEWS_S", 0.2)
+    monkeypatch.setattr(agent_client, "REPLY_TIMEOUT_S", 2.0)
+    run = open_run(tmp_path / "run", total_steps=3, lose_at_most="100 steps")
+    monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", str(tmp_path / "launcher"))
+    pid = agent_pid(tmp_path / "run")
+    try:
+        with pytest.raises(SystemExit):
+            for batch in run:
+                for micro in batch:
+                    micro.backward(loss_of(run.model, micro))
+                signal.raise_signal(signal.SIGTERM)
+                assert run.step()
+                os.kill(pid, signal.SIGSTOP)
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    assert "waiting until" not in capfd.readouterr().err

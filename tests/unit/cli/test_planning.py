@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 from typer.testing import CliRunner
 
 from tests.rigs.plans import planned, split_command
 from tests.rigs.timed_run import TimedRun
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parse
+from unbroken.planner import status as planner_status
 from unbroken.training.config import configure
 
 GOLDEN = sorted((Path(__file__).parents[2] / "golden").glob("v*/run"))
@@ -153,6 +155,20 @@ def test_status_warns_of_the_budget_from_the_first_steps(tmp_path: Path) -> None
     assert cost["spent"] < 100 and "over budget" in cost["warning"]
     assert cost["warning"] in CliRunner().invoke(app, f"{line} 1000".split()).output
     assert ask(f"{line} 1M")["cost"]["warning"] is None
+
+
+def test_status_says_that_nothing_is_on_disk_yet(tmp_path: Path, monkeypatch) -> None:
+    run = TimedRun(tmp_path)
+    run.start()
+    run.train(20)
+    read = planner_status.read_status
+    tiers = {"memory": planner_status.TierStatus(step=2, at_risk_steps=18, at_risk_s=None)}
+    monkeypatch.setattr(
+        planner_status, "read_status", lambda *a, **k: structs.replace(read(*a, **k), tiers=tiers)
+    )
+    assert re.search(
+        r"disk +none yet +20\b", CliRunner().invoke(app, ["status", str(tmp_path)]).output
+    )
 
 
 def test_the_demo_without_torch_names_the_extra(

@@ -28,7 +28,7 @@ from unbroken.core.limits import EXIT_TIMEOUT_S, LEAVE_WAIT_S, PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.optional_part import OptionalPart
-from unbroken.core.ports import position
+from unbroken.core.ports import environment, position
 from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags
@@ -55,7 +55,7 @@ from unbroken.training.session.trial_course import TrialCourse
 from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.training.snapshots.trailing import BoundaryRecord
 from unbroken.training.timing import total_steps
-from unbroken.worker.link import Occupied, tell
+from unbroken.worker.link import LAUNCH_FILE, Occupied, tell
 from unbroken.worker.preempt import Signalled, StopRequest
 from unbroken.worker.standby.allocations import free_share, reservation
 
@@ -279,6 +279,8 @@ class Session:
         step = self.counters.step
         if trial is not None and trial.saves(step, self.exchange):
             self.checkpointer.request(SaveRequest(milestone=True, wait=True))
+        if flags.stop and environment(LAUNCH_FILE):  # the launcher has named a shorter limit
+            context.connections.link.is_aloud = False
         with self._recording(flags, is_resumable=not put_off, early=False) as record:
             stop = self.checkpointer.boundary(flags, record, last=last, put_off=put_off)
             if trial is not None and self.exchange.rank == 0:

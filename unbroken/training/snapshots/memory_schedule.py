@@ -171,7 +171,7 @@ class MemorySchedule:
             )
         return (
             f"one costs {cost_s:.2f} s, and they may take {100 * self._share:.2g}% of the training "
-            "time unless snapshot_every is set"
+            "time unless UNBROKEN_SNAPSHOT_EVERY is set"
         )
 
     def _expected_costs_s(self, trails: bool) -> Sequence[float]:
