@@ -121,3 +121,11 @@ def test_a_launcher_that_ends_its_ranks_outside_the_loop_asks_for_no_stop(
     result = runner.check(Program(complete(["own_launcher", "kill", parent]), seed))
     assert_unharmed(result)
     assert result.struck[0].startswith(f"kill@{phase}")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loop", ["lightning", "trainer", "epochs"])
+def test_the_code_after_a_finished_training_draws_the_same_numbers(runner, loop):
+    result = runner.check(Program(complete([loop, "kill", "predicts"]), 7008))
+    assert_unharmed(result)
+    assert result.struck == ["kill@after:2/2"]

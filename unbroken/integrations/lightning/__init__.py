@@ -531,6 +531,7 @@ class FittedLoop(Adapter):
             self.own_loop.settle()
             self._save_if_leaving(is_finished=True)
             restore_for_lightning(self.trainer, self.own_loop, self._models)
+            self.resume_order.restore_generators()  # the code after `fit` may draw from them
             builtin.finalize_finished(self.trainer)
 
     def _open_and_position(self) -> None:
