@@ -70,9 +70,12 @@ bench-policies: $(VENV)/torchft ## Pauses and throughput of the policies beside 
 bench-planner: $(STAMP) ## Time and memory of simulate at 131,072 GPUs, and of status and report at a million steps.
 	$(call record,planner)
 
+# Its wheel is for a newer Python and glibc, but its launcher has no native code.
 $(NVRX): $(STAMP)
 	rm -rf $@
-	$(INSTALL) --no-deps --target $@ nvidia-resiliency-ext==0.4.1 defusedxml packaging nvidia-ml-py
+	$(INSTALL) --no-deps --target $@ --python-version 3.12 --platform manylinux_2_39_x86_64 --only-binary :all: nvidia-resiliency-ext==0.7.1
+	$(INSTALL) --no-deps --target $@ defusedxml nvidia-ml-py
+	touch $@
 
 bench-dashboard: $(STAMP) monitoring ## The dashboard of a million steps and 1,024 nodes, in Chromium.
 	$(call record,dashboard)
@@ -80,8 +83,8 @@ bench-dashboard: $(STAMP) monitoring ## The dashboard of a million steps and 1,0
 bench-many-runs: $(STAMP) monitoring ## status, report and the dashboard on a folder of 200 runs, in Chromium.
 	$(call record,many_runs)
 
-bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
-	$(call record,recovery,restart_time,PYTHONPATH=$(abspath $(NVRX)))
+bench-launchers: $(NVRX) ## The first start, the calls of a step and a kill, beside torchrun and NVRx. 8 minutes on an idle machine.
+	$(call record,launchers,launchers,PYTHONPATH=$(abspath $(NVRX)))
 
 bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3, against torchrun. 20 minutes.
 	$(call record,random_kills,random_kills --layouts zero3 --span 8)
