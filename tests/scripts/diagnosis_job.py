@@ -52,7 +52,7 @@ class Samples(Dataset[dict[str, torch.Tensor]]):
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
         if is_due("loader"):
-            time.sleep(FOREVER_S)
+            time.sleep(FOREVER_S)  # the hang that the launcher must name
         if is_due("bad sample"):
             raise KeyError("dog")
         return {"x": torch.full((8,), float(index % 7))}
@@ -60,7 +60,7 @@ class Samples(Dataset[dict[str, torch.Tensor]]):
 
 def watch_gradient(gradient: torch.Tensor) -> None:
     if is_due("backward"):
-        time.sleep(FOREVER_S)
+        time.sleep(FOREVER_S)  # the hang that the launcher must name
 
 
 class Model(nn.Module):
@@ -72,7 +72,7 @@ class Model(nn.Module):
         hidden = self.first(x).tanh()
         hidden.register_hook(watch_gradient)
         if is_due("forward"):
-            time.sleep(FOREVER_S)
+            time.sleep(FOREVER_S)  # the hang that the launcher must name
         if is_due("frozen"):
             os.kill(os.getpid(), signal.SIGSTOP)
         if is_due("exception"):
@@ -92,7 +92,7 @@ def after_update(device: torch.device) -> None:
 
 def log() -> None:
     if is_due("logging"):
-        time.sleep(FOREVER_S)
+        time.sleep(FOREVER_S)  # the hang that the launcher must name
     os.environ["STEPS_DONE"] = str(steps_done() + 1)
 
 
