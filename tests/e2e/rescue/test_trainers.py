@@ -16,7 +16,10 @@ pytestmark = [
 
 @pytest.mark.parametrize("integration", ["hugging_face", "lightning", "accelerate"])
 def test_I18_replicas_stand_in_for_a_rank_that_is_killed_from_outside(tmp_path, integration):
-    is_equal, found = campaign(tmp_path, integration, 5, env={"UNBROKEN_SNAPSHOT_EVERY": "off"})
+    # Rare snapshots leave most steps to a rescue. Without any, the ranks would never compare the
+    # teacher, which first changes in step 3, and none could stand in for another.
+    rare = {"UNBROKEN_SNAPSHOT_EVERY": "4 steps"}
+    is_equal, found = campaign(tmp_path, integration, 5, env=rare)
     assert is_equal and len(found) == 5
     assert any(one.stood_in_for and one.resumed == one.finished for one in found), [
         one.reasons for one in found
