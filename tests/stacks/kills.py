@@ -167,6 +167,7 @@ def test_llamafactory_on_two_nodes_with_a_spare(tmp_path, inputs):
             tmp_path / "nodes",
             attach=[*flags, "--local-addr", "127.0.0.1"],
             kills="step:7:0:hold",
+            env={"UNBROKEN_HANG_TIMEOUT": "10m"},  # rank 0 is held until the spare has started
             name=name,
         )
 

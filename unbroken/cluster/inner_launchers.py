@@ -163,7 +163,8 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
     finally:
         signal.set_wakeup_fd(-1)
         restore()
-    is_reported = tell(Ended(msgspec.json.encode(outcome).decode()), attachment.link) is not None
+    ended = Ended(msgspec.json.encode(outcome).decode(), outcome.is_spare)
+    is_reported = tell(ended, attachment.link) is not None
     if not (outcome.exit_code or outcome.end_signal):
         return
     if not is_reported:

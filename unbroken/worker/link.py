@@ -251,6 +251,7 @@ class Ended(Struct, frozen=True, tag=True):
     """A launcher inside an attached command has ended with this `Outcome`, as JSON."""
 
     outcome: str
+    is_spare: bool = False
 
 
 class Report(Struct, frozen=True, tag=True):

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from tests.rigs.attached import UNMODIFIED, Job
+from unbroken.cluster.launcher.evidence import WEDGED_S
 from unbroken.core.os import is_alive
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("runtime")]
@@ -91,3 +92,14 @@ def test_a_command_without_a_run_starts_again_after_a_kill(tmp_path):
     once = "import os; os.path.exists('up') or (open('up', 'w').close(), os.kill(os.getpid(), 9))"
     (tmp_path / "fit.py").write_text(once)
     assert shell(tmp_path, "python fit.py", "true").finish().outcome["restarts"] == 1
+
+
+def test_a_launcher_inside_the_script_has_time_to_restart_after_a_hang(tmp_path, plain):
+    # The restart's set-up lasts longer than hung workers get to exit.
+    set_up = f"if ls waits-*; then touch go; sleep {2.5 * WEDGED_S}; fi"
+    script = (UNMODIFIED / "seeded_loop.py").read_text()
+    (tmp_path / "train.py").write_text(f"import os\nos.system({set_up!r})\n{script}")
+    command = ["bash", "-c", "torchrun --standalone --local-addr=127.0.0.1 train.py 1 wait; true"]
+    job = Job(tmp_path, command, attach=["--loops"], env={"UNBROKEN_HANG_TIMEOUT": "5s"}).finish()
+    assert weights(job) == {"weights-1": plain["weights-1"]}
+    assert job.errors.count("workers started again") == 1

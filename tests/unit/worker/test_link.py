@@ -80,6 +80,12 @@ def test_the_launcher_answers_while_it_can_start_no_thread(links, path):
     assert tell(Ask(), path) is not None
 
 
+@pytest.mark.parametrize("is_spare", [False, True])
+def test_a_restarted_launcher_that_ends_as_a_spare_had_no_run_to_reopen(links, path, is_spare):
+    links.launch.awaited = "/run"
+    assert tell(Ended("{}", is_spare=is_spare), path).awaited == ("" if is_spare else "/run")
+
+
 def test_messages_may_be_larger_than_a_packet(links, path):
     for number in range(20):
         tell(Opened(f"/{number}" * 10_000, "main", 0, 0), path)

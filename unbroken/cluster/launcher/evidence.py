@@ -81,9 +81,9 @@ class Evidence:
     def is_wedged(self, now_s: float) -> bool:
         """Return True if the watchdog has ended the workers a while ago, and none has exited.
 
-        A file server's clients are left to wait.
+        A file server's clients are left to wait, and an inner launcher's workers to that launcher.
         """
-        if now_s - self._looked_s < WEDGED_S:
+        if now_s - self._looked_s < WEDGED_S or self._pool.links.inner_paths:
             return False
         progress, was_hung = self._monitor.progress(), self._is_hung
         is_storage = progress.late is not None and progress.late.kind == "storage"

@@ -228,7 +228,9 @@ class WorkerLinks:
                 self._opened(opened.directory)
             case link.Stopped(signal, attempt):
                 self.stops[attempt] = signal
-            case link.Ended(outcome):
+            case link.Ended(outcome, is_spare):
+                if is_spare:  # another node has reopened the run
+                    self.launch.awaited = ""
                 self.outcomes.append(outcome)
                 self.inner_paths.pop(pid, None)
                 self._inner_runs = []
