@@ -26,6 +26,7 @@ from unbroken.cli.demo.story import (
     read_accounts,
     spread,
 )
+from unbroken.core.amounts import counted
 from unbroken.core.corruption import Corruption
 from unbroken.core.events import CAPTURED
 from unbroken.planner.budget import Cost, cost_of
@@ -162,12 +163,8 @@ def _prove(root: Path, seed: int, scenario: Scenario, tell: Tell) -> DemoResult:
         tell(told)
     tell(Told("act", "The cost"))
     for fault in pages.faults:
-        tell(
-            Told(
-                "note",
-                f"{fault.title:25}{fault.lost_s:5.1f} s lost,{fault.steps_redone:3} steps repeated",
-            )
-        )
+        steps = counted(fault.steps_redone, "step")
+        tell(Told("note", f"{fault.title:25}{fault.lost_s:5.1f} s lost, {steps} repeated"))
     spent, lost = Money(cost.spent, cost.currency), Money(sum(cost.lost.values()), cost.currency)
     productive = f"{ledger.productive_s:.0f} of {ledger.wall_s:.0f} s were productive"
     tell(
