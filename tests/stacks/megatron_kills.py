@@ -185,7 +185,8 @@ def test_megatron_on_two_nodes_with_a_spare(tmp_path, alone):
     ]
 
     def node(name):
-        return recipe.start(tmp_path, attach=meeting, kills="forward:7:0:hold", name=name)
+        env = {"UNBROKEN_HANG_TIMEOUT": "10m"}  # rank 0 is held until the spare has started
+        return recipe.start(tmp_path, attach=meeting, kills="forward:7:0:hold", env=env, name=name)
 
     plain, first = alone(flags, ranks), node("first")
     first.wait_for(lambda: is_listening(port), "it hosts the meeting")
