@@ -97,11 +97,11 @@ bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a rea
 
 bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
 	$(call record,snapshot_stall,snapshot_cost stall)
-	$(call record,throughput_tuned,snapshot_cost throughput --compute tuned)
+	$(call record,throughput_tuned,snapshot_cost throughput --compute tuned --steps 65 --parallel fsdp2)
 
 bench-store: $(STAMP) ## Saving and loading beside safetensors; then what histories of checkpoints take.
 	$(call record,load,verified_loads)
-	$(call record,history,history_size)
+	$(call record,history,history_size --width 192 --depth 4 --warm 150)
 
 bench-predict: $(STAMP) ## Score failure prediction on the Calchas data in DATA=DIR.
 	$(BIN)/python -m bench.scale.predict "$(or $(DATA),$(error Set DATA to the directory of the Calchas data))"
