@@ -13,8 +13,8 @@ campaign-all: campaign-exact $(ENGINES) servers hosts schedulers ## Every test m
 	$(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 -m slow
 
 SEEDS ?= 1000:1300
-campaign-programs: $(STAMP) ## Generated programs with faults, against their plain commands. SEEDS=1000:1300 selects.
-	$(BIN)/python -m tests.generator --seeds $(SEEDS) --jobs $(WORKERS)
+campaign-programs: $(STAMP) ## Generated programs with faults, against their plain commands. SEEDS=1000:1300 selects, and RELEASE=REVISION compares with that revision.
+	$(BIN)/python -m tests.generator --seeds $(SEEDS) --jobs $(WORKERS) $(if $(RELEASE),--release $(RELEASE))
 
 campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
 	$(call record,corruption)

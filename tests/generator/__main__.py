@@ -1,18 +1,23 @@
 """Compare generated programs under `unbroken run --attach` with their plain commands."""
 
 import argparse
+import contextlib
 import itertools
 import os
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
 
 from tests.generator.catalogue import complete
 from tests.generator.oracle import Verdict
 from tests.generator.program import Program
+from tests.generator.release import ReleaseRunner, install, is_regression
 from tests.generator.runner import Runner
 from tests.generator.shrinking import shrink
 from tests.rigs.paths import ROOT
+
+BUILD = ROOT / "build/generator"
 
 
 def seeds(text):
@@ -26,7 +31,8 @@ def parse():
     add("--seeds", type=seeds, default="0:20", help="such as 1000:1300 or 4,17")
     add("--jobs", type=int, default=2, help="programs at a time")
     add("--python", default=sys.executable, help="the interpreter of another checkout's venv")
-    add("--keep", default=ROOT / "build/generator", help="for programs that are not equal")
+    add("--keep", type=Path, default=BUILD, help="for programs that are not equal")
+    add("--release", metavar="REVISION", help="also run those programs with this git revision")
     add("--with", dest="wanted", action="append", default=[], metavar="HABIT[,HABIT]")
     add("--only", action="store_true", help="add only default habits to those of --with")
     add("--cold", action="store_true", help="import torch in every process")
@@ -38,6 +44,7 @@ def parse():
     chosen = [seed for seed in (args.show, args.shrink) if seed is not None] or args.seeds
     try:
         programs = [Program.from_seed(seed, wanted) for seed in chosen]
+        args.release_python = args.release and install(args.release, BUILD / "releases")
     except ValueError as error:
         parser.error(str(error))
     if args.only:
@@ -47,12 +54,19 @@ def parse():
     return args, programs
 
 
-def run_campaign(runner, programs, jobs):
+def run_campaign(runner, release, programs, jobs):
+    """Yield each program's result with the release's, which is None if that has not run."""
+
+    def check(program):
+        result = runner.check(program)
+        return result, release and release.check_if_needed(result)
+
     pool = ThreadPoolExecutor(jobs)
     try:
-        for done in as_completed([pool.submit(runner.check, one) for one in programs]):
-            print(done.result(), flush=True)
-            yield done.result()
+        for done in as_completed([pool.submit(check, one) for one in programs]):
+            result, before = done.result()
+            print(f"{result}\n  The release: {before}" if before else result, flush=True)
+            yield result, before
     finally:
         pool.shutdown(cancel_futures=True)
 
@@ -90,14 +104,26 @@ def main():
         for one in programs:
             print(f"{one.seed} {','.join(one.names)}" if args.list else one.listing())
         return 0
-    with Runner(args.keep, args.python, ROOT / "build/generator/plain", args.cold) as runner:
+    with contextlib.ExitStack() as stack:
+        runner = stack.enter_context(Runner(args.keep, args.python, BUILD / "plain", args.cold))
         if args.shrink is not None:
             print_shrunk(runner, programs[0])
             return 0
-        results = list(run_campaign(runner, programs, args.jobs))
+        release = args.release and stack.enter_context(
+            ReleaseRunner(args.keep / "release", args.release_python, runner, args.cold)
+        )
+        pairs = list(run_campaign(runner, release, programs, args.jobs))
+    results = [result for result, _ in pairs]
     print_summary(results)
     print(f"The programs that are not equal are in {args.keep}")
-    return int(any(one.verdict.is_failure for one in results))
+    regressions = sorted(
+        result.program.seed
+        for result, before in pairs
+        if before and is_regression(before.verdict, result.verdict)
+    )
+    if args.release:
+        print(f"Right in {args.release}, and wrong now: {regressions}")
+    return int(bool(regressions) or any(one.verdict.is_failure for one in results))
 
 
 if __name__ == "__main__":
