@@ -145,6 +145,8 @@ class FileHooks(ExitStack):
         record, files = self._record, self._files
         has_opener = len(args) > _OPENER_POSITION or kwargs.get("opener") is not None
         if has_opener or not isinstance(file, str | os.PathLike) or record.is_inside:
+            if "r" in mode and isinstance(file, bytes):
+                self.view.find(file, for_reading=True)
             return original(file, mode, *args, **kwargs)
         if "r" not in mode:
             return self.writes.open(
@@ -196,6 +198,8 @@ class FileHooks(ExitStack):
                     flags &= ~os.O_EXCL
         elif flags & (os.O_WRONLY | os.O_RDWR):
             self.view.before_change(path, kwargs.get("dir_fd"))
+        elif kwargs.get("dir_fd") is None and self._files.outputs.hidden:
+            self.view.find(path, for_reading=True)
         return original(path, flags, *args, **kwargs)
 
     def _mkdir(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:

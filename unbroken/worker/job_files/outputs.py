@@ -58,6 +58,8 @@ class Outputs:
         self._named = named
         self._of_step_0: set[str] = set()
         self._shown: set[str] = set()
+        self._above_shown: set[str] = set()
+        """Folders that exist for the job, although the rest of their contents may be hidden."""
         self.earlier: dict[str, Output] = {}
         self.hidden: set[str] = set()
         self.listed_folders: set[str] = set()
@@ -137,6 +139,9 @@ class Outputs:
     def paths(self) -> list[str]:
         return [*self.earlier, *self._own]
 
+    def is_folder(self, path: str) -> bool:
+        return path in self.earlier and self.earlier[path].is_folder
+
     def is_cache(self, path: str) -> bool:
         return path in self.earlier and self.earlier[path].is_cache
 
@@ -209,6 +214,7 @@ class Outputs:
             elif self.is_from_later(path, phase):  # an output folder may be called `step1` too
                 self.show(path)
         self.listed_folders = {os.path.dirname(path) for path in self.hidden} | self._of_step_0
+        self.listed_folders |= self._above_shown
         self._lowest_hidden = {}
         for path in self.hidden:
             family, numbers = numbered(path)
@@ -220,10 +226,13 @@ class Outputs:
         paths = {path for path in self.earlier if path == folder or path.startswith(inside)}
         self.hidden |= {path for path in paths if not self.is_cache(path)}
         self.listed_folders |= set(map(os.path.dirname, paths))
+        self._above_shown -= paths
 
     def show(self, path: str) -> None:
-        """Stop hiding a path and all below it, also inside a hidden folder."""
+        """Stop hiding a path, all below it and the folders that lead to it."""
         self._shown.add(path)
+        self._above_shown.update(parents(path))
+        self.listed_folders.update(parents(path))
         self.hidden -= {path, *(one for one in self.hidden if one.startswith(path + os.sep))}
 
     def is_shown(self, path: str) -> bool:
@@ -240,6 +249,8 @@ class Outputs:
 
     def is_hidden(self, path: str, phase: int) -> bool:
         """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
+        if path in self._above_shown:
+            return False
         if path in self.hidden:
             return True
         if self.is_shown(path):

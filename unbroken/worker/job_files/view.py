@@ -89,6 +89,7 @@ class View(ExitStack):
                 access=self._access,
                 listdir=self._listdir,
                 scandir=self._scandir,
+                fwalk=self._fwalk,
                 utime=self._stat,
             )
         elif not is_needed:
@@ -130,7 +131,8 @@ class View(ExitStack):
             return version
         # A cache that is visible may need a file beside it that looks like a description of the
         # run.
-        may_be_cache = for_reading and not files.outputs.is_from_later(path, record.phase)
+        is_read_file = for_reading and not files.outputs.is_folder(path)
+        may_be_cache = is_read_file and not files.outputs.is_from_later(path, record.phase)
         if not may_be_cache and record.call(self.is_hidden, path):
             record.call(self._announce, path)
             files.unseen.add(path)
@@ -246,19 +248,34 @@ class View(ExitStack):
         return False
 
     def _listdir(self, original: Callable[..., list[Any]], path: Any = None) -> list[Any]:
-        left_out = self._record.call(self._left_out, path) or ()
+        left_out = self._begin_listing(path)
         return [name for name in original(path) if os.fsdecode(name) not in left_out]
 
     def _scandir(self, original: Callable[..., Any], path: Any = None) -> Any:
-        left_out = self._record.call(self._left_out, path)
+        left_out = self._begin_listing(path)
         if not left_out:
             return original(path)
         with original(path) as entries:
             return _Listing([entry for entry in entries if os.fsdecode(entry.name) not in left_out])
 
-    def _left_out(self, file: Any) -> set[str]:
-        record, files = self._record, self._files
+    def _fwalk(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Iterator[Any]:
+        """It lists descriptors, whose listings stay whole because `shutil.rmtree` needs them."""
+        for folder, folders, names, descriptor in original(*args, **kwargs):
+            left_out = self._record.call(self._left_out, self.path_of(folder)) or ()
+            for listed in (folders, names):
+                listed[:] = [name for name in listed if os.fsdecode(name) not in left_out]
+            yield folder, folders, names, descriptor
+
+    def _begin_listing(self, file: Any) -> set[str]:
+        """Return the names to leave out. Raises FileNotFoundError if the folder is hidden."""
+        record = self._record
         folder = self.path_of("." if file is None else file)
+        if self._files.outputs.hidden and record.call(self.is_hidden, folder):
+            raise absent(folder if file is None else file)
+        return record.call(self._left_out, folder) or set()
+
+    def _left_out(self, folder: str) -> set[str]:
+        record, files = self._record, self._files
         if not record.is_set_up():
             return set()
         if folder not in files.outputs.listed_folders or job_caller() is None:

@@ -34,14 +34,15 @@ def test_a_variable_shows_the_whole_checkpoint_and_no_other(
     monkeypatch.setenv(variable, checkpoint)
     with trained.start(launch="second"):
         assert Path(FILES[checkpoint]).exists()
-        assert "checkpoint-4" not in os.listdir("out")
+        assert os.path.isdir("out")
+        assert os.listdir("out") == [checkpoint.split("/")[1]]
 
 
 @pytest.mark.parametrize("variable", ["OUTPUT", "MODEL_DIR"])
 def test_a_variable_with_the_output_folder_shows_no_checkpoint(trained, monkeypatch, variable):
     monkeypatch.setenv(variable, "out")
     with trained.start(launch="second"):
-        assert not os.listdir("out")
+        assert not list(Path().glob("out/*"))
 
 
 def test_an_output_folder_with_the_name_of_a_checkpoint_stays_hidden(job, monkeypatch):
