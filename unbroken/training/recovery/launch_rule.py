@@ -2,7 +2,7 @@
 
 | The run                         | The launch                                            |
 |---------------------------------|-------------------------------------------------------|
-| has trained no step             | begins anew                                           |
+| has saved no step               | begins anew                                           |
 | is unfinished                   | resumes with a warning, unless it is another job      |
 | is finished, and gets more steps| also resumes, unless a hyperparameter differs         |
 | is finished                     | is refused, because it would save the old weights     |

@@ -24,16 +24,18 @@ from msgspec import Struct, structs
 from unbroken.agent.client import ask_agent
 from unbroken.core.attachment import Attachment
 from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.hosts import LOCAL_DISK_VARIABLE
 from unbroken.core.installed import is_in_site_packages
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
-from unbroken.core.ports import SystemClock, unix_time
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.ports import SystemClock, environment, unix_time
+from unbroken.core.records import MAIN_LINEAGE, StepRecord
 from unbroken.planner.timeline import to_unix
 from unbroken.state.settings import Edit, branch_flags, edits
 from unbroken.state.training_state import TrainingState
 from unbroken.store.heads import Head, Heads, find_head, free_name, read_heads, write_heads
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
+from unbroken.store.logs.journal import read_outline
 from unbroken.store.logs.lease import read_lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -149,7 +151,7 @@ def begin_anew_if_untrained(
         write_heads(
             directory, structs.replace(heads, branches=(*heads.branches, branch)), config.copy_to
         )
-        logger.info(f"{directory} has trained no step, so it begins anew: {_listed(differences)}.")
+        logger.info(f"{directory} has saved no step, so it begins anew: {_listed(differences)}.")
 
 
 class Relaunch:
@@ -399,11 +401,23 @@ def _is_untrained_and_idle(folder: str, *, takes_over: bool) -> bool:
             and unix_time(SystemClock()) - to_unix(lease.renewed) < lease.expiry_s
         ):
             return False
-        state = Repository.open(tier_at(folder)).log.state
+        repository = Repository.open(tier_at(folder))
+        state = repository.log.state
+        # Only the nodes' agents can tell what their disks hold, and they start later.
+        if environment(LOCAL_DISK_VARIABLE) and _has_journalled_step(repository):
+            return False
     except (UnbrokenError, OSError):  # opening the run reports it
         return False
     has_lost_steps = bool(state.condemned) or any(one.base_step for one in state.generations)
     return not has_lost_steps and not any(commit.step for commit in state.commits)
+
+
+def _has_journalled_step(repository: Repository) -> bool:
+    return any(
+        isinstance(record, StepRecord)
+        for generation in reversed(repository.log.state.generations)
+        for record in read_outline(repository.tier, MAIN_LINEAGE, generation.number, 1)
+    )
 
 
 def _refusal(directory: str, step: int, differences: Sequence[Difference]) -> str:

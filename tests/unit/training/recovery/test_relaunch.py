@@ -178,6 +178,32 @@ def test_I29_a_run_without_a_step_begins_anew(driver, tmp_path, capfd):
     assert unbroken.open(tmp_path / "run").steps()[-1].step == 8
 
 
+@pytest.mark.parametrize("has_local_disk", [True, False])
+@pytest.mark.parametrize("num_steps", [0, 3])
+def test_steps_that_no_checkpoint_holds_count_if_a_local_disk_may_have_them(
+    directory, tmp_path, monkeypatch, capfd, has_local_disk, num_steps
+):
+    def launch(lr):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=lr)
+        options = {"snapshot_every": "off", "rescue": False}
+        run = unbroken.follow(directory, model=model, optimizer=optimizer, **options)
+        with contextlib.suppress(Crash), contextlib.closing(run):
+            for _ in run.steps(8):
+                if run.completed == num_steps:
+                    raise Crash
+                optimizer.step()
+                run.step(0.0)
+        end_agent(directory)
+
+    if has_local_disk:
+        monkeypatch.setenv("UNBROKEN_LOCAL_DISK", str(tmp_path / "disk"))
+    launch(0.1)
+    launch(0.2)
+    assert ("begins anew" in capfd.readouterr().err) == (not (has_local_disk and num_steps))
+
+
 def test_I29_a_finished_run_is_refused_each_time(driver, tmp_path, monkeypatch):
     finished = train(driver, tmp_path / "run")
     for _ in range(2):
