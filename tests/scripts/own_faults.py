@@ -142,7 +142,9 @@ def main():
         folder = None if target in OPENING else os.path.join(sys.argv[2], f"run{number}")
         weights = train(folder, lambda: setattr(owner, name, faulty))  # noqa: B023
         setattr(owner, name, theirs)
-        counts = torch.tensor([weights == plain, sum("is turned off" in text for text in warnings)])
+        counts = torch.tensor(
+            [weights == plain, sum("after an unexpected error" in text for text in warnings)]
+        )
         dist.all_reduce(counts)
         if dist.get_rank() == 0:
             print(

@@ -32,6 +32,7 @@ class OptionalPart:
         name: The subject of the warning, such as "hang detection".
         is_own: Tells which errors count. The others pass through unchanged. By default all count.
         on_off: Gets the explanation, and tells the user. By default it is logged as a warning.
+        stays_on: An error ends only its own call, and `on_off` hears of each.
     """
 
     def __init__(
@@ -40,11 +41,13 @@ class OptionalPart:
         *,
         is_own: Callable[[Exception], bool] = lambda error: True,
         on_off: Callable[[str], None] | None = None,
+        stays_on: bool = False,
     ) -> None:
         self.name = name
         self.is_off = False
         self.on_off = on_off or warn_of
         self._is_own = is_own
+        self._stays_on = stays_on
 
     def call(self, action: Callable[[], T]) -> T | None:
         """Return the result of `action`, or None if the part is off or goes off."""
@@ -72,11 +75,11 @@ class OptionalPart:
     def _turn_off(self, error: Exception) -> None:
         if self.is_off:
             return
-        self.is_off = True
+        self.is_off = not self._stays_on
         logger.debug("".join(traceback.format_exception(error)))
+        effect = "has failed" if self._stays_on else "is turned off"
         self.on_off(
-            f"{self.name} is turned off after an unexpected error{_place(error)} "
-            f"({describe(error)})"
+            f"{self.name} {effect} after an unexpected error{_place(error)} ({describe(error)})"
         )
 
 

@@ -14,7 +14,8 @@ from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.worker.attach.trainings import has_trained
 
-_OTHERS_KINDS = ("device", "device_memory", "host_memory", "peer", "network", "timeout")
+_MEMORY_KINDS = ("device_memory", "host_memory")
+_OTHERS_KINDS = ("device", *_MEMORY_KINDS, "peer", "network", "timeout")
 
 _STATE_METHODS = ("state_dict", "get_extra_state", "__getstate__")
 
@@ -40,6 +41,12 @@ def is_own_fault(error: Exception) -> bool:
         frames[-1]
     )
     return not (is_in_scripts_state or is_bad_argument)
+
+
+def is_fault_of_snapshot(error: Exception) -> bool:
+    """Like `is_own_fault`. The plain command would not have needed a snapshot's memory either."""
+    lacks_memory = isinstance(error, MemoryError) or kind_of_exception(error) in _MEMORY_KINDS
+    return is_own_fault(error) or (lacks_memory and not isinstance(error, UnbrokenError))
 
 
 def _frames(frame: TracebackType | None) -> Iterator[TracebackType]:

@@ -11,11 +11,16 @@ import torch
 
 import unbroken
 from tests.rigs import threaded_agents
+from tests.rigs.agent_end import HandClock
+from tests.rigs.journals import events
 from unbroken.core.errors import GaveUp, StepLost
+from unbroken.core.intervals import Interval
 from unbroken.core.ports import SystemClock
 from unbroken.core.trial import TRIAL, Trial
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.session import session
+from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule
+from unbroken.training.snapshots.snapshotter import Snapshotter
 from unbroken.web.concerns import concerns_of
 from unbroken.web.watcher import Options, Watcher
 
@@ -85,15 +90,50 @@ def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(
 ):
     assert train(tmp_path / "run", lambda: inject(monkeypatch, target, bug)) == train(None)
     assert (
-        caplog.text.count("is turned off after an unexpected error") == 1
+        caplog.text.count("after an unexpected error") == 1
         and "KeyError: 'injected'" in caplog.text
     )
     threaded_agents.stop()
     view = Watcher(str(tmp_path / "run"), Options(), SystemClock()).update()
     is_shown = any(
-        "is turned off" in concern.text for concern in concerns_of(view, view.nodes(), view.read_s)
+        "unexpected error" in concern.text
+        for concern in concerns_of(view, view.nodes(), view.read_s)
     )
     assert is_shown == (target in UNPROTECTING)
+
+
+@pytest.mark.parametrize("failing_step", [3, 4], ids=["in memory", "checkpoint"])
+@pytest.mark.parametrize("error", [KeyError("injected"), MemoryError()], ids=["bug", "no memory"])
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
+def test_one_failed_snapshot_costs_only_itself(tmp_path, monkeypatch, failing_step, error):
+    fill, failed = Snapshotter._fill, []
+
+    def fill_or_fail(snapshotter, writer, *args, **kwargs):
+        if writer.index.step == failing_step:
+            failed.append(failing_step)
+            raise error
+        fill(snapshotter, writer, *args, **kwargs)
+
+    monkeypatch.setattr(Snapshotter, "_fill", fill_or_fail)
+    monkeypatch.setattr(Snapshotter, "has_spare_slot", lambda _: True)
+    options = {"snapshot_every": "3 steps", "rescue": False}
+    assert train(tmp_path / "run", **options) == train(None)
+    threaded_agents.stop()
+    assert failed == [failing_step]
+    assert [event.step for event in events(tmp_path / "run", "captured")][-2:] == [6, 8]
+    assert unbroken.open(tmp_path / "run").steps()[-1].step == 8
+
+
+@pytest.mark.parametrize(("interval_s", "pause_s"), [(1800, 60), (10, 10)])
+def test_a_checkpoint_that_keeps_failing_is_not_tried_at_each_step(interval_s, pause_s):
+    clock = HandClock()
+    schedule = CheckpointSchedule(Interval(seconds=interval_s), clock, 0)
+    clock.sleep(interval_s)
+    schedule.failed()
+    clock.sleep(pause_s - 1)
+    assert not schedule.due_after(5)
+    clock.sleep(1)
+    assert schedule.due_after(5)
 
 
 @pytest.mark.matrix(quick=1)
@@ -137,7 +177,7 @@ def test_the_error_of_the_scripts_signal_handler_passes_through(tmp_path, monkey
 @pytest.mark.parametrize("target", [CAPTURE, HOOK])
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 def test_a_run_that_must_stay_protected_stops(tmp_path, monkeypatch, target):
-    with pytest.raises(GaveUp, match="is turned off"):
+    with pytest.raises(GaveUp, match="after an unexpected error"):
         train(tmp_path / "run", lambda: inject(monkeypatch, target, bug), if_unprotected="stop")
 
 

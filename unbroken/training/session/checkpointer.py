@@ -27,6 +27,7 @@ from unbroken.core.garbage import without_collections
 from unbroken.core.limits import LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
+from unbroken.core.optional_part import OptionalPart
 from unbroken.core.os import boot_id
 from unbroken.core.ports import position
 from unbroken.core.records import EventRecord
@@ -38,6 +39,7 @@ from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.turned_off import REMEDY
 from unbroken.training.integrity.monitor import IntegrityMonitor
+from unbroken.training.internal_faults import is_fault_of_snapshot
 from unbroken.training.progress import Applied
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation, Handover, Owed
@@ -56,7 +58,7 @@ from unbroken.training.snapshots.decision import (
 from unbroken.training.snapshots.memory_plan import MemoryPlan, future_moments
 from unbroken.training.snapshots.memory_policy import MemoryPolicy
 from unbroken.training.snapshots.outline import Outline
-from unbroken.training.snapshots.protection import NO_MEMORY, UNSTORABLE, Protection
+from unbroken.training.snapshots.protection import NO_MEMORY, RETRIED, UNSTORABLE, Protection
 from unbroken.training.snapshots.slot_planning import plan_slots
 from unbroken.training.snapshots.slot_pool import SlotPool
 from unbroken.training.snapshots.snapshotter import Snapshotter, Taken
@@ -115,6 +117,10 @@ class Checkpointer:
             counters.step,
             is_sharded=context.live.state.is_sharded,
         )
+        attempt = partial(OptionalPart, "a snapshot", is_own=is_fault_of_snapshot, stays_on=True)
+        self._for_storage = attempt(on_off=self._report_error)
+        self._for_memory = attempt(on_off=self._report_error_in_memory)
+        self._has_reported_error = False
         self._replay: ReplayChecker | None = None
         if context.config.replay is not None:
             self._replay = ReplayChecker(settings, connections, context.live, generation)
@@ -196,7 +202,7 @@ class Checkpointer:
         Rank 0 schedules checkpoints one step ahead, to avoid an extra collective.
         """
         saving = self._context.saving
-        saving.call(self._collect_trailed)
+        self._attempt(self._for_memory, self._collect_trailed)
         outlook = self.tuner.look_ahead(self.snapshots.slots, self.generation)
 
         # The terms take a pass over the fingerprints if these are new, which is part of the last
@@ -438,7 +444,22 @@ class Checkpointer:
         capture = partial(
             self._capture, milestone=milestone, wait_s=wait_s, explicit=explicit, overlap=overlap
         )
-        return bool(self._context.saving.call(capture))
+        return self._attempt(self._for_storage, capture)
+
+    def can_store(self) -> bool:
+        """Return False if this rank's state cannot be read as a snapshot reads it."""
+
+        def can_flatten() -> bool:
+            try:
+                self._context.live.stored_pieces(self._counters)
+            except TypeError:
+                return False
+            return True
+
+        return self._attempt(self._for_storage, can_flatten)
+
+    def _attempt(self, part: OptionalPart, action: Callable[[], object]) -> bool:
+        return not self._context.saving.is_off and bool(part.call(action))
 
     def _capture(self, *, milestone: bool, wait_s: float, explicit: bool, overlap: bool) -> bool:
         if not self.has_slots:
@@ -483,6 +504,7 @@ class Checkpointer:
                 f"before step {taken.step}"
             )
         self._schedule.saved()
+        self._has_reported_error = False
         self._account(taken, began_s)
         return True
 
@@ -492,8 +514,18 @@ class Checkpointer:
         warnings.warn(
             f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=5
         )
-        self.journal.note(SAVE_FAILED.record(step, {"reason": str(error)}))
-        self.protection.reject(step, str(error), UNSTORABLE)
+        self._reject(str(error), UNSTORABLE)
+
+    def _report_error(self, reason: str) -> None:
+        self._schedule.failed()
+        if not self._has_reported_error:
+            self._has_reported_error = True
+            self._reject(reason, RETRIED)
+
+    def _reject(self, reason: str, remedy: str) -> None:
+        step = self._counters.step
+        self.journal.note(SAVE_FAILED.record(step, {"reason": reason}))
+        self.protection.reject(step, reason, remedy)
 
         # A new agent does not have the earlier snapshot, so the end of the run must not wait for
         # it.
@@ -527,7 +559,12 @@ class Checkpointer:
             return
         self.attach_group()
         point = StepPoint.of(self._counters.step, early=early)
-        self._context.saving.call(partial(self._capture_in_memory, point, record.recorded))
+        self._attempt(self._for_memory, partial(self._capture_in_memory, point, record.recorded))
+
+    def _report_error_in_memory(self, reason: str) -> None:
+        """The run is still protected, unless the next checkpoint meets the same error."""
+        self._memory.missed(reason)
+        warnings.warn(f"training continues, but {reason}", SaveWarning, stacklevel=2)
 
     def _capture_in_memory(self, point: StepPoint, recorded: Recorded | None) -> None:
         self.persistence.settle(wait=True)

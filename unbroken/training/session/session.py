@@ -337,16 +337,8 @@ class Session:
         The final checks read the state as a snapshot does. They are skipped then, so that the
         script still gets to save its own result.
         """
-
-        def can_flatten() -> bool:
-            try:
-                self.context.live.stored_pieces(self.counters)
-            except TypeError:
-                return False
-            return True
-
         with as_step_lost(f"the ranks could not synchronize after step {self.counters.step}"):
-            own = together(self.exchange, lambda: bool(self.context.saving.call(can_flatten)))
+            own = together(self.exchange, self.checkpointer.can_store)
             return all(self.exchange.share(own, bool))
 
     @contextmanager

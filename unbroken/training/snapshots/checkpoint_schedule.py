@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unbroken.core.intervals import Interval
 from unbroken.core.ports import Clock
+from unbroken.training.snapshots.memory_schedule import RETRY_S
 from unbroken.worker.preempt import EVALUATION_S
 
 
@@ -25,7 +26,7 @@ class CheckpointSchedule:
         self.interval = interval
         self.is_behind = self.is_overdue = False
         self._clock = clock
-        self.saved_s = self._done_s = clock.monotonic()
+        self.saved_s = self._done_s = self._retry_s = clock.monotonic()
         self._step_s = 0.0
         self.due = interval.due(step + 1, 0.0, 0.0)
 
@@ -54,6 +55,10 @@ class CheckpointSchedule:
         """Record that a due snapshot found no free slot in time."""
         self.is_behind = self.is_overdue = True
 
+    def failed(self) -> None:
+        """Pause an interval in seconds, which would otherwise be due again at each step."""
+        self._retry_s = self._clock.monotonic() + min(RETRY_S, self.interval.seconds or 0.0)
+
     def catch_up(self, due: bool, has_room: bool) -> bool:
         """Decide on the next snapshot while `is_behind`: postpone a due one until there is room for
         it.
@@ -66,6 +71,8 @@ class CheckpointSchedule:
         applied one.
         """
         now_s = self._clock.monotonic()
+        if now_s < self._retry_s:
+            return False
         # The coming boundary's snapshot has not been taken yet.
         saved_s = now_s + self._step_s if self.due else self.saved_s
         return self.interval.due(step, now_s + 2 * self._step_s - saved_s, self._step_s)

@@ -51,6 +51,9 @@ COST_LIFETIME_S = 60.0
 cheap one ends the pause.
 """
 
+RETRY_S = 60.0
+"""The pause after a snapshot has failed."""
+
 _NUM_COSTS = 5
 
 
@@ -109,7 +112,7 @@ class MemorySchedule:
         }
         self._has_trailed = False  # the last snapshot did
         self._ended_s = clock.monotonic()
-        self._has_failed = False
+        self._retry_s = self._ended_s
         self._early_due_s = self._ended_s
         self._trailed_s = self._boundary_s = self._ended_s
         self._slowdown = Slowdown()
@@ -137,7 +140,8 @@ class MemorySchedule:
         """Return True if this rank is ready for an automatic snapshot at the coming boundary, which
         `trails` the next step or not.
         """
-        if self._every is not None or self._has_failed:
+        now_s = self._clock.monotonic()
+        if self._every is not None or now_s < self._retry_s:
             return False
         if (
             self._on_accelerator
@@ -145,7 +149,6 @@ class MemorySchedule:
             and self._slowdown.needs_plain_step
         ):
             return False
-        now_s = self._clock.monotonic()
         costs_s = self._expected_costs_s(trails)
         trained_s = now_s - self._ended_s
         # Each checkpoint restarts that time. A cost that no interval pays for would otherwise never
@@ -188,7 +191,7 @@ class MemorySchedule:
         """
         if self._every is not None:
             return self._every != "off"
-        return not self._has_failed and self._clock.monotonic() >= self._early_due_s
+        return self._clock.monotonic() >= max(self._early_due_s, self._retry_s)
 
     def took_early(self, cost_s: float) -> None:
         """Record such a snapshot. It does not delay the others."""
@@ -206,8 +209,7 @@ class MemorySchedule:
 
     def took(self, step: int, stall_s: float, *, trails: bool = False) -> None:
         """Record a snapshot whose stall has just ended."""
-        self._ended_s = self._clock.monotonic()
-        self._has_failed = False
+        self._ended_s = self._retry_s = self._clock.monotonic()
         self._spent_s = 0.0
         self._has_trailed = trails
         self._step_kind = "trailed" if trails else "other"
@@ -224,11 +226,8 @@ class MemorySchedule:
             self._costs_s[trails].append(stall_s)
 
     def failed(self) -> None:
-        """Pause automatic snapshots until a checkpoint's has succeeded.
-
-        It meets the same cause, and reports it.
-        """
-        self._has_failed = True
+        """Pause automatic snapshots for `RETRY_S`, or until a checkpoint's has succeeded."""
+        self._retry_s = self._clock.monotonic() + RETRY_S
 
     def add_hidden(self, delay_s: float, cpu_s: float) -> None:
         """Add to the cost of the last snapshot: a later delay of training, and CPU time in the

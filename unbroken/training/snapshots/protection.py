@@ -16,6 +16,7 @@ from unbroken.core.errors import GaveUp
 from unbroken.core.events import UNPROTECTED
 from unbroken.core.log import logger
 from unbroken.core.messages import Failed, Note
+from unbroken.core.optional_part import REPORT
 from unbroken.core.unprotected import STORAGE, Unprotected
 from unbroken.training.connections import Connections
 from unbroken.training.settings import RunSettings
@@ -24,6 +25,7 @@ MAX_REASON_CHARS = 1000
 
 UNSTORABLE = "Nothing is saved until that value is replaced or left out"
 NO_MEMORY = "Check the job's memory limit and the free space of the run folder"
+RETRIED = f"Training continues, and later snapshots are still tried. {REPORT}"
 DIVERGED = "Make sure that all ranks reduce their gradients and apply the same update"
 
 

@@ -135,12 +135,15 @@ def test_the_initial_state_is_no_measure():
     assert schedule.can_afford()
 
 
-def test_a_failure_pauses_them_until_a_checkpoint_succeeds():
+def test_a_failure_pauses_them_for_a_minute_or_until_a_checkpoint_succeeds():
     clock = HandClock()
     schedule = MemorySchedule(None, clock)
     schedule.failed()
-    clock.sleep(1000)
-    assert not schedule.can_afford()
+    clock.sleep(59)
+    assert not schedule.can_afford() and not schedule.can_afford_early()
+    clock.sleep(1)
+    assert schedule.can_afford() and schedule.can_afford_early()
+    schedule.failed()
     schedule.took(7, 0.01)
     clock.sleep(2)
     assert schedule.can_afford()
