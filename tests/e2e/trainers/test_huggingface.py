@@ -271,13 +271,20 @@ def test_I8_more_steps_go_on_with_the_pass_that_max_steps_had_ended(tmp_path: Pa
 class Exports(TrainerCallback, ExportableState):
     """Its state is not valid JSON."""
 
+    def __init__(self) -> None:
+        self.seen: set[int] = set()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        self.seen.add(state.global_step)
+
     def state(self) -> dict[str, Any]:
-        return {"args": {}, "attributes": {"seen": {1, 2}}}
+        return {"args": {}, "attributes": {"seen": self.seen}}
 
 
-def test_a_callbacks_state_that_would_come_back_as_text_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(TypeError, match=r"state\(\) of a callback holds a set"):
-        train(tmp_path / "run", Exports(), collate=stacked)
+def test_a_callbacks_state_that_is_no_json_comes_back_with_its_type(tmp_path: Path) -> None:
+    train(tmp_path / "run", Exports(), max_steps=2, collate=stacked)
+    train(tmp_path / "run", resumed := Exports(), max_steps=3, collate=stacked)
+    assert resumed.seen == {1, 2, 3}
 
 
 @pytest.mark.long

@@ -70,3 +70,22 @@ habit(
     build="model.optimizer = optimizer",
     batch="optimizer = model.optimizer",
 )
+habit(
+    "state",
+    "logs_arrays",
+    40,
+    "stanford_alpaca",
+    needs="trainer",
+    excludes="trainer_resumes",
+    imports="import transformers",
+    # The Trainer's own save would refuse such a log.
+    top="transformers.TrainerState.save_to_json = lambda state, path: None",
+    step='trainer.log({"by_class": np.arange(3) * value, "bias": model[0].bias.detach().clone()})',
+)
+habit(
+    "state",
+    "odd_metrics",
+    40,
+    needs="lightning",
+    step="self.trainer.callback_metrics.update(by_class=np.arange(3) * value, scorer=score)",
+)

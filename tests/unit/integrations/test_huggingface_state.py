@@ -20,6 +20,7 @@ def trainer(device: str = "cpu", **own: Any) -> Any:
     return SimpleNamespace(
         _tr_loss=torch.zeros(()),
         state=state,
+        callback_handler=SimpleNamespace(callbacks=[]),
         args=SimpleNamespace(device=torch.device(device)),
         **own,
     )

@@ -10,11 +10,12 @@ from __future__ import annotations
 import math
 import posixpath
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any
 
 from unbroken.core.limits import MAX_METRIC_NAME_CHARS, MAX_METRIC_TEXT_CHARS, MAX_METRICS_BYTES
+from unbroken.core.log import logger
 
 Value = float | int | bool | str
 
@@ -27,13 +28,18 @@ They stay numeric even if the loop logs another type under these names.
 _NAME = re.compile(r"[^_./ ](.*[^./ ])?")
 _INT64 = range(-(1 << 63), 1 << 63)
 _WORDS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
+_MAX_WARNINGS = 10
 
 
 @lru_cache(maxsize=4096)
-def check_name(name: str) -> None:
+def check_name(name: object) -> None:
     """Raise ValueError for a name that is reserved, unprintable, or unsafe in trackers that use it
     as a path.
+
+    Raises TypeError if it is no string.
     """
+    if not isinstance(name, str):
+        raise TypeError(f"metric {name!r}: its name must be a string")
     if name == "step":
         raise ValueError(
             "metric 'step': this name is reserved for the step number, choose another one"
@@ -60,7 +66,7 @@ def with_valid_names(metrics: Mapping[str, Any]) -> dict[str, Any]:
 def _is_valid_name(name: str) -> bool:
     try:
         check_name(name)
-    except ValueError:
+    except (TypeError, ValueError):
         return False
     return True
 
@@ -70,8 +76,11 @@ def check_value(name: str, value: Any) -> Value:
 
     Raises TypeError otherwise.
     """
-    if isinstance(value, float) or (isinstance(value, int) and value in _INT64):
-        return value
+    # The journal's encoder takes no subclass, and `in` would search the whole range for one.
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, int) and int(value) in _INT64:
+        return value if isinstance(value, bool) else int(value)
     if isinstance(value, int):
         raise TypeError(
             f"metric {name!r}: an integer of {value.bit_length()} bits does not fit int64: log it "
@@ -83,11 +92,56 @@ def check_value(name: str, value: Any) -> Value:
                 f"metric {name!r}: a text has at most {MAX_METRIC_TEXT_CHARS} printable "
                 f"characters, this one has {len(value)}"
             )
-        return value
+        return str.__str__(value)
     raise TypeError(
         f"metric {name!r}: got a {type(value).__name__}; log a number, a bool, a 0-dim tensor or "
         "a short text"
     )
+
+
+def as_value(name: str, value: Any) -> Value:
+    """Like `check_value`, but also takes a 0-dim array or tensor."""
+    return check_value(name, value.item() if getattr(value, "ndim", None) == 0 else value)
+
+
+class MetricFilter:
+    """Leaves out the logged metrics that the journal cannot hold, so that no log ends a training.
+
+    Args:
+        convert: Returns the value to keep, or raises TypeError.
+        warns: Say once for a name why it is left out.
+    """
+
+    def __init__(
+        self, convert: Callable[[str, Any], Any] = as_value, *, warns: bool = True
+    ) -> None:
+        self._convert = convert
+        self._warns = warns
+        self._named: set[str] = set()
+
+    def merge(self, kept: dict[str, Any], metrics: Mapping[str, Any]) -> None:
+        """Add metrics to those of a step. A later value replaces an earlier one."""
+        room = MAX_METRICS_BYTES - sum(map(num_bytes, kept, kept.values()))
+        for name, given in metrics.items():
+            try:
+                check_name(name)
+                value = self._convert(name, given)
+            except (TypeError, ValueError) as error:
+                self._warn(name, str(error))
+                continue
+            growth = num_bytes(name, value) - (num_bytes(name, kept[name]) if name in kept else 0)
+            if growth <= room:
+                kept[name] = value
+                room -= growth
+            else:
+                limit = f"the metrics of a step take at most {MAX_METRICS_BYTES} bytes"
+                self._warn("", f"metric {name!r}: {limit}; log fewer, or under shorter names")
+
+    def _warn(self, name: str, reason: str) -> None:
+        # A script may put the step into its names.
+        if self._warns and name not in self._named and len(self._named) < _MAX_WARNINGS:
+            self._named.add(name)
+            logger.warning(f"WARNING: the journal leaves out {reason}.")
 
 
 def checked(values: Mapping[str, Any]) -> dict[str, Value]:
@@ -96,13 +150,8 @@ def checked(values: Mapping[str, Any]) -> dict[str, Value]:
     Raises ValueError or TypeError for the first bad one.
     """
     for name in values:
-        if not isinstance(name, str):
-            raise TypeError(f"metric {name!r}: its name must be a string")
         check_name(name)
-    found = {
-        name: check_value(name, value.item() if getattr(value, "ndim", None) == 0 else value)
-        for name, value in values.items()
-    }
+    found = {name: as_value(name, value) for name, value in values.items()}
     if (size := sum(num_bytes(name, value) for name, value in found.items())) > MAX_METRICS_BYTES:
         raise ValueError(
             f"{len(found)} metrics of one step take {size} bytes in the journal, at most "

@@ -28,6 +28,7 @@ from unbroken.integrations.huggingface.own_checkpoint import save_own_checkpoint
 from unbroken.integrations.huggingface.state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
 from unbroken.integrations.huggingface.step_end import STEP_END, StepEnd, is_long
 from unbroken.integrations.leaving import is_leaving, save_and_exit
+from unbroken.integrations.plain_values import as_json
 from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.own_loops.safeguard import guarded
@@ -535,10 +536,8 @@ def _recent_loss(trainer: Any) -> float:
     """
     if steps := trainer.state.global_step - trainer._globalstep_last_logged:
         return float(trainer._tr_loss / steps)
-    return next(
-        (float(entry["loss"]) for entry in reversed(trainer.state.log_history) if "loss" in entry),
-        0.0,
-    )
+    logged = (as_json(entry.get("loss")) for entry in reversed(trainer.state.log_history))
+    return next((float(loss) for loss in logged if isinstance(loss, int | float)), 0.0)
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

@@ -6,11 +6,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from functools import partial
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Any
 
-from unbroken.integrations.plain_values import copied, filled, plain
+from unbroken.integrations.plain_values import as_json, copied, filled, storable, with_live
+from unbroken.training.own_loops.held.roots import named_by_class
 
 COUNTED = (
     "global_step",
@@ -90,7 +92,7 @@ class Progress:
     def state_dict(self) -> dict[str, Any]:
         state = self._trainer.state
         return {
-            "state": {name: plain(getattr(state, name, None)) for name in COUNTED},
+            "state": {name: as_json(getattr(state, name, None)) for name in COUNTED},
             "place": {"epoch": self.epoch, "updates": self.updates, "stopped": self.stopped},
             "callbacks": json.dumps(self._callbacks(), sort_keys=True, default=_number),
         }
@@ -103,7 +105,7 @@ class Progress:
         self.updates = place["updates"]
         self.stopped = place["stopped"]
         before = json.loads(saved["callbacks"])
-        for name, callbacks in self._stateful().items():
+        for name, callbacks in _stateful(self._trainer).items():
             for callback, kept in zip(callbacks, before.get(name, []), strict=False):
                 for attribute, value in kept["attributes"].items():
                     setattr(callback, attribute, value)
@@ -118,7 +120,7 @@ class Progress:
         self._trainer._initial_global_step = self._trainer._globalstep_last_logged = (
             self._trainer.state.global_step
         )
-        for name, callbacks in self._stateful().items():
+        for name, callbacks in _stateful(self._trainer).items():
             saved = (foreign.get("stateful_callbacks") or {}).get(name, [])
             # The Trainer writes a list only for several callbacks of one class.
             if not isinstance(saved, list):
@@ -127,17 +129,10 @@ class Progress:
                 for attribute, value in kept.get("attributes", {}).items():
                     setattr(callback, attribute, value)
 
-    def _stateful(self) -> dict[str, list[Any]]:
-        found: dict[str, list[Any]] = {}
-        for callback in self._trainer.callback_handler.callbacks:
-            if callable(getattr(callback, "state", None)):
-                found.setdefault(type(callback).__name__, []).append(callback)
-        return found
-
     def _callbacks(self) -> dict[str, list[Any]]:
         return {
-            name: [{"attributes": c.state().get("attributes", {})} for c in found]
-            for name, found in self._stateful().items()
+            name: [{"attributes": _attributes(callback, is_json=True)} for callback in found]
+            for name, found in _stateful(self._trainer).items()
         }
 
 
@@ -166,7 +161,9 @@ class LogText:
 
 
 class RankPart:
-    """This rank's own part: its sums of losses and its log."""
+    """This rank's own part: its sums of losses, its log, and the callbacks' state that is no
+    JSON.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -193,16 +190,26 @@ class RankPart:
     def state(self) -> dict[str, Any]:
         trainer = self._trainer
         names = _OF_TRL + (_OF_ENTROPY if getattr(trainer, "use_adaptive_entropy", False) else ())
-        return {
+        of_trl = {name: vars(trainer)[name] for name in names if name in vars(trainer)}
+        state = {
             "tr_loss": trainer._tr_loss.detach().clone(),
             "sums": {
-                name: plain(getattr(trainer, name)) for name in _OF_RANK if hasattr(trainer, name)
+                name: as_json(getattr(trainer, name)) for name in _OF_RANK if hasattr(trainer, name)
             },
-            "trl": {name: copied(vars(trainer)[name]) for name in names if name in vars(trainer)},
+            "trl": copied(storable(of_trl, "trainer")),
             "log": self._log.text(trainer.state.log_history),
             "best_model_checkpoint": trainer.state.best_model_checkpoint,
             "step_offset": self.step_offset,
         }
+        others = {
+            label: attributes
+            for label, callback in self._callbacks().items()
+            if (attributes := _attributes(callback, is_json=False))
+        }
+        return state | ({"callbacks": storable(others, "callbacks")} if others else {})
+
+    def _callbacks(self) -> dict[str, Any]:
+        return named_by_class(chain.from_iterable(_stateful(self._trainer).values()))
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore what `state` returned."""
@@ -211,10 +218,14 @@ class RankPart:
         trainer._tr_loss.copy_(saved["tr_loss"])
         for name, value in saved["sums"].items():
             setattr(trainer, name, value)
-        for name, value in saved.get("trl", {}).items():
+        for name, value in with_live(saved.get("trl", {}), lambda: vars(trainer)).items():
             setattr(trainer, name, filled(getattr(trainer, name), value, trainer.args.device))
         trainer.state.log_history = json.loads(saved["log"])
         trainer.state.best_model_checkpoint = saved["best_model_checkpoint"]
+        for label, callback in self._callbacks().items():
+            attributes = deepcopy(saved.get("callbacks", {}).get(label, {}))
+            for name, value in with_live(attributes, partial(vars, callback)).items():
+                setattr(callback, name, value)
 
 
 def _is_flat(entry: Any) -> bool:
@@ -227,19 +238,35 @@ def _shifted(factor: Callable[[int], float], offset: int, step: int) -> float:
     return factor(step - offset)
 
 
+def _stateful(trainer: Any) -> dict[str, list[Any]]:
+    found: dict[str, list[Any]] = {}
+    for callback in trainer.callback_handler.callbacks:
+        if callable(getattr(callback, "state", None)):
+            found.setdefault(type(callback).__name__, []).append(callback)
+    return found
+
+
+def _attributes(callback: Any, *, is_json: bool) -> dict[str, Any]:
+    """Return the attributes in a callback's `state()` that JSON can give back, or the others."""
+    state = callback.state()
+    attributes = state.get("attributes", {}) if isinstance(state, dict) else {}
+    return {name: value for name, value in attributes.items() if _is_json(value) == is_json}
+
+
+def _is_json(value: Any) -> bool:
+    try:
+        json.dumps(value, sort_keys=True, default=_number)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
 def _number(value: Any) -> Any:
     """One of NumPy or torch for JSON. TypeError for what a load could not give back."""
     if getattr(value, "ndim", None) == 0:
-        return value.item()
-    raise TypeError(
-        f"the state() of a callback holds a {type(value).__qualname__}, which is not JSON: use a "
-        "list, a string or a number"
-    )
+        return as_json(value)
+    raise TypeError(type(value))
 
 
 def _text(value: Any) -> str:
-    return json.dumps(
-        value,
-        sort_keys=True,
-        default=lambda other: plain(other) if hasattr(other, "item") else str(other),
-    )
+    return json.dumps(as_json(value), sort_keys=True)

@@ -157,6 +157,7 @@ class FollowedRun:
         # The state of step `completed`, until the next iteration may donate it.
         self._unsaved: list[Any] = []
         self._unjournalled: _Step | None = None
+        self._metric_filter = metric_values.MetricFilter()
         self._shardings: list[Any] = []
         self._is_wanted = self._is_milestone = self._must_wait = self._is_iterating = (
             self._is_closed
@@ -226,7 +227,7 @@ class FollowedRun:
         """
         if self._is_iterating or self._unjournalled is None:
             raise RuntimeError("call run.log() after run.step(), in the same iteration")
-        self._unjournalled.metrics.update(metric_values.checked({**(metrics or {}), **more}))
+        self._metric_filter.merge(self._unjournalled.metrics, {**(metrics or {}), **more})
 
     def save(self, *, milestone: bool = False, wait: bool = False) -> None:
         """Take a checkpoint when this iteration ends, even if none is due. Call on all processes.

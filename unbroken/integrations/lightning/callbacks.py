@@ -7,7 +7,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from copy import deepcopy
 from typing import Any
 
 from torch import nn
@@ -98,7 +97,7 @@ def state_of(callback: Any) -> dict[str, Any]:
 def load_state(callback: Any, state: Mapping[str, Any]) -> None:
     """Invert `state_of`."""
     average = {_AVERAGE: callback._average_model.state_dict()} if _is(callback, _SWA) else {}
-    callback.load_state_dict(deepcopy(dict(state)) | average)
+    callback.load_state_dict(dict(state) | average)
     if _is(callback, _FINETUNING):
         callback._restarting = False  # the parameter groups are restored already
 

@@ -21,7 +21,7 @@ from unbroken.core.patches import Patch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.lightning import callbacks as builtin
-from unbroken.integrations.plain_values import plain
+from unbroken.integrations.plain_values import plain, storable, with_live
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
 
@@ -255,6 +255,14 @@ class RankPart:
         self._cut = deepcopy(self._of_pass())
 
     def state(self) -> dict[str, Any]:
+        return {
+            **storable(self._of_script(asks_hooks=self._is_training), "trainer"),
+            "cut": self._cut,
+            **self._of_pass(),
+            **builtin.hidden_state(self._trainer),
+        }
+
+    def _of_script(self, *, asks_hooks: bool) -> dict[str, Any]:
         trainer = self._trainer
         return {
             "callbacks": {
@@ -263,10 +271,7 @@ class RankPart:
                 if (state := builtin.state_of(one))
             },
             "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
-            **(self._saved_by_hooks() if self._is_training else {"hooks": {}}),
-            "cut": self._cut,
-            **self._of_pass(),
-            **builtin.hidden_state(trainer),
+            **(self._saved_by_hooks() if asks_hooks else {"hooks": {}}),
         }
 
     def _of_pass(self) -> dict[str, Any]:
@@ -276,10 +281,11 @@ class RankPart:
             for key, one in self._trainer.fit_loop.epoch_loop._results.items()
             if not one.has_reset
         }
+        shown = storable({name: getattr(connector, name) for name in _SHOWN}, "logger_connector")
         return {
             "metrics": {name: _sums(metric) for name, metric in self._metrics()},
             "logged": {key: {"how": _how(one), "sums": _sums(one)} for key, one in logged.items()},
-            "shown": {name: _plain(getattr(connector, name)) for name in _SHOWN},
+            "shown": _plain(shown),
         }
 
     def restore(self, saved: Mapping[str, Any], without_dirpath: list[Any]) -> None:
@@ -287,21 +293,28 @@ class RankPart:
 
         ModelCheckpoints in `without_dirpath` keep their previous directory.
         """
-        if saved["hooks"] or "hook_edits" in saved:
+        has_hooks = bool(saved["hooks"]) or "hook_edits" in saved
+
+        def copy_of(part: str) -> Any:
+            """The script's code may keep or change what it is given."""
+            return with_live(
+                deepcopy(saved.get(part, {})), lambda: self._of_script(asks_hooks=has_hooks)[part]
+            )
+
+        if has_hooks:
             checkpoint = self._checkpoint()
-            checkpoint["callbacks"] |= deepcopy(saved["callbacks"])
+            checkpoint["callbacks"] |= copy_of("callbacks")
             if saved["datamodule"]:
-                checkpoint[type(self._trainer.datamodule).__qualname__] = deepcopy(
-                    saved["datamodule"]
-                )
-            for key, edits in deepcopy(saved.get("hook_edits", {})).items():
+                checkpoint[type(self._trainer.datamodule).__qualname__] = copy_of("datamodule")
+            for key, edits in copy_of("hook_edits").items():
                 checkpoint.setdefault(key, {}).update(edits)
-            checkpoint |= deepcopy(saved["hooks"])
+            checkpoint |= copy_of("hooks")
             self._module.on_load_checkpoint(checkpoint)
             for callback in self._with_hooks():
                 callback.on_load_checkpoint(self._trainer, self._module, checkpoint)
+        states = copy_of("callbacks")
         for callback in self._trainer.callbacks:
-            if state := saved["callbacks"].get(callback.state_key):
+            if state := states.get(callback.state_key):
                 if any(one is callback for one in without_dirpath) or _has_renamed_folder(
                     callback, state
                 ):
@@ -309,7 +322,7 @@ class RankPart:
                 builtin.load_state(callback, state)
         builtin.restore_hidden_state(self._trainer, saved)
         if saved["datamodule"]:
-            self._trainer.datamodule.load_state_dict(deepcopy(saved["datamodule"]))
+            self._trainer.datamodule.load_state_dict(copy_of("datamodule"))
         self._show(saved["shown"])
 
     def enter(self, saved: Mapping[str, Any], change: SplitChange | None) -> None:
@@ -539,8 +552,9 @@ def _how(result: Any) -> dict[str, Any]:
 
 
 def _sums(metric: Any) -> dict[str, Any]:
-    own = {name: _plain(getattr(metric, name)) for name in metric._defaults}
-    return {"own": own, "updates": metric._update_count, "newest": _plain(metric._forward_cache)}
+    own = {name: getattr(metric, name) for name in metric._defaults}
+    sums = {"own": own, "updates": metric._update_count, "newest": metric._forward_cache}
+    return dict(_plain(storable(sums, "metric")))
 
 
 def _put(metric: Any, saved: Mapping[str, Any]) -> None:

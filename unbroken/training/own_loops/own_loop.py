@@ -49,7 +49,7 @@ from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.joins import JoinWatcher
 from unbroken.training.own_loops.loop_state import LoopState
 from unbroken.training.own_loops.own_data import OwnLoopData, config_of
-from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
+from unbroken.training.own_loops.rank_step import MicroBatch, RankStep, scalar_loss
 from unbroken.training.own_loops.safeguard import Safeguard, guarded
 from unbroken.training.own_loops.step_checks import StepChecks
 from unbroken.training.own_loops.step_queue import StepQueue
@@ -339,6 +339,8 @@ class OwnLoop:
         failpoint("step.backward")
         if isinstance(loss, torch.Tensor):
             loss = loss.detach() if type(loss) is torch.Tensor else sharded.local(loss.detach())
+        if loss is not None and (type(loss) is not torch.Tensor or loss.ndim):
+            loss = scalar_loss(loss)
         self._units.append(MicroBatch(digest, samples, loss))
 
     @guarded

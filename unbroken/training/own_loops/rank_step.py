@@ -13,6 +13,16 @@ from unbroken.training.own_loops.batch_digest import PendingDigest
 from unbroken.training.own_loops.step_report import StepReport, on_device
 
 
+def scalar_loss(loss: Any) -> Any:
+    """Return the mean of a tensor's losses, a number as a float, and None for anything else."""
+    if isinstance(loss, torch.Tensor) and loss.numel():
+        return loss if loss.numel() == 1 else loss.float().mean()
+    try:
+        return float(loss)
+    except (TypeError, ValueError, RuntimeError):
+        return None
+
+
 class MicroBatch(Struct):
     """A micro-batch of this rank."""
 

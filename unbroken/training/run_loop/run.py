@@ -495,12 +495,11 @@ class Run:
 
         Args:
             metrics: Numbers, 0-dim tensors, bools or short strings by name. Use it for names such
-                as "train/lr".
+                as "train/lr". Any other value, or one with an invalid name, is left out with a
+                warning.
             **more: Further metrics.
 
         Raises:
-            TypeError: A value has an unsupported type.
-            ValueError: A name is invalid, or the step has too many metrics.
             RuntimeError: No step has just been completed.
         """
         self._require_open()

@@ -13,8 +13,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from unbroken.core.codec.metrics import Value, check_name, check_value, num_bytes
-from unbroken.core.limits import MAX_METRICS_BYTES
+from unbroken.core.codec.metrics import MetricFilter, Value, check_value
 
 
 class Later(Protocol):
@@ -55,33 +54,18 @@ class Metrics:
     values are still being copied.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, warns: bool = True) -> None:
         self._by_step: dict[int, dict[str, Value | Later]] = {}
+        self._filter = MetricFilter(_taken, warns=warns)
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Merge metrics into the step's, all or nothing.
-
-        A later value replaces an earlier one of the same name.
-
-        Raises TypeError for a bad value, and ValueError for too many metrics or a name that a sink
-        would reject.
-        """
+        """Merge metrics into the step's, without those that the journal cannot hold."""
         if not metrics:
             return
-        merged = dict(self._by_step.get(step, {}))
-        for name, value in metrics.items():
-            check_name(name)
-            merged[name] = _taken(name, value)
-        size = sum(
-            num_bytes(name, value if isinstance(value, str) else 0)
-            for name, value in merged.items()
-        )
-        if size > MAX_METRICS_BYTES:
-            raise ValueError(
-                f"{len(merged)} metrics of step {step} take {size} bytes in the journal, at most "
-                f"{MAX_METRICS_BYTES}: log fewer, or under shorter names"
-            )
-        self._by_step[step] = merged
+        merged = self._by_step.get(step, {})
+        self._filter.merge(merged, metrics)
+        if merged:
+            self._by_step[step] = merged
 
     def take(self, step: int, *, wait: bool) -> Iterator[tuple[int, dict[str, Value]]]:
         """Yield each step whose values have arrived, once and in order.

@@ -25,7 +25,7 @@ class Reporter:
 
     def __init__(self, settings: RunSettings, plan: Plan, rank: int) -> None:
         self._clock = settings.clock
-        self._metrics = Metrics()
+        self._metrics = Metrics(warns=rank == 0)
         wanted = settings.config.log_to if rank == 0 else ()
         self._feeds = [
             Feed(

@@ -4,7 +4,9 @@ waits for a device.
 
 from __future__ import annotations
 
+import enum
 import math
+import re
 from typing import Any
 
 import numpy as np
@@ -45,6 +47,8 @@ def taken(values: dict[str, Any]) -> dict[str, Any]:
         (torch.tensor(True), True),
         (torch.tensor(1.0, requires_grad=True) * 2, 2.0),
         (math.inf, math.inf),
+        (enum.IntEnum("Level", "LOW").LOW, 1),
+        (enum.Enum("Phase", {"WARM": "warm"}, type=str).WARM, "warm"),
     ],
 )
 def test_numbers_of_all_kinds_become_plain_ones(value: Any, expected: Any) -> None:
@@ -68,12 +72,22 @@ def test_numbers_of_all_kinds_become_plain_ones(value: Any, expected: Any) -> No
         (object(), "got a object"),
     ],
 )
-def test_what_is_no_metric_is_refused_and_leaves_no_trace(value: Any, words: str) -> None:
+def test_what_is_no_metric_is_left_out_and_named_once(value: Any, words: str, capfd: Any) -> None:
     one = Metrics()
     one.add(1, {"kept": 1})
-    with pytest.raises(TypeError, match=words):
-        one.add(1, {"b": 2, "a": value})
-    assert list(one.take(1, wait=True)) == [(1, {"kept": 1})]
+    for _ in range(2):
+        one.add(1, {"a": value, "b": 2})
+    assert list(one.take(1, wait=True)) == [(1, {"kept": 1, "b": 2})]
+    (warning,) = capfd.readouterr().err.splitlines()
+    assert re.search(words, warning)
+
+
+def test_names_that_change_with_each_step_do_not_flood_the_log(capfd: Any) -> None:
+    for one in (Metrics(), Metrics(warns=False)):
+        for step in range(100):
+            one.add(step, {f"image {step}": np.ones(2)})
+        assert list(one.take(100, wait=True)) == []
+    assert len(capfd.readouterr().err.splitlines()) == 10
 
 
 def test_several_calls_merge_and_the_later_value_counts() -> None:
@@ -120,16 +134,14 @@ def test_a_value_on_its_way_is_not_waited_for_but_at_a_snapshot_and_one_step_lat
     assert (late.num_waits, later.num_waits, here.num_waits) == (1, 1, 0)
 
 
-def test_too_many_metrics_are_an_error_that_says_the_bound_and_the_most_fit_one_message() -> None:
+def test_too_many_metrics_are_left_out_and_the_most_fit_one_message(capfd: Any) -> None:
     one = Metrics()
     most = MAX_METRICS_BYTES // (28 + 2 * 5)
     values = {f"{i:05d}": -1.2345678901234567e-300 for i in range(most)}
     one.add(1, values)
-    with pytest.raises(
-        ValueError,
-        match=f"{most + 1} metrics of step 1 take .* at most {MAX_METRICS_BYTES}: log fewer",
-    ):
-        one.add(1, {"more-": 1.0})
+    one.add(1, {"more-": 1.0, "00000": values["00000"]})
+    assert f"at most {MAX_METRICS_BYTES} bytes; log fewer" in capfd.readouterr().err
     ((_, found),) = one.take(1, wait=True)
+    assert found == values
     record = EventRecord(name="metrics", step=1, facts=encode(found))
     assert len(encode_message(Journal(generation=1, records=(record,)))) < MAX_MESSAGE_BYTES
