@@ -1,5 +1,7 @@
 """Train each kind of PEFT model for two steps, export it, and load the export with peft.
 
+The export is also compared with what `save_pretrained` writes for the live model.
+
 `peft_exports.py FOLDER` prints what it found for each kind as one line of JSON.
 """
 
@@ -12,6 +14,7 @@ from pathlib import Path
 import peft
 import torch
 import transformers
+from safetensors.torch import load_file
 
 import unbroken
 
@@ -26,6 +29,17 @@ KINDS = {
     "embedding": partial(LORA, target_modules=["embed_tokens", "q_proj"]),
     "tokens": partial(LORA, trainable_token_indices=[1, 2]),
     "resized": LORA,
+    "own bias": partial(LORA, bias="lora_only"),
+    "lora bias": partial(LORA, lora_bias=True),
+    "edited embedding": partial(LORA, target_modules=["embed_tokens", "q_proj"]),
+    "edited head": partial(LORA, target_modules=".*(lm_head|q_proj)"),
+    "edited tied embedding": partial(LORA, target_modules=["embed_tokens", "lm_head"]),
+    "edited dora": partial(LORA, target_modules=["embed_tokens", "lm_head"], use_dora=True),
+    "resized embedding": partial(LORA, target_modules=["embed_tokens", "lm_head"]),
+    "resized saved modules": partial(LORA, modules_to_save=["embed_tokens", "lm_head"]),
+    "resized tokens": partial(LORA, trainable_token_indices=[1, 35]),
+    "tied saved modules": partial(LORA, modules_to_save=["embed_tokens"], ensure_weight_tying=True),
+    "tied tokens": partial(LORA, trainable_token_indices=[1, 2]),
     "unfrozen": LORA,
     "named": LORA,
     "two": LORA,
@@ -47,8 +61,9 @@ ROWS = torch.arange(16).view(2, 8)
 
 
 def base_model(folder, kind):
-    model = transformers.AutoModelForCausalLM.from_pretrained(folder / "base")
-    if kind == "resized":
+    name = "tied" if "tied" in kind else "base"
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder / name)
+    if "resized" in kind:
         model.resize_token_embeddings(40, mean_resizing=False)
     if kind == "unnamed base":
         model.name_or_path = ""
@@ -57,6 +72,9 @@ def base_model(folder, kind):
 
 def adapted_model(folder, kind):
     model = base_model(folder, kind)
+    if "edited" in kind:  # as a set-up initialises the rows of new special tokens
+        layer = model.lm_head if "head" in kind else model.get_input_embeddings()
+        layer.weight.data[1] += 1
     if kind == "add_adapter":
         model.add_adapter(KINDS[kind]())
         return model
@@ -66,6 +84,31 @@ def adapted_model(folder, kind):
     if kind == "unfrozen":
         model.base_model.model.model.norm.requires_grad_(True)
     return model
+
+
+def saved_in(folder):
+    return {
+        f"{path.parent.relative_to(folder)}/{name}": value
+        for path in folder.rglob("adapter_model.safetensors")
+        for name, value in load_file(path).items()
+    }
+
+
+def compare(model, out):
+    """Return the keys that the export lacks, has with other values, and has in addition."""
+    own = out.with_name(f"own {out.name}")
+    model.save_pretrained(own)
+    # An export puts the active adapter at the top, whatever its name.
+    theirs, ours = saved_in(own / "math" if (own / "math").exists() else own), saved_in(out)
+    assert theirs
+    # After a resize, peft writes a saved module twice, once under a name that it never loads.
+    for key in [key for key in theirs if ".modules_to_save." in key]:
+        assert torch.equal(theirs.pop(key), theirs[key.replace(".modules_to_save.", ".")])
+    return {
+        "lacks": sorted(theirs.keys() - ours),
+        "differs": [key for key in theirs.keys() & ours if not torch.equal(theirs[key], ours[key])],
+        "adds": sorted(ours.keys() - theirs),
+    }
 
 
 def train_and_load(folder, kind):
@@ -88,6 +131,7 @@ def train_and_load(folder, kind):
     found = {"files": sorted(made.files), "notes": made.notes}
     if not (out / "adapter_config.json").exists():
         return found
+    found |= compare(model, out)
     base = base_model(folder, kind)
     logits = model.eval()(input_ids=ROWS).logits
     found["is_trained"] = not torch.equal(base(input_ids=ROWS).logits, logits)
@@ -102,8 +146,11 @@ def train_and_load(folder, kind):
 def main(folder):
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "vocab_size": 32, "attention_bias": True}
-    config = transformers.LlamaConfig(num_hidden_layers=1, num_attention_heads=2, **sizes)
-    transformers.LlamaForCausalLM(config).save_pretrained(folder / "base")
+    for name in ("base", "tied"):
+        config = transformers.LlamaConfig(
+            num_hidden_layers=1, num_attention_heads=2, tie_word_embeddings=name == "tied", **sizes
+        )
+        transformers.LlamaForCausalLM(config).save_pretrained(folder / name)
     print(json.dumps({kind: train_and_load(folder, kind) for kind in KINDS}))
 
 

@@ -122,11 +122,12 @@ def adapters(pieces: Pieces, weights: Mapping[str, Any], frozen: Collection[str]
         for name, value in weights.items()
         if name.startswith(found.prefix)
     }
+    is_resized = found.vocab_size != _vocab_size(_source(found))
     return [
         Adapter(
             name.replace("/", "_") if number else "",
             config | {"inference_mode": True},
-            _weights_of(name, found, inside),
+            _weights_of(name, found, inside, is_resized=is_resized),
         )
         for number, (name, config) in enumerate(found.configs.items())
     ]
@@ -137,9 +138,15 @@ def is_complete(pieces: Pieces, weights: Mapping[str, Any]) -> bool:
     found = _read(pieces)
     return (
         found is not None
-        and any(config.get("base_model_name_or_path") for config in found.configs.values())
+        and bool(_source(found))
         and all(name.startswith(found.prefix) for name in weights)
     )
+
+
+def _source(found: _Record) -> str:
+    """Return the base model's name, or "". An adapter that was added later does not have it."""
+    sources = (config.get("base_model_name_or_path") for config in found.configs.values())
+    return next(filter(None, sources), "")
 
 
 def _read(pieces: Pieces) -> _Record | None:
@@ -158,23 +165,25 @@ def _is_learned(name: str, pieces: Pieces) -> bool:
 
 
 def _weights_of(
-    adapter: str, found: _Record, weights: Mapping[str, tuple[Any, bool]]
+    adapter: str, found: _Record, weights: Mapping[str, tuple[Any, bool]], *, is_resized: bool
 ) -> dict[str, Any]:
-    """Return an adapter's own tensors, and those of the base model that differ from its source.
+    """Return an adapter's own tensors, and those of the base model that may differ from its source.
 
     Args:
         weights: Each tensor of the adapted model, and whether it is trained.
     """
     config = found.configs[adapter]
-    is_resized = found.vocab_size != _vocab_size(config.get("base_model_name_or_path") or "")
-    resized = tuple(f"{name}." for name in found.embeddings if is_resized)
+    # The set-up may have edited a frozen embedding. PEFT takes that to be so if its size differs
+    # from the source's, or if an adapter wraps it.
+    inside = "." if is_resized else ".base_layer."
+    embeddings = tuple(name + inside for name in found.embeddings)
     start = "" if "num_virtual_tokens" in config else "base_model.model."
     chosen = {}
     for name, (value, is_trained) in weights.items():
         owners = found.configs.keys() & name.split(".")[-3:] or _copied_for(name)
         if adapter in owners:
             chosen[_stored_name(start + name, adapter)] = value
-        elif not owners and (is_trained or name.startswith(resized)):
+        elif not owners and (is_trained or name.startswith(embeddings)):
             chosen[start + name] = value
     return chosen
 

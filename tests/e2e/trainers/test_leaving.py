@@ -135,5 +135,9 @@ def test_each_kind_of_peft_model_is_exported_as_an_adapter_with_its_logits(tmp_p
     assert "reference/adapter_config.json" in kinds["two"]["files"]
     for kind, found in kinds.items():
         assert found["is_trained"] and found["is_equal"] and not found["missing"], (kind, found)
+        assert not found["lacks"] and not found["differs"], (kind, found)
+    added = {kind: len(found["adds"]) for kind, found in kinds.items() if found["adds"]}
+    # A trained norm, embeddings of an unknown size, and the tied name of the trained tokens.
+    assert added == {"unfrozen": 1, "unnamed base": 2, "tied tokens": 1}
     names = load_file(tmp_path / "export lora/adapter_model.safetensors")
     assert all(".lora_" in name for name in names)
