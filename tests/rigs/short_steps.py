@@ -1,5 +1,6 @@
 """Make a test's steps count as short from the second on, however long they take."""
 
+from unbroken.training.own_loops import step_queue
 from unbroken.training.rescue import budget
 from unbroken.training.session import interval_tuner
 from unbroken.training.snapshots import memory_schedule
@@ -16,4 +17,5 @@ def meet_every(monkeypatch, num_steps):
     count_as_short(monkeypatch)
     monkeypatch.setattr(interval_tuner, "MAX_QUIET_STEPS", num_steps - 1)
     monkeypatch.setattr(interval_tuner, "MAX_QUIET_S", 1e6)
+    monkeypatch.setattr(step_queue, "OVERDUE_S", 1e6)
     monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: False)

@@ -5,6 +5,7 @@ judged, and count it.
 
 The ranks talk only at a *meeting*, whose flags also say how many *quiet* steps follow. A quiet step
 keeps its loss and its number of samples, and its boundary does nothing. Long steps always meet.
+Quiet steps that take much longer than planned end early; see `overdue_meeting`.
 """
 
 from __future__ import annotations
@@ -17,21 +18,27 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from unbroken.agent.heartbeat import Phase
 from unbroken.core.codec.losses import all_loss_bits
 from unbroken.core.meter import unmetered
 from unbroken.core.ports import failpoint
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.own_loops.loop_state import LoopState
+from unbroken.training.own_loops.overdue_meeting import OverdueMeeting
 from unbroken.training.own_loops.quiet_steps import QuietStep, add_quiet_steps, gather_quiet_steps
 from unbroken.training.own_loops.rank_step import RankStep
 from unbroken.training.own_loops.step_checks import StepChecks
 from unbroken.training.own_loops.step_report import ReportGatherer, StepTotal, add_reports
 from unbroken.training.progress import Applied
+from unbroken.training.session.interval_tuner import MAX_QUIET_S
 from unbroken.training.session.session import Session
 from unbroken.training.snapshots.decision import num_quiet_steps, quiet_flags
 
 T = TypeVar("T")
+
+OVERDUE_S = 2 * MAX_QUIET_S
+"""So long after a meeting, the next is brought forward."""
 
 
 class StepQueue:
@@ -58,6 +65,8 @@ class StepQueue:
         self._device = session.exchange.device
         self._bad_steps = session.context.bad_steps
         self._loss = float("nan")
+        self._met_s = 0.0
+        self._overdue: OverdueMeeting | None = None
         world_size = session.exchange.world_size
         self._is_divided = state.has_stages or state.parts.divider is not None
         self._world_size = world_size
@@ -82,6 +91,19 @@ class StepQueue:
         if self.sends_each_step:
             kept.read = self._send(step, self.flags, is_read_later=True)
         self.quiet.append(kept)
+        if self.num_quiet and kept.ended_s - self._met_s > OVERDUE_S:
+            self._bring_meeting_forward()
+
+    def _bring_meeting_forward(self) -> None:
+        session = self._session
+        last_meeting = session.counters.step
+        step = last_meeting + len(self.quiet)
+        if self._overdue is None:
+            self._overdue = OverdueMeeting(session.exchange.store, self._world_size, last_meeting)
+        with session.heartbeat.within(Phase.COLLECTIVE):
+            meeting = self._overdue.after(step)
+        if meeting is not None:
+            self.num_quiet = min(self.num_quiet, meeting - step - 1)
 
     def catch_up(self, *, judges: bool = True) -> None:
         """Journal the quiet steps, and make the next step a meeting.
@@ -122,7 +144,9 @@ class StepQueue:
             self._checks.judge(applied, step, total)
         self._loss = applied.loss
         session.counters.advance(applied)
-        session.checkpointer.stepped(0, applied, self._now())
+        self._met_s = self._now()
+        self._overdue = None
+        session.checkpointer.stepped(0, applied, self._met_s)
         session.checkpointer.log(step.metrics)
         if self._checks.can_wait and self._state.buffers is None:
             self.num_quiet = num_quiet_steps(total.flags)

@@ -168,6 +168,8 @@ class IntervalTuner:
         if needs_each_step or self.schedule.due or len(ends_s) < 2:
             return 0
         step_s = (ends_s[-1] - ends_s[0]) / (len(ends_s) - 1)
+        if len(ends_s) > 2:  # one long step may have been an evaluation, but two are the new pace
+            step_s = max(step_s, min(ends_s[-1] - ends_s[-2], ends_s[-2] - ends_s[-3]))
         # The meeting after them is a step too.
         most = min(MAX_QUIET_STEPS, int(MAX_QUIET_S / max(step_s, 1e-6)) - 1)
         coming = self._counters.step + 1
