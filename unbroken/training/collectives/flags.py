@@ -41,6 +41,7 @@ class Flags(Struct, frozen=True, array_like=True):
         quiet_steps: So many steps after this one need no meeting, if the steps are short. Set by
             rank 0.
         checks_deferred: The rank's budget does not pay for the next step's optional checks.
+        has_own_save: The script has saved its weights on this rank since the last checkpoint.
     """
 
     stop: bool = False
@@ -61,6 +62,7 @@ class Flags(Struct, frozen=True, array_like=True):
     steps_short: bool = False
     quiet_steps: int = 0
     checks_deferred: bool = False
+    has_own_save: bool = False
 
 
 _ADDED = ("snapshot_sum", "replica_sum", "shadow_sum")

@@ -82,6 +82,17 @@ def all_ranks_opened() -> None:
         record.storage.share_later()
 
 
+def has_newer_save(weight_bytes: int) -> bool:
+    """Return True if this process has saved its weights by itself since `forget_saves`."""
+    files = job_files()
+    return files is not None and bool(files.record.call(files.own_saves.is_newer, weight_bytes))
+
+
+def forget_saves() -> None:
+    if files := job_files():
+        files.own_saves.forget()
+
+
 def run_finished(step: int) -> None:
     """Call if the training has reached its end, before `run_closed`."""
     if files := job_files():

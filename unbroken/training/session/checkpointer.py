@@ -41,6 +41,7 @@ from unbroken.training.collectives.turned_off import REMEDY
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.internal_faults import is_fault_of_snapshot
 from unbroken.training.progress import Applied
+from unbroken.training.recovery import recorded_launch
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.interval_tuner import IntervalTuner
@@ -63,6 +64,9 @@ from unbroken.training.snapshots.slot_planning import plan_slots
 from unbroken.training.snapshots.slot_pool import SlotPool
 from unbroken.training.snapshots.snapshotter import Snapshotter, Taken
 from unbroken.training.snapshots.trailing import NO_RECORD, BoundaryRecord, Recorded
+
+OWN_SAVE_GAP_S = 1.0
+"""A script may save a small model at every step. The checkpoints for that keep this distance."""
 
 
 class Checkpointer:
@@ -133,6 +137,7 @@ class Checkpointer:
         self._outline: Outline | None = None
         self._outlined_generation = -1
         self._metered_commit = connections.link.committed
+        self._weight_bytes = 0
         self._milestone_step = -1
         self._repeated_step = plan.step if plan.early else -1
 
@@ -181,6 +186,7 @@ class Checkpointer:
             )
         )
 
+        self._weight_bytes = sum(item.nbytes for item in items if item.piece.kind == "parameter")
         future = []
         if self._counters.step == 0:
             parts = context.live.state.parts
@@ -231,6 +237,15 @@ class Checkpointer:
             storage_slow=self._is_first_rank and outlook.is_storage_slow,
             steps_short=self._memory.are_steps_short,
             quiet_steps=self.tuner.quiet_steps() if may_be_quiet else 0,
+            has_own_save=self._has_own_save(),
+        )
+
+    def _has_own_save(self) -> bool:
+        """A save is held back during a write, because training would wait for a slot."""
+        return (
+            self._clock.monotonic() - self._schedule.saved_s >= OWN_SAVE_GAP_S
+            and recorded_launch.has_newer_save(self._weight_bytes)
+            and not self.snapshots.slots.is_writing()
         )
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
@@ -441,6 +456,7 @@ class Checkpointer:
         """
         # Attaching needs all ranks, so it stays outside the part that one rank may turn off.
         self.attach_group()
+        recorded_launch.forget_saves()
         capture = partial(
             self._capture, milestone=milestone, wait_s=wait_s, explicit=explicit, overlap=overlap
         )

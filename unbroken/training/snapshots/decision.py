@@ -38,7 +38,10 @@ class SaveRequest(NamedTuple):
 
 
 AFTER_TRAINERS_SAVE = SaveRequest(explicit=False)
-"""What an integration asks for when its trainer has saved a checkpoint of its own."""
+"""Follows a checkpoint that a trainer or a script has saved by itself.
+
+A trainer's integration asks for it on all ranks. Any other save arrives as `Flags.has_own_save`.
+"""
 
 
 class BoundaryState(NamedTuple):
@@ -91,6 +94,8 @@ class Action(NamedTuple):
 
 def decide(state: BoundaryState, flags: Flags, request: SaveRequest | None) -> Action:
     """Choose the action, given the step's combined flags and the script's request, if any."""
+    if flags.has_own_save:
+        request = AFTER_TRAINERS_SAVE.merged(request)
     # The trainer has just used the slow storage, and has a checkpoint of this step.
     if request == AFTER_TRAINERS_SAVE and flags.storage_slow:
         request = None
@@ -137,7 +142,8 @@ def num_quiet_steps(flags: Flags) -> int:
 
     The step after a snapshot is always a meeting, because its flags compare the replicas.
     """
-    return flags.quiet_steps if flags.steps_short and flags.memory_deferred else 0
+    takes_snapshot = not flags.memory_deferred or (flags.has_own_save and not flags.storage_slow)
+    return flags.quiet_steps if flags.steps_short and not takes_snapshot else 0
 
 
 def quiet_flags(last: Flags) -> Flags:

@@ -238,6 +238,7 @@ class FileHooks(ExitStack):
             if action is Action.KEEP:
                 record.call(self.writes.before_removal, src, new_name=dst)
             self.writes.prepare(dst, replaces=True, in_place=False)
+            files.own_saves.renamed(self.view.path_of(src), self.view.path_of(dst))
         try:
             original(src, dst)
         except OSError as error:

@@ -15,6 +15,7 @@ from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.decide import Start
 from unbroken.worker.job_files.logs import Length, Logs
 from unbroken.worker.job_files.outputs import Outputs
+from unbroken.worker.job_files.own_saves import OwnSaves
 from unbroken.worker.job_files.repeats import Repeats
 from unbroken.worker.job_files.side_effects import SideEffects
 from unbroken.worker.job_files.undo import SavedFiles, Undo
@@ -51,6 +52,7 @@ class JobFiles:
         self.on_phase: Callable[[], None] = lambda: None
         self.after_replay = ExitStack()
         self.effects = SideEffects()
+        self.own_saves = OwnSaves()
         self.versions: dict[str, str] = {}
         self.unseen: set[str] = set()
         self.put_results_back: Callable[[], None] = lambda: None
@@ -179,6 +181,7 @@ class JobFiles:
     def opened(self) -> None:
         """Call after `LaunchRecord.opened`."""
         self.is_finished = False
+        self.own_saves.forget()
         self.undo.reads.clear()
         self.unfinished.end_all()
         if self.record.phase > self.record.history.last_phase:

@@ -113,9 +113,16 @@ class Writes:
         """Call before a library saves a file outside Python, and the result after that."""
         record, files = self._record, self._files
         target = self.prepare(file, replaces=True)
+        if target is not None:
+            self._before_save(target.path)
         if target is None or is_training(record.phase) or not record.call(self._begin, target.path):
             return bool
         return partial(record.call, files.unfinished.end, target.path)
+
+    def _before_save(self, path: str) -> None:
+        files = self._files
+        if is_training(self._record.phase) and not files.is_replaying and not is_loading_data():
+            files.own_saves.writing(path)
 
     def _begin(self, path: str) -> bool:
         """List a write as unfinished, if a restart would need the previous state of its file."""
@@ -352,6 +359,8 @@ class Writes:
                 os.unlink(path)
         if replaces and not continues:
             self._before_replacing(path, in_place=in_place)
+        if replaces and not is_text and is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED):
+            self._before_save(path)
         if replaces or not exists or files.outputs.is_own(path):
             self._written(path, existed=exists, was_hidden=was_hidden)
         name = path if path in self._view.aliases.values() else file
