@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import nn
 
+from unbroken.core.codec.digest import text_digest
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import Piece
 from unbroken.state.flatten import flatten, view
@@ -56,7 +57,7 @@ def identity():
         SystemClock(),
         continues=False,
         has_loaded=False,
-    ).stored
+    )
 
 
 def write():
@@ -69,7 +70,7 @@ def write():
     pieces = msgspec.msgpack.encode([(item.piece, view(item)) for item in held.items()])
     Path(__file__).with_name(FORMS[-1]).write_text(
         json.dumps(
-            {"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().hex()},
+            {"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().stored.hex()},
             indent=1,
         )
         + "\n"
@@ -99,13 +100,13 @@ def test_held_state_that_a_release_has_stored_is_restored(form):
 def test_the_same_job_has_the_identity_that_a_release_has_stored():
     """Another hash would stop every existing run as another job."""
     now, released = (
-        msgspec.msgpack.decode(data, type=Identity) for data in (identity(), stored("job"))
+        msgspec.msgpack.decode(data, type=Identity) for data in (identity().stored, stored("job"))
     )
-    now.rows.indices = None  # these were added later
+    now.rows.indices = now.rows.whole = None  # these were added later
     for column in now.rows.columns.values():
         column.exact = []
     assert now == released
-    assert identity() == stored("job", FORMS[1])
+    assert identity().digest == text_digest(stored("job", FORMS[1]).hex())[:16]
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
 """Which differences in the data and the initial weights show another job."""
 
+import math
 import random
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 from torch.utils.data import Dataset, Subset, TensorDataset
@@ -10,6 +12,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 from unbroken.core.ports import SystemClock
 from unbroken.state.flatten import flatten
 from unbroken.training.own_loops.identity import data as rows
+from unbroken.training.own_loops.identity import job
 from unbroken.training.own_loops.identity.weights import judge_weights, sketch_weights
 
 
@@ -168,3 +171,46 @@ def test_unrelated_weights_from_another_place_are_another_model_unless_the_run_h
         weights_verdict(drawn(0), drawn(2), drawn(2) + drawn(1, 0.5), has_other_source=True)
         == "same"
     )
+
+
+def wide(edited=None):
+    values = torch.randn(200, 300, generator=torch.Generator().manual_seed(0))
+    if edited:
+        values[edited] += 5
+    return values
+
+
+def fold(left_out):
+    return Subset(tokens(), [index for index in range(200) if index // 40 != left_out])
+
+
+BETWEEN_THE_SAMPLES = [
+    (TensorDataset(wide()), TensorDataset(wide((7, 11))), "edited"),
+    (wide().tolist(), wide((7, 11)).tolist(), "edited"),
+    (fold(3), fold(4), "shuffled"),
+]
+
+
+@pytest.mark.parametrize(("before", "now", "expected"), BETWEEN_THE_SAMPLES)
+def test_all_floats_and_indices_are_compared_if_the_run_has_their_hashes(before, now, expected):
+    assert verdict(before, now) == expected
+    assert verdict(before, before) == "same"
+
+    stored = msgspec.msgpack.encode(rows.DataSketcher(before, SystemClock()).sketch)
+    released = msgspec.convert(msgspec.msgpack.decode(stored)[:3], rows.Sketch)
+    assert rows.DataSketcher(before, SystemClock()).judge(released) == "same"
+
+
+def test_a_restart_compares_all_rows_of_small_data(monkeypatch):
+    def check(data):
+        return job.JobCheck(
+            job.Job(data), "run", list, SystemClock(), continues=False, has_loaded=False
+        )
+
+    monkeypatch.setattr(job, "RESTART_READING_S", math.inf)
+    stored = check(tokens()).stored
+    monkeypatch.setattr(job, "opened_so_far", lambda: [(0, "run")])
+    edited = [row | {"label": 5} if number == 7 else row for number, row in enumerate(tokens())]
+    alone = SimpleNamespace(rank=0, share=lambda value, kind: [value])
+    assert not check(tokens()).compare(stored, 3, alone)
+    assert check(edited).compare(stored, 3, alone)

@@ -22,7 +22,6 @@ MIN_ROWS = 8
 MAX_DEPTH = 4
 MAX_FIELDS = 16
 _INTEGERS = {int, bool}
-_NUM_INDICES = 64
 
 
 class Column(NamedTuple):
@@ -67,13 +66,14 @@ def is_table(data: Any) -> bool:
     )
 
 
-def row_hash(value: Any) -> tuple[int, bool]:
+def row_hash(value: Any, *, is_whole: bool = False) -> tuple[int, bool]:
     """Return a row's hash, and whether it has floats.
 
-    Those are hashed coarsely, because other hardware may compute other last bits.
+    Those are hashed coarsely, because other hardware may compute other last bits. Only four of
+    each array count, unless the hash `is_whole`.
     """
     parts: list[Any] = []
-    has_floats = _add(value, parts, 0)
+    has_floats = _add(value, parts, 0, is_whole)
     return xxh3_64_intdigest(b"".join(parts)), has_floats
 
 
@@ -90,18 +90,22 @@ def exact_hash(value: Any) -> int:
     return xxh3_64_intdigest(repr(value).encode()) if isinstance(value, float) else 0
 
 
-def indices_of(data: Any, depth: int = 0) -> Iterator[list[int]]:
-    """Yield the first indices of each `Subset` in a data set, and of each table that is shuffled or
-    split.
+def indices_of(data: Any, count: int, depth: int = 0) -> Iterator[np.ndarray[Any, Any]]:
+    """Yield the first `count` indices of each `Subset` in a data set, and of each table that is
+    shuffled or split.
     """
     if is_table(data):
         if getattr(data, "_indices", None) is not None:
-            yield data._indices.column(0).slice(0, _NUM_INDICES).to_pylist()
+            yield data._indices.column(0).slice(0, count).to_numpy().astype(np.int64)
     elif depth <= MAX_DEPTH:
         if isinstance(data, Subset):
-            yield list(map(int, data.indices[:_NUM_INDICES]))
+            yield _as_integers(data.indices[:count])
         for _, child in _children(data, is_outermost=not depth):
-            yield from indices_of(child, depth + 1)
+            yield from indices_of(child, count, depth + 1)
+
+
+def _as_integers(indices: Any) -> np.ndarray[Any, Any]:
+    return np.asarray(indices.cpu() if isinstance(indices, torch.Tensor) else indices, np.int64)
 
 
 def _children(data: Any, *, is_outermost: bool) -> list[tuple[Any, Any]]:
@@ -154,7 +158,7 @@ def _arrow_column(name: str, array: Any) -> Column:
     return Column(name, len(array), lambda number: value(array[number]), lambda: map(value, array))
 
 
-def _add(value: Any, parts: list[Any], depth: int) -> bool:
+def _add(value: Any, parts: list[Any], depth: int, is_whole: bool) -> bool:
     """Append the bytes of a value. Returns True if it has floats."""
     if isinstance(value, str):  # a job may stage its files in a folder of its own
         is_path = os.sep in value and value == "".join(value.split())
@@ -162,31 +166,38 @@ def _add(value: Any, parts: list[Any], depth: int) -> bool:
     elif isinstance(value, float) or (
         isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f"
     ):
-        parts.append(_coarse(np.asarray(value).reshape(-1)))
+        flat = np.asarray(value).reshape(-1)
+        parts.append(_coarse(flat if is_whole else _four_of(flat)))
         return True
     elif isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biu":
         parts.append(value.tobytes())
     elif type(value) is torch.Tensor and value.layout is torch.strided and not value.is_meta:
         if value.is_floating_point():
-            flat = value.detach().reshape(-1)
-            return _add(flat[:: len(flat) // 4 | 1][:4].float().cpu().numpy(), parts, depth)
+            floats = value.detach().reshape(-1)
+            chosen = floats if is_whole else _four_of(floats)
+            parts.append(_coarse(chosen.float().cpu().numpy()))
+            return True
         parts.append(host_bytes(value))
     elif isinstance(value, bytes | int):
         parts.append(value if isinstance(value, bytes) else str(value).encode())
     elif depth < MAX_DEPTH and isinstance(value, Mapping):
-        return _add([value[key] for key in sorted(value, key=str)], parts, depth + 1)
+        return _add([value[key] for key in sorted(value, key=str)], parts, depth + 1, is_whole)
     elif depth < MAX_DEPTH and type(value) in (list, tuple):
         kinds = set(map(type, value))
         if kinds == {float}:
-            return _add(np.array(value), parts, depth)
+            return _add(np.array(value), parts, depth, is_whole)
         if not kinds <= _INTEGERS:
-            return sum(_add(child, parts, depth + 1) for child in value) > 0
+            return sum(_add(child, parts, depth + 1, is_whole) for child in value) > 0
         parts.append(msgspec.json.encode(value))
     return False
 
 
+def _four_of(flat: Any) -> Any:
+    return flat[:: len(flat) // 4 | 1][:4]
+
+
 def _coarse(values: np.ndarray[Any, Any]) -> bytes:
-    """Return the sign, the exponent and three more bits of a few elements."""
+    """Return the sign, the exponent and three more bits of each element."""
     with np.errstate(all="ignore"):
-        bits = values[:: len(values) // 4 | 1][:4].astype(np.float32).view(np.uint32)
+        bits = values.astype(np.float32).view(np.uint32)
     return ((bits + (1 << 19)) >> 20).tobytes()

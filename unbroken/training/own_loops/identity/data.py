@@ -24,6 +24,8 @@ from unbroken.training.own_loops.identity.columns import (
 
 MAX_COLUMNS = 8
 NUM_SAMPLES = 32
+NUM_INDICES = 64
+MAX_INDICES = 1 << 20
 
 READING_S = 2.0
 """How long the pass over all rows may take. Of larger data, only the samples are compared."""
@@ -48,37 +50,60 @@ class ColumnSketch(msgspec.Struct, array_like=True):
     exact: list[int] = []
 
 
+class WholeHashes(msgspec.Struct, array_like=True):
+    """`floats` has each column's `total` with all floats of a row, if there was time for that.
+
+    `indices` covers up to `MAX_INDICES` of each selection.
+    """
+
+    floats: dict[str, int]
+    indices: int
+
+
 class Sketch(msgspec.Struct, array_like=True):
     """`selected_from` describes a source with another number of rows, which the data is a selection
     or a repacking of.
 
     `indices` is a hash of the first indices of each `Subset`, shuffle or split.
+
+    `whole` is missing in a run that was created before it was added.
     """
 
     columns: dict[str, ColumnSketch] = {}
     selected_from: str = ""
     indices: int | None = None
+    whole: WholeHashes | None = None
 
 
 class DataSketcher:
     """Reads a data set once.
 
     Keeps the hashes of all rows, to find the earlier samples in another order.
+
+    Args:
+        dataset: The training data.
+        clock: Measures the reading.
+        reading_s: Replaces `READING_S`.
     """
 
-    def __init__(self, dataset: Any, clock: Clock, *, reads_all: bool = True) -> None:
-        self._reads_all = reads_all
+    def __init__(self, dataset: Any, clock: Clock, reading_s: float | None = None) -> None:
         self._clock = clock
-        self._deadline_s = clock.monotonic() + READING_S
+        self._deadline_s = clock.monotonic() + (READING_S if reading_s is None else reading_s)
         self._hashes: dict[str, set[int]] = {}
         self._has_only_rows = is_table(dataset) or type(dataset) in (list, tuple, TensorDataset)
-        columns = {
-            column.name: self._read(column)
-            for column in islice(columns_of(dataset), MAX_COLUMNS)
-            if column.length
+        found = [column for column in islice(columns_of(dataset), MAX_COLUMNS) if column.length]
+        columns = {column.name: self._read(column) for column in found}
+        floats = {
+            column.name: sum(hashes)
+            for column in found
+            if columns[column.name].has_floats and column.name in self._hashes
+            if (hashes := self._read_all(column, is_whole=True))
         }
+        indices = list(indices_of(dataset, MAX_INDICES))
+        first_indices = [one[:NUM_INDICES].tolist() for one in indices]
+        self._whole = WholeHashes(floats, row_hash(indices)[0] & _MASK)
         self.sketch = Sketch(
-            columns, _source_of(dataset), row_hash(list(indices_of(dataset)))[0] & _MASK
+            columns, _source_of(dataset), row_hash(first_indices)[0] & _MASK, self._whole
         )
 
     def judge(self, created: Sketch) -> Verdict:
@@ -90,9 +115,20 @@ class DataSketcher:
             if name in now and one.length == now[name].length
         }
         kept = {name: _share_equal(one.samples, now[name].samples) for name, one in before.items()}
-        changed = [name for name, one in before.items() if _differs(one, now[name], kept[name])]
+        whole = created.whole or self._whole
+        edited = {
+            name
+            for name, total in whole.floats.items()
+            if self._whole.floats.get(name, total) != total
+        }
+        changed = [
+            name
+            for name, one in before.items()
+            if _differs(one, now[name], kept[name], has_other_floats=name in edited)
+        ]
         if not changed:
-            return "same" if created.indices in (None, self.sketch.indices) else "shuffled"
+            is_same = created.indices in (None, self.sketch.indices)
+            return "same" if is_same and whole.indices == self._whole.indices else "shuffled"
 
         # Only a column whose rows differ from each other shows where a row has gone.
         keys = [
@@ -122,30 +158,36 @@ class DataSketcher:
             if any(floats)
             else []
         )
-        total = self._read_all(column) if self._reads_all else None
+        total = None
+        if hashes := self._read_all(column):
+            self._hashes[column.name], total = set(hashes), sum(hashes)
         return ColumnSketch(
             column.length, any(floats), [sample & _MASK for sample in samples], total, exact
         )
 
-    def _read_all(self, column: Column) -> int | None:
+    def _read_all(self, column: Column, *, is_whole: bool = False) -> list[int]:
+        """Return the hashes of all rows, or none if that takes too long."""
         began_s, hashes = self._clock.monotonic(), []
         for value in column.rows():
-            hashes.append(row_hash(value)[0] & _MASK)
-            if len(hashes) % 256 == 0:
-                row_s = (self._clock.monotonic() - began_s) / len(hashes)
-                if began_s + row_s * column.length > self._deadline_s:
-                    return None
-        self._hashes[column.name] = set(hashes)
-        return sum(hashes)
+            hashes.append(row_hash(value, is_whole=is_whole)[0] & _MASK)
+            now_s = self._clock.monotonic()
+            # A single row may be large, and a few are too few for an estimate.
+            rest_s = (now_s - began_s) * (column.length / len(hashes) - 1)
+            if now_s + (0 if len(hashes) % 256 else rest_s) > self._deadline_s:
+                return []
+        return hashes
 
 
-def _differs(before: ColumnSketch, now: ColumnSketch, kept: float) -> bool:
+def _differs(
+    before: ColumnSketch, now: ColumnSketch, kept: float, *, has_other_floats: bool
+) -> bool:
     # Other hardware changes the last bits of most rows, and a few then round the other way. An edit
     # leaves the others as they were.
     may_round = before.has_floats and _share_equal(before.exact, now.exact) < kept
     if may_round:
         return kept < 0.25
-    return kept < 1 or (None not in (before.total, now.total) and before.total != now.total)
+    has_other_total = None not in (before.total, now.total) and before.total != now.total
+    return kept < 1 or has_other_total or has_other_floats
 
 
 def _share_equal(one: list[int], other: list[int]) -> float:

@@ -2,8 +2,8 @@
 
 The first rank samples the script's weights and data before the run is opened, and keeps the result
 in its rank state. A later launch compares its own. A difference is certain only if no unseeded or
-self-resuming script explains it. `recovery/launch_rule.py` decides what follows. A restart compares
-only the sampled rows, and only warns.
+self-resuming script explains it. `recovery/launch_rule.py` decides what follows. A restart has less
+time to read the data, and only warns.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.own_loops.identity import data, weights
 from unbroken.training.recovery.attempts import opened_so_far
 from unbroken.training.recovery.launch_rule import Difference, Kind
+
+RESTART_READING_S = 0.2
 
 _DATA = {
     "edited": "the training data has changed in some rows",
@@ -117,7 +119,8 @@ class JobCheck:
         if dist.is_initialized() and dist.get_rank():
             return
         try:
-            self._sketcher = data.DataSketcher(job.dataset, clock, reads_all=not self.is_restart)
+            reading_s = RESTART_READING_S if self.is_restart else None
+            self._sketcher = data.DataSketcher(job.dataset, clock, reading_s)
             rows = self._sketcher.sketch
             self._now = Identity(
                 {} if has_loaded else weights.sketch_weights(read_weights()),
@@ -133,7 +136,7 @@ class JobCheck:
                 f"{describe(error)}"
             )
         self.stored = msgspec.msgpack.encode(self._now)
-        self.digest = text_digest(self.stored.hex())[:16] if job.may_refuse else ""
+        self.digest = _digest_of(self.stored) if job.may_refuse else ""
 
     def compare(self, stored: bytes, step: int, exchange: Exchange) -> list[Difference]:
         """Compare with the restored run. Call on all ranks. Only rank 0 gets the differences.
@@ -218,6 +221,13 @@ class JobCheck:
         elif of_data != "same":
             found.possible.append(_DATA[of_data])
         return found
+
+
+def _digest_of(stored: bytes) -> str:
+    """Launch records hold it, so it leaves out the hashes that earlier releases lack."""
+    identity = msgspec.msgpack.decode(stored)
+    del identity["rows"][data.Sketch.__struct_fields__.index("whole")]
+    return text_digest(msgspec.msgpack.encode(identity).hex())[:16]
 
 
 def _decode(stored: bytes) -> Identity:
