@@ -28,3 +28,31 @@ def test_stored_fingerprints_are_compared():
     dealer.plan = np.array([3, 2, 1, 0])
     with pytest.warns(UserWarning, match="has not restored Dealer.dealt, so"):
         DatasetState({"Dealer 0": dealer}).compare(bytes.fromhex(GOLDEN["fingerprints"]))
+
+
+class Reader:
+    def __init__(self):
+        self.cache, self.noise, self.copied, self.stage, self.order = {}, 1.0, set(), 0, None
+
+
+@pytest.mark.filterwarnings("error")
+def test_stored_caches_files_and_guards_are_read(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("shard-0").touch()
+    reader, saved = Reader(), bytes.fromhex(GOLDEN["beside_a_cache"])
+    state = DatasetState({"Reader 0": reader})
+    state.write(saved, is_early=True)
+    assert (reader.cache, reader.noise, reader.copied, reader.stage) == ({}, 0.5, {0}, 0)
+
+    reader.order = np.arange(1 << 18)
+    state.write(saved)
+    state.compare(saved)
+    assert reader.stage == 2
+
+    reader.cache[1] = ["a", 2]
+    state.begin_fetch()
+    state.end_fetch()
+    reader.cache[0] = np.ones(1 << 18)
+    state.begin_fetch()
+    with pytest.warns(UserWarning, match="has not restored Reader.cache, so"):
+        state.end_fetch()

@@ -37,7 +37,7 @@ TORCH: Names = {
         _dataset _get_data _num_workers _reset _sampler_iter _shutdown _task_info _tasks_outstanding
     """,
     "torch.utils.data.dataloader:_SingleProcessDataLoaderIter": "_dataset_fetcher",
-    "torch.utils.data._utils.fetch": "_MapDatasetFetcher",
+    "torch.utils.data._utils.fetch": "_MapDatasetFetcher _IterableDatasetFetcher",
 }
 """What every job needs. Its loaders may appear only later, or inside others."""
 

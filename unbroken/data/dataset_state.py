@@ -3,23 +3,26 @@
 Examples are a counter in `__getitem__`, and a plan that a callback shuffles after each epoch.
 Attributes that have never changed come from the script.
 
-An attribute may describe another one, as the number of the open shard does. So if anything changes
-that cannot be saved, such as an open file or a large cache, nothing is saved. A snapshot then has a
-fingerprint of the changes that do not merely follow such a thing, and a restart names each
-attribute that differs.
+What the script changes between fetches is saved one by one. What fetches change may describe each
+other, so an attribute that cannot be saved takes some others with it:
+
+    a cache that only grows      what changes whenever it grows, such as the set of its keys
+    a shard, a file, a buffer    all that fetches change, such as the number of the open shard
+
+A cache is left to the script, and `CacheCheck` tests that it is one. So is a loaded shard, with
+what changes only along with it. Of all else that is left out, a snapshot has a fingerprint, and a
+restart names the attributes that differ.
 """
 
 from __future__ import annotations
 
 import copy
 import os
-import re
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import islice
+from collections.abc import Collection, Iterable, Mapping
+from enum import Enum, auto
 from pathlib import PurePath
 from typing import Any
 
@@ -27,60 +30,94 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset
 
-from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.inexact import INEXACT_RESUME
-from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.log import logger
+from unbroken.data.attribute_history import (
+    ABSENT,
+    STATISTICS,
+    AttributeHistory,
+    Mark,
+    cost_bytes,
+    is_key,
+    marks_of,
+)
+from unbroken.data.caches import CacheCheck
+from unbroken.data.fetch_watch import observe_fetches
 from unbroken.data.own_state import has_own_state
+from unbroken.data.summaries import fingerprint, is_collection, sample_fingerprint
 from unbroken.state.discovery.origins import is_library_class
-from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS, decode, encode, fill
 
 MAX_BYTES = 1 << 20
 """Of one attribute, as estimated from a sample of its items."""
 
-_WHOLE_ITEMS = 1024
-_SAMPLES = (16, 4, 2)
-"""A longer or nested container is compared by so many items at each depth."""
+_FEW_OBJECTS = 4
+"""More objects than this share the bytes that are compared whole."""
 
-_OBJECT_BYTES = 100
-_YEAR_S = 365 * 86400
-STATISTICS = re.compile("cache|hits|miss|time|clock|pid", re.IGNORECASE)
-"""The names of attributes that differ after a restart without an effect on the samples."""
-
-_ABSENT = object()
+_FEW_ITEMS = 64
 
 Attributes = dict[str, dict[str, Any]]
 """By the key of their object, and by name."""
 
+Name = tuple[str, str]
+"""The key of an object, and the name of its attribute."""
 
-@dataclass
-class _History:
-    """What is known of one object's attributes since it was first seen.
+_histories: dict[int, AttributeHistory] = {}
+"""By the object's id. A dataset may serve a new loader in each epoch."""
+
+_announced: set[str] = set()
+
+
+class Fetches(Enum):
+    """Where the batches are loaded."""
+
+    HERE = auto()
+    """By a DataLoader, whose workers, if it has any, change only their own copies."""
+    IN_THIS_WORKER = auto()
+    """The worker calls `begin_fetch` and `end_fetch` itself."""
+    UNSEEN = auto()
+    """By another kind of loader, so any change may be a fetch's."""
+
+
+class _Outcome(Enum):
+    SAVED = auto()
+    CACHE = auto()
+    LEFT = auto()
+    """The next fetch makes it again."""
+    NAMED = auto()
+
+
+class Losses:
+    """The attributes that a restart has not restored.
+
+    Args:
+        warns: False in a loader's worker, which reports them to the training process.
 
     Attributes:
-        initial: The summary of each.
-        ids: Their first objects.
-        changed: Those that have had another value, in this process or before the restart.
-        replaced: Those of them that have been another object. The script may still use the first.
-        too_large: Those of them that cannot be saved.
-        counters: The integers that have changed while no other object was replaced.
-        loaded: The objects that a fetch has replaced, such as shards.
-        overwritten: What each was before the first restore, and its content.
+        mismatch: Names the first ones for the certificate, or is "".
     """
 
-    initial: dict[str, Any]
-    ids: dict[str, int]
-    changed: set[str] = field(default_factory=set)
-    replaced: set[str] = field(default_factory=set)
-    too_large: set[str] = field(default_factory=set)
-    counters: set[str] = field(default_factory=set)
-    loaded: set[str] = field(default_factory=set)
-    overwritten: dict[str, tuple[Any, bytes | None]] = field(default_factory=dict)
+    def __init__(self, *, warns: bool = True) -> None:
+        self.attributes: set[Name] = set()
+        self.mismatch = ""
+        self._warns = warns
 
-
-_histories: dict[int, _History] = {}
-"""By the object's id. A dataset may serve a new loader in each epoch."""
+    def add(self, attributes: Iterable[Name]) -> None:
+        """Warn of those that are new."""
+        new = set(attributes) - self.attributes
+        self.attributes |= new
+        if not new or not self._warns:
+            return
+        reason = f"the restart has not restored {', '.join(_spell(new))}"
+        self.mismatch = self.mismatch or reason
+        warnings.warn(
+            f"{INEXACT_RESUME}: {reason}, so the samples may differ from now on. An attribute is "
+            "left out if it is too large, is no plain data, or may describe such a value or a "
+            "missing file. Give the dataset state_dict() and load_state_dict().",
+            EnvironmentChanged,
+            stacklevel=4,
+        )
 
 
 class DatasetState:
@@ -90,184 +127,350 @@ class DatasetState:
 
     Args:
         members: Those of a `LoaderGraph`.
-        is_worker: This is a loader's worker, which has its own copies and reads them for each
-            batch. It looks at fewer items of a container.
+        fetches: Where the batches are loaded.
+        is_stream: A restart reads the epoch again, which brings the dataset's counters back.
 
     Attributes:
         has_objects: False for a list or a tensor with a library's collate function.
-        mismatch: Names the attributes that a restore has not reproduced, or is "".
+        losses: The attributes that a restore has not reproduced.
+        left: The caches and shards that snapshots leave to the script.
     """
 
-    def __init__(self, members: Mapping[str, Any], *, is_worker: bool = False) -> None:
-        self.mismatch = ""
-        self._depth = len(_SAMPLES) - 1 if is_worker else 0
+    def __init__(
+        self,
+        members: Mapping[str, Any],
+        fetches: Fetches = Fetches.HERE,
+        *,
+        is_stream: bool = False,
+    ) -> None:
+        self.losses = Losses(warns=fetches is not Fetches.IN_THIS_WORKER)
+        self.left: set[Name] = set()
+        self._fetches = fetches
+        self._is_worker = fetches is Fetches.IN_THIS_WORKER
+        self._is_stream = is_stream
         self._objects = {key: owner for key, owner in members.items() if _is_watched(owner)}
-        self._histories = {
-            key: self._new_history(owner) if is_worker else self._shared_history(owner)
-            for key, owner in self._objects.items()
-        }
+        self._histories = {key: self._history_of(owner) for key, owner in self._objects.items()}
         self.has_objects = bool(self._objects)
-        self._before: Attributes = {}
 
-    def before_fetch(self, *, begins_epoch: bool = False) -> Attributes:
+        # Torch's own datasets change nothing in a fetch.
+        self._fetching = {
+            key: owner
+            for key, owner in self._objects.items()
+            if not type(owner).__module__.startswith("torch.")
+        }
+        self._num_fetches = 0
+        self._marks: dict[str, dict[str, Mark]] = {}
+        self._summaries: Attributes = {}
+        if self._fetching and fetches is Fetches.HERE:
+            observe_fetches(self)
+
+    def begin_fetch(self) -> None:
+        """Note the attributes, for `end_fetch`."""
+        self._marks = {key: marks_of(vars(owner)) for key, owner in self._fetching.items()}
+        self._num_fetches += 1
+        # A change that keeps a container's length shows only in its content. That takes longer to
+        # read, so only fetches 1, 2, 4, 8, ... are searched for one.
+        is_searched = self._fetches is Fetches.HERE and self._num_fetches.bit_count() == 1
+        self._summaries = {
+            key: self._histories[key].summaries(vars(owner))
+            for key, owner in self._fetching.items()
+            if is_searched
+        }
+
+    def end_fetch(self) -> None:
+        """Record what the fetch has changed, and check the caches that it has filled."""
+        noted = {
+            key: self._histories[key].note_fetch(marks, vars(self._objects[key]))
+            for key, marks in self._marks.items()
+        }
+        self._marks = {}  # they would keep a replaced shard alive
+        has_loaded = any(has_replaced for _, has_replaced in noted.values())
+        for key, (scalars, _) in noted.items():
+            history, live = self._histories[key], vars(self._objects[key])
+            if not has_loaded:
+                history.counters.update(scalars)
+            if before := self._summaries.get(key):
+                now = history.summaries(live)
+                history.fetched.update(name for name in now if now[name] != before.get(name))
+            if history.caches:
+                self._check_caches(key)
+
+    def copy_attributes(self) -> Attributes:
         """Return a cheap copy of the attributes, for a later `read`."""
-        now = {key: {**owner.__dict__} for key, owner in self._objects.items()}
-        self._note_assignments(now, has_fetched=not begins_epoch)
-        self._before = now
-        return {key: self._with_copies(key, attributes) for key, attributes in now.items()}
+        return {key: self._copy(key) for key in self._objects}
 
     def read(self, earlier: Attributes | None = None) -> bytes:
-        """Return the changed attributes or their fingerprints, or b"" if nothing has changed.
+        """Return the changed attributes, or b"" if there is nothing to restore or to check.
 
-        `earlier` is a result of `before_fetch`, whose values are returned instead of today's.
+        `earlier` is a result of `copy_attributes`, whose values are returned instead of today's.
         """
-        if earlier is None:
-            self._find_changes()
-        if not any(history.changed for history in self._histories.values()):
-            return b""
         sources = earlier or {key: vars(owner) for key, owner in self._objects.items()}
-        if (values := self._encode_changed(sources)) is not None:
-            return encode({"values": values}) or b""
-        return encode({"fingerprints": dict(self._fingerprints())}) or b""
+        if earlier is None:
+            for key, history in self._histories.items():
+                history.find_changes(sources[key])
+        encoded = {
+            (key, name): self._encode(key, name, sources[key].get(name, ABSENT))
+            for key, history in self._histories.items()
+            for name in sorted(history.changed)
+        }
+        if not encoded:
+            return b""
 
-    def write(self, saved: bytes, *, only_scalars: bool = False) -> None:
-        """Restore a result of `read`, and undo the other effects of earlier calls."""
-        values = decode(saved).get("values", {}) if saved else {}
+        stored: dict[str, Any] = {}
+        outcomes = self._outcomes(encoded)
+        for (key, name), outcome in outcomes.items():
+            history, live = self._histories[key], vars(self._objects[key])
+            if outcome is _Outcome.SAVED:
+                own = stored.setdefault("values", {}).setdefault(key, {})
+                own[name] = name in history.replaced, encoded[key, name]
+                if files := sorted(history.files.get(name, ())):
+                    stored.setdefault("files", {})[key, name] = files, _folders_of(files, live)
+            elif outcome is _Outcome.NAMED:
+                digest = fingerprint(live.get(name), 0 if self._is_worker else MAX_BYTES)
+                stored.setdefault("fingerprints", {})[key, name] = digest
+            elif outcome is _Outcome.CACHE:
+                stored.setdefault("caches", {})[key, name] = history.caches[name].digests
+            if outcome in (_Outcome.CACHE, _Outcome.LEFT) and name in history.unsavable:
+                self.left.add((key, name))
+        if guards := self._guards(outcomes):
+            stored["guards"] = guards
+        if not self._is_worker:
+            announce_left(self.left)
+        return (encode(stored) or b"") if stored else b""
+
+    def write(self, saved: bytes, *, only_scalars: bool = False, is_early: bool = False) -> None:
+        """Restore a result of `read`, and undo the other effects of earlier calls.
+
+        Args:
+            saved: The result.
+            only_scalars: Leave the other values as they are.
+            is_early: The script has yet to prepare the epoch. See `_guards`.
+        """
+        stored = decode(saved) if saved else {}
+        stale = self._restore_files(stored.get("files", {}))
+        held_back = {*stale, *(stored.get("guards", ()) if is_early else ())}
         for key, owner in self._objects.items():
-            history = self._histories[key]
-            live = vars(owner)
-            own = values.get(key, {})
+            history, live = self._histories[key], vars(owner)
+            own = stored.get("values", {}).get(key, {})
             for name in history.overwritten.keys() - own.keys():
-                _put(live, name, *history.overwritten[name])
+                _put(live, name, *history.overwritten.pop(name))
             for name, (is_replaced, data) in own.items():
                 history.changed.add(name)
-                if only_scalars and (data is None or type(decode(data)) not in SCALARS):
-                    continue
-                present = live.get(name, _ABSENT)
-                if name not in history.overwritten:
-                    history.overwritten[name] = present, None if is_replaced else encode(present)
-                if is_replaced:
-                    history.replaced.add(name)
-                _put(live, name, _ABSENT if is_replaced else present, data)
+                is_scalar = only_scalars and data is not None and type(decode(data)) in SCALARS
+                if (key, name) not in held_back and (is_scalar or not only_scalars):
+                    self._overwrite(key, name, data, is_replaced=is_replaced)
+            if "caches" in stored:
+                history.independent.update(own)
+        for (key, name), digests in stored.get("caches", {}).items():
+            if cached := self._histories.get(key):
+                cached.caches[name] = CacheCheck(digests)
+                for names in (cached.changed, cached.fetched, cached.unsavable):
+                    names.add(name)
+        self.losses.add(name for name in stale if not self._checks_as_cache(*name, stored))
 
     def compare(self, saved: bytes, *, has_gone_on: bool = False) -> None:
         """Warn of the attributes that differ from their fingerprints in a result of `read`.
 
-        If the script `has_gone_on` to the next epoch, those that it has set since do not count.
+        If the script `has_gone_on` to the next epoch, those that it has set since do not count, and
+        the others get the values that an early `write` has held back.
         """
+        stored = decode(saved) if saved else {}
         lost = []
-        for (key, name), fingerprint in _fingerprints_in(saved).items():
+        for (key, name), digest in stored.get("fingerprints", {}).items():
             if key not in self._objects:
                 continue
-            value = vars(self._objects[key]).get(name)
-            is_set = _summary(value) != self._histories[key].initial.get(name)
-            if _fingerprint(value) != fingerprint and not (has_gone_on and is_set):
+            value = vars(self._objects[key]).get(name, ABSENT)
+            is_set = not self._histories[key].is_initial(name, value)
+            is_same = digest in (fingerprint(value, MAX_BYTES), sample_fingerprint(value))
+            # The fingerprint of a function or a transform is only its type.
+            is_same &= is_set or _is_data(value)
+            if not is_same and not (has_gone_on and is_set):
                 lost.append((key, name))
-        self.mismatch = self.mismatch or warn_of_lost(lost)
+        for key, name in stored.get("guards", ()) if has_gone_on else ():
+            if key in self._objects and not self._settle_guard(key, name, stored):
+                lost.append((key, name))
+        self.losses.add(lost)
 
-    def _shared_history(self, owner: Any) -> _History:
-        if id(owner) not in _histories:
-            try:
-                weakref.finalize(owner, _histories.pop, id(owner), None)
-            except TypeError:  # such as a SimpleNamespace
-                return self._new_history(owner)
-            _histories[id(owner)] = self._new_history(owner)
-        return _histories[id(owner)]
+    def _history_of(self, owner: Any) -> AttributeHistory:
+        if not self._is_worker and id(owner) in _histories:
+            return _histories[id(owner)]
+        whole_bytes = MAX_BYTES * _FEW_OBJECTS // max(len(self._objects), _FEW_OBJECTS)
+        history = AttributeHistory(vars(owner), whole_bytes, is_worker=self._is_worker)
+        if not self._is_worker and hasattr(type(owner), "__weakref__"):
+            weakref.finalize(owner, _histories.pop, id(owner), None)
+            _histories[id(owner)] = history
+        return history
 
-    def _new_history(self, owner: Any) -> _History:
-        ids = {name: id(value) for name, value in vars(owner).items()}
-        return _History(self._summaries(owner), ids)
+    def _copy(self, key: str) -> dict[str, Any]:
+        history, attributes = self._histories[key], {**vars(self._objects[key])}
+        for name, value in attributes.items():
+            if name in history.unsavable or type(value) in SCALARS:
+                continue
+            if isinstance(value, list | dict | set | deque):
+                is_short = len(value) <= _FEW_ITEMS  # the next fetch may be the first to change it
+                if is_short or (name in history.changed and self._is_small(key, name, value)):
+                    attributes[name] = copy.copy(value)
+            elif name in history.changed and isinstance(value, np.ndarray | torch.Tensor):
+                attributes[name] = value.copy() if isinstance(value, np.ndarray) else value.clone()
+        return attributes
 
-    def _summaries(self, owner: Any) -> dict[str, Any]:
-        return {
-            name: _summary(value, self._depth)
-            for name, value in list(vars(owner).items())
-            if type(value) not in KINDS
-        }
+    def _is_small(self, key: str, name: str, value: Any) -> bool:
+        """Once an attribute has been too large, it is not measured again."""
+        unsavable = self._histories[key].unsavable
+        if name not in unsavable and cost_bytes(value, is_worker=self._is_worker) > MAX_BYTES:
+            unsavable.add(name)
+        return name not in unsavable
 
-    def _with_copies(self, key: str, attributes: dict[str, Any]) -> dict[str, Any]:
-        history = self._histories[key]
-        names = (history.changed - history.too_large) & attributes.keys()
-        return attributes | {name: _shallow_copy(attributes[name]) for name in names}
-
-    def _note_assignments(self, now: Attributes, *, has_fetched: bool) -> None:
-        assigned = [
-            (key, name, value)
-            for key, before in self._before.items()
-            for name, value in now[key].items()
-            if name not in before or value is not before[name]
-        ]
-        loaded = [(key, name) for key, name, value in assigned if type(value) not in SCALARS]
-        if loaded and has_fetched:
-            for key, name in loaded:
-                self._histories[key].loaded.add(name)
-            return
-        for key, name, value in assigned:
-            if type(value) is int and value != self._before[key].get(name):
-                self._histories[key].counters.add(name)
-
-    def _find_changes(self) -> None:
-        for key, owner in self._objects.items():
-            history = self._histories[key]
-            now = self._summaries(owner)
-            for name in now.keys() | history.initial.keys():
-                value = vars(owner).get(name, _ABSENT)
-                is_replaced = id(value) != history.ids.get(name) or name in history.loaded
-                has_changed = now.get(name, _ABSENT) != history.initial.get(name, _ABSENT)
-                # The summary of most objects is only their type.
-                has_changed |= is_replaced and type(value) not in SCALARS
-                if has_changed and type(value) not in KINDS and not _is_of_process(name, value):
-                    history.changed.add(name)
-                if has_changed and is_replaced:
-                    history.replaced.add(name)
-
-    def _encode_changed(self, sources: Attributes) -> Attributes | None:
-        """Return None if anything cannot be saved. An absent attribute has the content None."""
-        # A position in an open file changes unseen.
-        if any(hasattr(type(one), "seek") for own in sources.values() for one in own.values()):
+    def _encode(self, key: str, name: str, value: Any) -> bytes | None:
+        """Return None for an absent attribute, and for one that is `unsavable` from now on."""
+        if value is ABSENT or not self._is_small(key, name, value):
             return None
-        found: Attributes = {}
-        for key, history in self._histories.items():
-            for name in sorted(history.changed):
-                value = sources[key].get(name, _ABSENT)
-                is_small = name not in history.too_large and size_bytes(value) <= MAX_BYTES
-                data = encode(value) if is_small else None
-                if data is None and value is not _ABSENT:
-                    history.too_large.add(name)
-                found.setdefault(key, {})[name] = name in history.replaced, data
-        return None if any(one.too_large for one in self._histories.values()) else found
+        data = encode(value)
+        # The estimate misses a few large entries among many empty ones.
+        if data is None or len(data) > 4 * MAX_BYTES:
+            self._histories[key].unsavable.add(name)
+        return data
 
-    def _fingerprints(self) -> Iterator[tuple[tuple[str, str], str]]:
-        for key, owner in self._objects.items():
-            history = self._histories[key]
-            for name in sorted(history.changed - history.loaded):
-                value = vars(owner).get(name)
-                is_counter = name in history.counters and not _describes_table(owner, value)
-                is_plan = _is_rearranged(history.initial.get(name), _summary(value, self._depth))
-                if (is_counter or is_plan) and not STATISTICS.search(name):
-                    yield (key, name), _fingerprint(value)
+    def _is_fetched(self, key: str, name: str) -> bool:
+        return self._fetches is not Fetches.HERE or name in self._histories[key].fetched
+
+    def _outcomes(self, changed: Collection[Name]) -> dict[Name, _Outcome]:
+        obstacles = [
+            (self._histories[key], name)
+            for key, name in changed
+            if name in self._histories[key].unsavable and self._is_fetched(key, name)
+        ]
+        # A position in an open file changes unseen.
+        has_file = any(
+            hasattr(type(value), "seek")
+            for owner in self._objects.values()
+            for value in vars(owner).values()
+        )
+        only_grow = not has_file and all(
+            name not in history.evicting and not _is_loaded(history, name)
+            for history, name in obstacles
+        )
+        most_growths = max((history.growths[name] for history, name in obstacles), default=0)
+
+        outcomes = {}
+        for key, name in changed:
+            history, live = self._histories[key], vars(self._objects[key])
+            value = live.get(name)
+            if not self._is_fetched(key, name):
+                is_saved = name not in history.unsavable
+            elif name in history.unsavable or not only_grow:
+                is_saved = False
+            elif type(value) in SCALARS:
+                is_saved = not obstacles or name in history.no_keys or not is_key(value, live)
+            else:
+                grows_less = 0 < history.growths[name] < most_growths
+                is_saved = not obstacles or grows_less or name in history.independent
+            outcomes[key, name] = _Outcome.SAVED if is_saved else self._without(key, name)
+        return outcomes
+
+    def _without(self, key: str, name: str) -> _Outcome:
+        """Decide what a restart does about an attribute that is not saved."""
+        history, live = self._histories[key], vars(self._objects[key])
+        value = live.get(name)
+        if hasattr(type(value), "seek"):  # an open file belongs to the process
+            return _Outcome.LEFT
+        if not self._is_fetched(key, name):
+            return _Outcome.NAMED
+        if type(value) in SCALARS and name not in history.caches:
+            counts = name in history.counters and not self._is_stream
+            is_named = counts and not _describes_table(live, name) and not STATISTICS.search(name)
+            return _Outcome.NAMED if is_named else _Outcome.LEFT
+        if _is_loaded(history, name) or (self._is_stream and name in history.evicting):
+            return _Outcome.LEFT
+        is_filled = isinstance(value, list) and (name in history.slots or history.growths[name])
+        if not isinstance(value, dict) and not is_filled and name not in history.caches:
+            return _Outcome.NAMED
+        check = history.caches.setdefault(name, CacheCheck())
+        check.update(value if is_collection(value) else {}, is_brief=self._is_worker)
+        return _Outcome.NAMED if check.has_failed else _Outcome.CACHE
+
+    def _check_caches(self, key: str) -> None:
+        live, caches = vars(self._objects[key]), self._histories[key].caches
+        self.losses.add(
+            [(key, name) for name, one in caches.items() if one.finds_other_entry(live.get(name))]
+        )
+
+    def _guards(self, outcomes: Mapping[Name, _Outcome]) -> list[Name]:
+        """Return the script's integers and texts beside something of its own that is not saved.
+
+        A `set_epoch` may build a large order only if the epoch differs from its attribute. So they
+        are restored after the script has prepared the epoch.
+        """
+        own = {name: one for name, one in outcomes.items() if not self._is_fetched(*name)}
+        keys = {key for (key, _), outcome in own.items() if outcome is _Outcome.NAMED}
+        return [
+            (key, name)
+            for (key, name), outcome in own.items()
+            if key in keys and outcome is _Outcome.SAVED
+            if type(vars(self._objects[key]).get(name)) in (int, bool, str)
+        ]
+
+    def _settle_guard(self, key: str, name: str, stored: Mapping[str, Any]) -> bool:
+        """Restore a guard unless the script has set it. Returns False if it has counted anew."""
+        is_replaced, data = stored["values"][key][name]
+        value = vars(self._objects[key]).get(name, ABSENT)
+        if self._histories[key].is_initial(name, value):
+            self._overwrite(key, name, data, is_replaced=is_replaced)
+            return True
+        before = None if data is None else decode(data)
+        return not (type(value) is int and type(before) is int and value < before)
+
+    def _overwrite(self, key: str, name: str, data: bytes | None, *, is_replaced: bool) -> None:
+        history, live = self._histories[key], vars(self._objects[key])
+        present = live.get(name, ABSENT)
+        if name not in history.overwritten:
+            history.overwritten[name] = present, None if is_replaced else encode(present)
+        if is_replaced:
+            history.replaced.add(name)
+        _put(live, name, ABSENT if is_replaced else present, data)
+
+    def _restore_files(self, stored: Mapping[Name, tuple[list[str], list[str]]]) -> list[Name]:
+        """Return the containers whose files are gone or elsewhere, as on another host's disk.
+
+        Such a container may say which shards have been copied there.
+        """
+        stale = []
+        for (key, name), (files, folders) in stored.items():
+            if key not in self._objects:
+                continue
+            is_same_place = _folders_of(files, vars(self._objects[key])) == folders
+            if is_same_place and all(map(os.path.exists, files)):
+                self._histories[key].files[name] = set(files)
+            else:
+                stale.append((key, name))
+        return stale
+
+    def _checks_as_cache(self, key: str, name: str, stored: Mapping[str, Any]) -> bool:
+        """Have a saved table compared as the script fills it again. False if it is no cache."""
+        _, data = stored["values"][key][name]
+        table, check = decode(data) if data else None, CacheCheck()
+        if not isinstance(table, dict):
+            return False
+        check.update(table, is_brief=False)
+        self._histories[key].caches[name] = CacheCheck(check.digests)
+        return not check.has_failed
 
 
-def left_out_of(saved: bytes) -> list[tuple[str, str]]:
+def left_out_of(saved: bytes) -> list[Name]:
     """Return the attributes of which a result of `DatasetState.read` has only a fingerprint."""
-    return list(_fingerprints_in(saved))
+    return list(decode(saved).get("fingerprints", ())) if saved else []
 
 
-def warn_of_lost(attributes: Sequence[tuple[str, str]]) -> str:
-    """Warn that these attributes are not restored, and return the reason for the certificate."""
-    if not attributes:
-        return ""
+def announce_left(attributes: Collection[Name]) -> None:
+    """Say once for each attribute that a restart leaves it to the script."""
+    if names := [name for name in _spell(attributes) if name not in _announced]:
+        _announced.update(names)
+        logger.info(f"Snapshots leave out {', '.join(names)}, which a restart has to load again.")
+
+
+def _spell(attributes: Collection[Name]) -> list[str]:
     # A key is a class's name and a number.
-    names = ", ".join(sorted({f"{key.partition(' ')[0]}.{name}" for key, name in attributes}))
-    reason = f"the restart has not restored {names}"
-    warnings.warn(
-        f"{INEXACT_RESUME}: {reason}, so the samples may differ from now on. The dataset also "
-        "changes an open file or more than 1 MiB, so its attributes are not saved. Give it "
-        "state_dict() and load_state_dict().",
-        EnvironmentChanged,
-        stacklevel=4,
-    )
-    return reason
+    return sorted({f"{key.partition(' ')[0]}.{name}" for key, name in attributes})
 
 
 def _is_watched(owner: Any) -> bool:
@@ -276,14 +479,33 @@ def _is_watched(owner: Any) -> bool:
     return (issubclass(kind, Dataset) or not is_library_class(kind)) and not has_own_state(owner)
 
 
-def _fingerprints_in(saved: bytes) -> dict[tuple[str, str], str]:
-    return dict(decode(saved).get("fingerprints", {})) if saved else {}
+def _is_loaded(history: AttributeHistory, name: str) -> bool:
+    """Return True for what fetches replace as a whole, such as a shard."""
+    return name in history.replaced and not history.growths[name] and name not in history.caches
+
+
+def _is_data(value: Any) -> bool:
+    is_array = isinstance(value, np.ndarray | torch.Tensor)
+    return is_array or is_collection(value) or type(value) in SCALARS
+
+
+def _folders_of(files: Collection[str], attributes: Mapping[str, Any]) -> list[str]:
+    """Return the attributes' values with which one of the paths begins."""
+    texts = {str(value) for value in attributes.values() if isinstance(value, str | PurePath)}
+    return sorted(text for text in texts if text and any(one.startswith(text) for one in files))
+
+
+def _describes_table(attributes: Mapping[str, Any], name: str) -> bool:
+    """Return True for a scalar that is the length or a key of a dict beside it, as of a cache."""
+    value = attributes.get(name)
+    lengths = [len(one) for one in attributes.values() if isinstance(one, dict) and one]
+    return value in lengths or is_key(value, attributes)
 
 
 def _put(live: dict[str, Any], name: str, target: Any, data: bytes | None) -> None:
     """Give an attribute the content `data`, in the object `target` if it has the right type."""
     if data is None:
-        if target is _ABSENT:
+        if target is ABSENT:
             live.pop(name, None)
         else:
             live[name] = target
@@ -292,90 +514,3 @@ def _put(live: dict[str, Any], name: str, target: Any, data: bytes | None) -> No
     else:
         value = decode(data)
         live[name] = fill(target, value) if type(target) is type(value) else value
-
-
-def _is_of_process(name: str, value: Any) -> bool:
-    """Return True for a time or a pid. Saving it would make two equal runs differ."""
-    if type(value) is float:
-        return bool(STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S
-    return type(value) is int and "pid" in name and value == os.getpid()
-
-
-def _describes_table(owner: Any, value: Any) -> bool:
-    """Return True for an integer that is the length or a key of a dict beside it, as of a cache."""
-    tables = [one for one in vars(owner).values() if isinstance(one, dict) and one]
-    return type(value) is int and any(value == len(one) or value in one for one in tables)
-
-
-def _fingerprint(value: Any) -> str:
-    return text_digest(repr(_summary(value)))
-
-
-def _is_rearranged(initial: Any, now: Any) -> bool:
-    """Return True for the summaries of a container that has kept its length, unless it began empty
-    for a cache to fill.
-    """
-    if type(initial) is not tuple or type(now) is not tuple or initial[0] != now[0]:
-        return False
-    first_items = initial[1:]
-    return None not in first_items and len(set(first_items)) > 1
-
-
-def _shallow_copy(value: Any) -> Any:
-    if type(value) is torch.Tensor:
-        return value.clone()
-    return copy.copy(value) if isinstance(value, list | dict | set | deque | np.ndarray) else value
-
-
-def _is_collection(value: Any) -> bool:
-    return isinstance(value, list | tuple | dict | set | deque)
-
-
-def _sample(collection: Any, count: int) -> list[Any]:
-    if isinstance(collection, list | tuple):
-        return list(collection[:: max(1, len(collection) // count)])
-    return list(islice(collection.values() if isinstance(collection, dict) else collection, count))
-
-
-def _summary(value: Any, depth: int = 0) -> Any:
-    """Return a small value that changes with this one, and is the same in another process.
-
-    That of a container is a tuple of its length and of its items' summaries.
-    """
-    if type(value) in SCALARS:
-        return repr(value) if type(value) is float else value  # NaN differs from itself
-    if isinstance(value, PurePath | np.generic):
-        return str(value)
-    if _is_host_array(value):
-        flat = value.flat if isinstance(value, np.ndarray) else value.detach().view(-1)
-        most = _SAMPLES[0] if depth or len(flat) > _WHOLE_ITEMS else _WHOLE_ITEMS
-        return tuple(value.shape), *map(repr, flat[:: len(flat) // most + 1].tolist())
-    if not _is_collection(value):
-        return type(value).__name__
-    if depth == len(_SAMPLES):
-        return (len(value),)
-    items = _sample(value, _WHOLE_ITEMS) if len(value) <= _WHOLE_ITEMS and not depth else []
-    if not items or not set(map(type, items)) <= SCALARS:
-        items = [_summary(item, depth + 1) for item in _sample(value, _SAMPLES[depth])]
-    return len(value), *items
-
-
-def _is_host_array(value: Any) -> bool:
-    """Return True for an array or a tensor whose items can be sampled without a copy."""
-    if isinstance(value, np.ndarray):
-        return value.dtype.kind in "biufUS"
-    is_dense = type(value) is torch.Tensor and value.layout is torch.strided and not value.is_nested
-    return is_dense and value.is_cpu and not value.is_quantized and value.is_contiguous()
-
-
-def size_bytes(value: Any, depth: int = 0) -> float:
-    """Estimate the size of plain data from a sample of its items."""
-    if isinstance(value, np.ndarray | torch.Tensor):
-        return _OBJECT_BYTES + value.nbytes
-    if isinstance(value, str | bytes):
-        return len(value)
-    if not _is_collection(value) or not value:
-        return 8
-    items = _sample(value, _SAMPLES[depth]) if depth < len(_SAMPLES) else [None]
-    item_bytes = sum(size_bytes(item, depth + 1) for item in items) / len(items)
-    return _OBJECT_BYTES + len(value) * item_bytes

@@ -13,10 +13,10 @@ import warnings
 from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any
 
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from unbroken.core.errors import SaveWarning
-from unbroken.data.dataset_state import DatasetState
+from unbroken.data.dataset_state import DatasetState, Fetches
 from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
 from unbroken.state.generators import BY_NAME, KINDS
@@ -52,7 +52,11 @@ class OrderState:
         self.samplers = samplers.members
         # Workers have a `DatasetState` of their own, and persistent ones never see this one's.
         is_copied = is_worker or getattr(base, "persistent_workers", False)
-        self.dataset = DatasetState({} if is_copied else sources.members)
+        self.dataset = DatasetState(
+            {} if is_copied else sources.members,
+            Fetches.HERE if isinstance(base, DataLoader) else Fetches.UNSEEN,
+            is_stream=isinstance(self._dataset, IterableDataset),
+        )
         self._objects = self.samplers | _of_data(sources.members)
         self._other_generators = samplers.other_generators() | _of_data(sources.other_generators())
         for path in samplers.lost + sources.lost:
@@ -156,7 +160,12 @@ class OrderState:
         return {"generators": found}
 
     def write(
-        self, saved: Mapping[str, Any], *, is_resplit: bool = False, keeps_dataset: bool = False
+        self,
+        saved: Mapping[str, Any],
+        *,
+        is_resplit: bool = False,
+        keeps_dataset: bool = False,
+        is_early: bool = False,
     ) -> None:
         """Restore what `read` or `read_generators` returned.
 
@@ -165,9 +174,12 @@ class OrderState:
             is_resplit: Restore only generators and scalars. Lists of indices belong to the old
                 batch size or rank.
             keeps_dataset: Leave the attributes of `dataset` as they are.
+            is_early: See `DatasetState.write`.
         """
         if "attributes" in saved and not keeps_dataset:  # it is a result of `read`
-            self.dataset.write(saved.get("dataset", b""), only_scalars=is_resplit)
+            self.dataset.write(
+                saved.get("dataset", b""), only_scalars=is_resplit, is_early=is_early
+            )
         for key, owner in self._objects.items():
             if key in saved.get("attributes", {}):
                 self._write_attributes(

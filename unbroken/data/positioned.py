@@ -112,7 +112,7 @@ class PositionedLoader:
         """
         if self._batches is not None and self._batches.mismatch:
             return self._batches.mismatch
-        return self._order.unsaved or self._order.dataset.mismatch
+        return self._order.unsaved or self._order.dataset.losses.mismatch
 
     def member_ids(self) -> set[int]:
         """See `OrderState.member_ids`."""
@@ -197,8 +197,8 @@ class PositionedLoader:
         if self._batches is not None:
             self._batches.epoch_order = saved.get("epoch_order", {})
         self._write_generators(saved["generators"])
-        self._write_order(saved.get("order"))
-        self._restored_dataset = (saved.get("order") or {}).get("dataset", b"")
+        self._write_order(saved.get("order"), is_early=True)
+        self._restored_dataset = _dataset_of(saved)
 
     def begin(
         self, number: int, streams: RngState, saved: Mapping[str, Any] | None = None, skip: int = 0
@@ -290,6 +290,7 @@ class PositionedLoader:
         The script may have changed it on the way.
         """
         self._write_order(saved.get("order"))
+        self._order.dataset.compare(_dataset_of(saved))
 
     def restore_rng(self) -> None:
         """Restore the process's own global generators. Call it whenever a batch has arrived."""
@@ -308,9 +309,10 @@ class PositionedLoader:
         """Return True if the saved epoch is drawn again batch by batch."""
         return bool(saved.get("trace")) and not self._is_resplit
 
-    def _write_order(self, saved: Mapping[str, Any] | None) -> None:
+    def _write_order(self, saved: Mapping[str, Any] | None, *, is_early: bool = False) -> None:
         if saved is not None:  # older checkpoints hold only torch generators
-            self._order.write(saved, is_resplit=self._is_resplit and not self._keeps_order)
+            is_resplit = self._is_resplit and not self._keeps_order
+            self._order.write(saved, is_resplit=is_resplit, is_early=is_early)
 
     def _read_generators(self) -> list[torch.Tensor]:
         return [generator.get_state() for generator in generators_of(self._whole)]
@@ -365,6 +367,10 @@ def generators_of(loader: Any) -> list[torch.Generator]:
             if inner is not None:
                 todo.append(inner)
     return list(found.values())
+
+
+def _dataset_of(saved: Mapping[str, Any]) -> bytes:
+    return bytes((saved.get("order") or {}).get("dataset", b""))
 
 
 def _put(loader: Any, name: str, value: Any) -> None:

@@ -291,7 +291,7 @@ class PositionedBatches(BatchSampler):
         # This batch may be fetched ahead of training, and a replay then draws it again from here.
         trace["latest"] = self._order.read_generators()
         if self._order.dataset.has_objects:
-            self._dataset_before = self._order.dataset.before_fetch(begins_epoch=not number)
+            self._dataset_before = self._order.dataset.copy_attributes()
 
         # Another iteration may have shuffled the very list that this one reads.
         if self._is_disturbed:

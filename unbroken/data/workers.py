@@ -20,8 +20,15 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from unbroken.core.log import logger
-from unbroken.data.dataset_state import DatasetState, left_out_of, warn_of_lost
+from unbroken.data.dataset_state import (
+    DatasetState,
+    Fetches,
+    Losses,
+    announce_left,
+    left_out_of,
+)
 from unbroken.data.failed import FailedBatch, tolerate_in_worker
+from unbroken.data.fetch_watch import begin_noting_files
 from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.order_state import OrderState
 from unbroken.data.source import WorkerStart, end_workers
@@ -55,11 +62,15 @@ class _InWorker:
     @cached_property
     def _dataset(self) -> DatasetState:
         info: Any = get_worker_info()
-        return DatasetState(LoaderGraph([info.dataset, self.user_collate]).members, is_worker=True)
+        return DatasetState(
+            LoaderGraph([info.dataset, self.user_collate]).members,
+            Fetches.IN_THIS_WORKER,
+            is_stream=isinstance(info.dataset, IterableDataset),
+        )
 
     def init(self, worker: int) -> None:
         self.user_init(worker)
-        self._dataset.before_fetch()
+        dataset = self._dataset  # records its attributes before the restore
         if self.tolerates_errors:
             tolerate_in_worker()
         if isinstance(getattr(get_worker_info(), "dataset", None), IterableDataset):
@@ -68,12 +79,18 @@ class _InWorker:
             state, (_, streams, objects) = decode(self.saved[worker]), self._sources
             streams.write(state["streams"])
             objects.write(state)
-            self._dataset.write(state.get("dataset", b""))
+            dataset.write(state.get("dataset", b""))
             if "seed" in state:
                 # WorkerInfo forbids assignment.
                 object.__setattr__(get_worker_info(), "seed", state["seed"])
             for name, epoch in state.get("epochs", {}).items():
                 setattr(getattr(get_worker_info(), "dataset", None), name, epoch)
+        self._begin_fetch()
+
+    def _begin_fetch(self) -> None:
+        if self._dataset.has_objects:
+            self._dataset.begin_fetch()
+            begin_noting_files()
 
     def collate(self, samples: Any) -> Any:
         batch = samples if isinstance(samples, FailedBatch) else self.user_collate(samples)
@@ -85,10 +102,10 @@ class _InWorker:
             else objects.read_generators()
         )
         state["streams"] = streams.read()
-        if not isinstance(info.dataset, IterableDataset):  # a restart compares a stream's samples
-            self._dataset.before_fetch()
+        self._dataset.end_fetch()
         if dataset := self._dataset.read():
             state["dataset"] = dataset
+        self._begin_fetch()
         if self.is_persistent:
             state["seed"] = info.seed
         if self.is_persistent and not isinstance(info.dataset, IterableDataset):
@@ -98,7 +115,8 @@ class _InWorker:
             state["epochs"] = {
                 name: attributes[name] for name in _EPOCH_NAMES if type(attributes.get(name)) is int
             }
-        return batch, worker, encode(state)
+        lost, left = self._dataset.losses.attributes, self._dataset.left
+        return batch, worker, encode(state), encode((lost, left)) if lost or left else b""
 
 
 class WorkerStates:
@@ -134,9 +152,10 @@ class _Batches:
     Yields plain batches, and writes the workers' generators to `states`.
     """
 
-    def __init__(self, inner: Any, states: WorkerStates) -> None:
+    def __init__(self, inner: Any, states: WorkerStates, losses: Losses) -> None:
         self._inner = inner
         self.states = states
+        self.losses = losses
         # This keeps `inner` out of garbage cycles, where its queues would close first and torch
         # would wait 5 s for each worker.
         weakref.finalize(self, _end_own_workers, inner, os.getpid())
@@ -151,14 +170,18 @@ class _Batches:
         return len(self._inner)
 
     def __next__(self) -> Any:
-        batch, worker, state = next(self._inner)
+        batch, worker, state, report = next(self._inner)
+        if report:
+            lost, left = decode(report)
+            self.losses.add(lost)
+            announce_left(left)
         self.states.add(worker, state, ends_round=worker == self._inner._num_workers - 1)
         return batch
 
     def drain(self) -> None:
         """Receive and drop the prefetched batches, without requesting more."""
         self._inner._sampler_iter = iter(())
-        for _, worker, state in self._inner:
+        for _, worker, state, _ in self._inner:
             self.states.latest[worker] = state
 
     def prefetched(self) -> dict[int, bytes]:
@@ -210,8 +233,14 @@ class ResumableWorkers:
         self._is_expected = self._were_running = False
         self.tolerates_errors = False
         """Whether workers deliver a `FailedBatch` instead of an exception."""
-        self.mismatch = ""
+        self._losses: Losses = (
+            loader._iterator.losses if isinstance(loader._iterator, _Batches) else Losses()
+        )
+
+    @property
+    def mismatch(self) -> str:
         """Names the attributes of the workers' datasets that a restart has not restored."""
+        return self._losses.mismatch
 
     @property
     def are_running(self) -> bool:
@@ -310,13 +339,12 @@ class ResumableWorkers:
             *user_hooks, dict(self.states.latest), loader.persistent_workers, self.tolerates_errors
         )
         datasets = [decode(state).get("dataset", b"") for state in hooks.saved.values() if state]
-        lost = [attribute for saved in datasets for attribute in left_out_of(saved)]
-        self.mismatch = self.mismatch or warn_of_lost(lost)
+        self._losses.add(attribute for saved in datasets for attribute in left_out_of(saved))
         overrides |= {"worker_init_fn": hooks.init, "collate_fn": hooks.collate}
         own = {name: getattr(loader, name) for name in overrides}
         vars(loader).update(overrides)  # DataLoader forbids assignment after construction
         try:
-            return _Batches(type(loader)._get_iterator(loader), self.states)
+            return _Batches(type(loader)._get_iterator(loader), self.states, self._losses)
         finally:
             vars(loader).update(own)
 

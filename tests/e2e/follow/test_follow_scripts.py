@@ -368,3 +368,20 @@ def test_data_that_cannot_be_repeated_is_named_and_lowers_the_grade(directory, n
         interrupted(regression, directory, make_loader, kills=[(1, 5)])
     certificate = unbroken.open(directory).certify()
     assert certificate.grade == "inexact" and name in str(certificate.differences)
+
+
+class CachedDraws(Augmented):
+    def __init__(self):
+        self.cache = {}
+
+    def __getitem__(self, index):
+        if index not in self.cache:
+            self.cache[index] = torch.randn(1 << 18)
+        return self.cache[index][:4]
+
+
+def test_a_cache_that_returns_other_entries_an_epoch_later_lowers_the_grade(directory):
+    with pytest.warns(unbroken.EnvironmentChanged, match="CachedDraws.cache"):
+        interrupted(regression, directory, lambda: DataLoader(CachedDraws(), 2), kills=[(0, 4)])
+    certificate = unbroken.open(directory).certify()
+    assert certificate.grade == "inexact" and "CachedDraws.cache" in str(certificate.differences)

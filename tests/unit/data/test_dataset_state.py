@@ -25,6 +25,9 @@ class Rows(Dataset):
     def __getitem__(self, index):
         return index
 
+    def before_epoch(self, epoch):
+        pass
+
     def after_step(self):
         pass
 
@@ -190,6 +193,7 @@ def train(kind, fetch, saved=None, **options):
         streams.write(saved["rng"])
         placed.restore(saved["loader"])
     for epoch in range(first, EPOCHS):
+        data.before_epoch(epoch)
         if done:
             placed.enter(epoch, streams, saved["loader"], done)
         else:
@@ -306,3 +310,295 @@ def test_torchdata_counts_the_batches_that_a_resume_has_skipped(num_workers):
     assert next(placed.iterate()).item() == 3
     later.load_state_dict(loader.state_dict())
     assert next(iter(later)).item() == 4
+
+
+class Cached(Rows):
+    """Has a cache that is too large to save."""
+
+    def __init__(self):
+        self.cache = {}
+
+    def row(self, index):
+        if index not in self.cache:
+            self.cache[index] = np.full(dataset_state.MAX_BYTES // 8, index)
+        return int(self.cache[index][0])
+
+
+class FadesItsNoise(Cached):
+    noise = 1024.0
+
+    def __getitem__(self, index):
+        return self.row(index) + self.noise
+
+    def after_epoch(self):
+        self.noise /= 2
+
+
+class StreamFadesItsNoise(IterableDataset, FadesItsNoise):
+    def __iter__(self):
+        self.source = io.BytesIO(bytes(range(SIZE)))
+        return (self.row(index) + self.noise for index in self.source.read())
+
+
+class CountsBesideACache(Cached):
+    used = 0
+
+    def __getitem__(self, index):
+        self.used += 1
+        return self.row(index) + 100 * self.used
+
+
+class ShufflesBesideACache(Cached):
+    def __init__(self):
+        super().__init__()
+        self.plan = list(range(SIZE))
+
+    def __getitem__(self, index):
+        return self.row(self.plan[index])
+
+    def after_epoch(self):
+        self.plan.append(self.plan.pop(0))
+
+
+class AvoidsARowBesideACache(Cached):
+    def __init__(self):
+        super().__init__()
+        self.bad = set()
+
+    def __getitem__(self, index):
+        if index in self.bad:
+            return -1
+        if index == 3:
+            self.bad.add(index)
+        return self.row(index)
+
+
+class KnowsItsNewestEntry(Cached):
+    current = None
+
+    def __getitem__(self, index):
+        if index // 4 != self.current:
+            self.current = index // 4
+            self.row(self.current)
+        return int(self.cache[self.current][0])
+
+
+class LevelsBesideShards(OpensShards):
+    level = 0.0
+
+    def __getitem__(self, index):
+        return super().__getitem__(index) + self.level
+
+    def after_step(self):
+        self.level += 0.5
+
+
+class EditsOneWeight(Rows):
+    def __init__(self):
+        self.weights, self.labels = np.ones(5000), [[0, "a"] for _ in range(3000)]
+
+    def __getitem__(self, index):
+        return index + self.weights[7] + self.labels[7][0]
+
+    def after_epoch(self):
+        self.weights[7] += 100
+        self.labels[7][0] += 1000
+
+
+class Vocabulary(Rows):
+    def __init__(self):
+        self.ids = {}
+
+    def __getitem__(self, index):
+        return self.ids.setdefault(f"word {index}", len(self.ids))
+
+
+class ResamplesForEachEpoch(Rows):
+    """`before_epoch` does nothing if the number says that the large order is there already."""
+
+    stage = -1
+
+    def before_epoch(self, epoch):
+        if epoch // 2 != self.stage:
+            self.stage = epoch // 2
+            self.order = np.arange(dataset_state.MAX_BYTES) + 100 * self.stage
+
+    def __getitem__(self, index):
+        return int(self.order[index])
+
+
+@FETCHES
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    "kind",
+    [
+        *(FadesItsNoise, StreamFadesItsNoise, CountsBesideACache, ShufflesBesideACache),
+        *(AvoidsARowBesideACache, KnowsItsNewestEntry, LevelsBesideShards),
+        *(EditsOneWeight, Vocabulary, ResamplesForEachEpoch),
+    ],
+)
+def test_a_large_attribute_costs_only_itself_and_a_small_one_is_compared_whole(kind, fetch):
+    assert set(resumes(kind, fetch)) == {(True, "")}
+
+
+class CachesItsAugmentation(Rows):
+    def __init__(self):
+        self.cache = {}
+
+    def __getitem__(self, index):
+        if index not in self.cache:
+            self.cache[index] = torch.rand(dataset_state.MAX_BYTES // 4)
+        return self.cache[index][0].item()
+
+
+class KeepsEachRowsHistory(Rows):
+    def __init__(self):
+        self.visits = {}
+
+    def __getitem__(self, index):
+        self.visits.setdefault(index, [bytes(dataset_state.MAX_BYTES)]).append("seen")
+        return len(self.visits[index])
+
+
+class LargeVocabulary(Vocabulary):
+    def __init__(self):
+        self.ids = {f"known {number}": number for number in range(100_000)}
+
+
+class SkipsWhatItHasSeen(Rows):
+    def __init__(self):
+        self.seen = set(range(-200_000, 0))
+
+    def __getitem__(self, index):
+        is_new = index not in self.seen
+        self.seen.add(index)
+        return index if is_new else -1
+
+
+class GetsAnotherTransform(Rows):
+    def __init__(self):
+        self.transform = lambda index: index
+
+    def __getitem__(self, index):
+        return self.transform(index)
+
+    def after_step(self):
+        self.transform = lambda index: -index
+
+
+class CountsEpochsForALargeOrder(ResamplesForEachEpoch):
+    def before_epoch(self, epoch):
+        self.stage += 1
+        self.order = np.arange(dataset_state.MAX_BYTES) + 100 * self.stage
+
+
+@pytest.mark.parametrize(
+    ("kind", "step", "name"),
+    [
+        (CachesItsAugmentation, BATCHES + 1, "CachesItsAugmentation.cache"),
+        (KeepsEachRowsHistory, 2 * BATCHES, "KeepsEachRowsHistory.visits"),
+        (LargeVocabulary, BATCHES + 1, "LargeVocabulary.ids"),
+        (SkipsWhatItHasSeen, BATCHES + 1, "SkipsWhatItHasSeen.seen"),
+        (GetsAnotherTransform, BATCHES + 1, "GetsAnotherTransform.transform"),
+        (CountsEpochsForALargeOrder, 2 * BATCHES, "CountsEpochsForALargeOrder.stage"),
+    ],
+)
+def test_what_is_left_out_and_affects_the_samples_is_named(kind, step, name):
+    with pytest.warns(UserWarning, match=name):
+        ((is_right, named),) = resumes(kind, iter, [step])
+    assert not is_right
+    assert name in named
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize("kind", [FadesItsNoise, CountsBesideACache, Vocabulary])
+def test_a_cache_in_a_worker_costs_only_itself(kind, is_persistent):
+    options = {"num_workers": 1, "persistent_workers": is_persistent}
+    assert set(resumes(kind, iter, [2, BATCHES + 1], **options)) == {(True, "")}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [CachesItsAugmentation, LargeVocabulary])
+def test_a_worker_reports_a_table_that_is_no_cache(kind):
+    with pytest.warns(UserWarning, match=kind.__name__):
+        ((is_right, named),) = resumes(kind, iter, [2], num_workers=1, persistent_workers=True)
+    assert not is_right
+    assert kind.__name__ in named
+
+
+def test_a_cache_is_named_once(caplog):
+    class Once(FadesItsNoise):
+        pass
+
+    with caplog.at_level("INFO", "unbroken"):
+        train(Once, iter)
+    assert sum("Once.cache" in record.getMessage() for record in caplog.records) == 1
+
+
+@pytest.mark.filterwarnings("ignore:.*has not restored")
+@pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("change", ["none", "emptied", "another folder"])
+def test_notes_about_files_are_restored_only_with_the_files(change, num_workers, tmp_path):
+    class CopiesShards(Rows):
+        def __init__(self):
+            self.folder, self.copied = folder, set()
+            folder.mkdir(exist_ok=True)
+
+        def __getitem__(self, index):
+            path = self.folder / str(index % 2)
+            if index % 2 not in self.copied:
+                path.write_text(path.name)
+                self.copied.add(index % 2)
+            return int(path.read_text())
+
+    folder = tmp_path / "first"
+    plain, checkpoints, _ = train(CopiesShards, iter, num_workers=num_workers)
+    if change == "emptied":
+        folder.rename(tmp_path / "gone")
+    elif change == "another folder":
+        folder = tmp_path / "second"
+    seen, _, named = train(CopiesShards, iter, checkpoints[BATCHES + 1], num_workers=num_workers)
+    assert seen == plain[BATCHES + 2 :]
+    assert ("CopiesShards.copied" in named) == (change != "none")
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_small_cache_of_files_that_have_moved_is_filled_again(tmp_path):
+    class Reads(Rows):
+        def __init__(self):
+            self.path, self.texts = path, {}
+
+        def __getitem__(self, index):
+            if index not in self.texts:
+                self.texts[index] = self.path.read_text()[index]
+            return int(self.texts[index])
+
+    path = tmp_path / "first"
+    path.write_text("31415926")
+    plain, checkpoints, _ = train(Reads, iter)
+    path = path.rename(tmp_path / "second")
+    seen, _, named = train(Reads, iter, checkpoints[BATCHES + 1])
+    assert (seen, named) == (plain[BATCHES + 2 :], "")
+
+
+def test_a_worker_stops_encoding_a_growing_cache(monkeypatch):
+    class Tokenizer:
+        def __init__(self):
+            self.words = {}
+
+    tokenizer, encoded = Tokenizer(), []
+    encode = dataset_state.encode
+    monkeypatch.setattr(
+        dataset_state, "encode", lambda value: encoded.append(value) or encode(value)
+    )
+    state = dataset_state.DatasetState(
+        {"Tokenizer 0": tokenizer}, dataset_state.Fetches.IN_THIS_WORKER
+    )
+    for batch in range(40):
+        state.begin_fetch()
+        tokenizer.words |= {f"{batch} {number}": "a b" for number in range(1000)}
+        state.end_fetch()
+        sent = state.read()
+    assert sum(value is tokenizer.words for value in encoded) < 10
+    assert len(sent) < 4096

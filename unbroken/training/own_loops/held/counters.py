@@ -18,7 +18,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from unbroken.data.dataset_state import STATISTICS
+from unbroken.data.attribute_history import STATISTICS
 from unbroken.state.discovery import origins
 from unbroken.state.discovery.graph import MAX_ITEMS
 from unbroken.state.discovery.kinds import Kind, kind_of

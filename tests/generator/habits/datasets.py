@@ -1,0 +1,92 @@
+"""Datasets whose attributes change while they are read."""
+
+from tests.generator.catalogue import habit
+
+WORKERS = {
+    "": (0.6, ""),
+    "_in_worker": (0.3, ", num_workers=1"),
+    "_in_persistent_worker": (0.2, ", num_workers=1, persistent_workers=True"),
+}
+
+FADING = """
+class Decoded(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows, self.decoded, self.jitter = rows, {}, 0.3
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        if index not in self.decoded:
+            self.decoded[index] = self.rows[index].repeat(20_000)
+        return self.decoded[index][-5:] + self.jitter * torch.rand(5)
+"""
+SPLITTING = """
+class Splitter:
+    def __init__(self):
+        self.pieces = {}
+
+    def split(self, word):
+        return self.pieces.setdefault(word, word.partition("7"))
+
+class Sentences(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows, self.splitter = rows, Splitter()
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        words = map(str, range(1000 * index, 1000 * index + 1500))
+        return self.rows[index] + sum(len(self.splitter.split(word)[0]) for word in words) / 1e4
+"""
+NUMBERING = """
+class Numbered(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows, self.ids = rows, {}
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return self.rows[index] + self.ids.setdefault(f"word {index}", len(self.ids)) / 32
+"""
+# The folder is named by the process, so each restart finds an empty one, as on another host.
+STAGING = """
+class Staged(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows, self.staged = rows, set()
+        self.disk = Path(f"../local-disk/{os.getpid()}-{id(self)}")
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        shard, row = divmod(index, 8)
+        if shard not in self.staged:
+            self.disk.mkdir(parents=True, exist_ok=True)
+            np.save(self.disk / f"{shard}.npy", self.rows[8 * shard :][:8].numpy())
+            self.staged.add(shard)
+        return torch.from_numpy(np.load(self.disk / f"{shard}.npy")[row])
+"""
+
+for suffix, (weight, options) in WORKERS.items():
+    for name, kind, parts in (
+        (
+            "fading_beside_cache",
+            "Decoded",
+            {"top": FADING, "epoch": "loader.dataset.jitter *= 0.7"},
+        ),
+        ("tokenizer_cache", "Sentences", {"top": SPLITTING}),
+        ("growing_vocabulary", "Numbered", {"top": NUMBERING}),
+        ("staged_shards", "Staged", {"top": STAGING}),
+    ):
+        habit(
+            "loader",
+            name + suffix,
+            weight,
+            tags="loader",
+            excludes="ranks",
+            build=f"loader = torch.utils.data.DataLoader({kind}(data), 8, shuffle=True{options})",
+            **parts,
+        )

@@ -1,0 +1,198 @@
+"""Find out which attributes of a dataset change, and whether a fetch or the script changes them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter, deque
+from collections.abc import Mapping
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+
+from unbroken.core.ports import SystemClock, unix_time
+from unbroken.data.caches import CacheCheck
+from unbroken.data.fetch_watch import opened_files
+from unbroken.data.summaries import is_collection, sample_summary, size_bytes, whole_digest
+from unbroken.state.generators import KINDS
+from unbroken.state.packing import SCALARS
+
+ABSENT: Any = object()
+
+STATISTICS = re.compile("cache|hits|miss|time|clock|pid", re.IGNORECASE)
+"""The names of attributes that differ after a restart without an effect on the samples."""
+
+WORKER_SHARE = 16
+"""A loader's worker reads its objects for each batch, so its Python containers must be so many
+times smaller. Arrays are copied and hashed that much faster.
+"""
+
+MAX_FILES = 64
+_YEAR_S = 365 * 86400
+_GROWABLE = (list, dict, set, deque)
+
+
+class AttributeHistory:
+    """What is known of one object's attributes since it was first seen. The sets hold their names.
+
+    Args:
+        attributes: The object's `__dict__`.
+        whole_bytes: A value up to this size is compared whole, and a larger one by samples.
+        is_worker: See `WORKER_SHARE`.
+
+    Attributes:
+        changed: Those that have had another value, in this process or before the restart.
+        replaced: Those that have been another object. The script may still use the first.
+        unsavable: Those that have been too large, or no plain data.
+        fetched: Those that a fetch has changed.
+        growths: In how many fetches each container has grown.
+        evicting: The containers from which a fetch has removed something.
+        counters: The scalars that have changed in a fetch which replaced no other object.
+        no_keys: The scalars that a fetch has set to something that is no key of a dict beside them.
+        independent: The containers that were saved beside a cache before the restart.
+        files: For a container, some files of the fetches in which it has grown.
+        caches: The checks of the tables that are left to the script.
+        overwritten: What each was before a restore, and its content.
+    """
+
+    def __init__(self, attributes: Mapping[str, Any], whole_bytes: int, *, is_worker: bool) -> None:
+        self.changed: set[str] = set()
+        self.replaced: set[str] = set()
+        self.unsavable: set[str] = set()
+        self.growths: Counter[str] = Counter()
+        self.evicting: set[str] = set()
+        self.counters: set[str] = set()
+        self.no_keys: set[str] = set()
+        self.independent: set[str] = set()
+        self.files: dict[str, set[str]] = {}
+        self.caches: dict[str, CacheCheck] = {}
+        self.overwritten: dict[str, tuple[Any, bytes | None]] = {}
+        # One entry more in a long list of empty slots would go unseen.
+        self.slots = {
+            name
+            for name, value in attributes.items()
+            if type(value) is list and value and value[0] is None and value[-1] is None
+        }
+        self.fetched = set(self.slots)
+
+        self._is_worker = is_worker
+        self._whole_bytes = whole_bytes // WORKER_SHARE if is_worker else whole_bytes
+        self._whole = {
+            name
+            for name, value in attributes.items()
+            if cost_bytes(value, is_worker=is_worker) <= whole_bytes
+        }
+        self._ids = {name: id(value) for name, value in attributes.items()}
+        self._initial = self.summaries(attributes)
+
+    def summaries(self, attributes: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: self._summary(name, value) for name, value in list(attributes.items())}
+
+    def is_initial(self, name: str, value: Any) -> bool:
+        """Return True if the attribute is as the script's set-up has made it."""
+        # The summary of most objects is only their type.
+        if type(value) not in SCALARS and id(value) != self._ids.get(name, id(ABSENT)):
+            return False
+        return value is ABSENT or bool(
+            self._summary(name, value) == self._initial.get(name, ABSENT)
+        )
+
+    def find_changes(self, attributes: Mapping[str, Any]) -> None:
+        """Bring `changed` and `replaced` up to date."""
+        for name in attributes.keys() | self._ids.keys():
+            value = attributes.get(name, ABSENT)
+            if name not in self.changed:
+                if type(value) in KINDS or _is_of_process(name, value):
+                    continue
+                is_loaded = name in self.replaced and type(value) not in SCALARS
+                if not is_loaded and self.is_initial(name, value):
+                    continue
+                self.changed.add(name)
+            if id(value) != self._ids.get(name):
+                self.replaced.add(name)
+
+    def note_fetch(
+        self, before: Mapping[str, Mark], attributes: Mapping[str, Any]
+    ) -> tuple[list[str], bool]:
+        """Record what a fetch has changed.
+
+        Returns:
+            The scalars that it has changed, and whether it has replaced another object.
+        """
+        scalars, has_loaded = [], False
+        for name, (value, length, first) in marks_of(attributes).items():
+            old, old_length, old_first = before.get(name, (ABSENT, 0, None))
+            if type(value) in SCALARS:
+                if type(old) is not type(value) or old != value:
+                    scalars.append(name)
+            elif value is not old:
+                self.fetched.add(name)
+                self.replaced.add(name)
+                has_loaded |= type(value) not in KINDS
+            elif length != old_length or first is not old_first:
+                self._note_resize(name, has_grown=length > old_length)
+                if old_length and first is not old_first:
+                    self.evicting.add(name)
+        self.fetched.update(scalars)
+        self.no_keys.update(
+            name
+            for name in scalars
+            if name not in self.no_keys and not is_key(attributes[name], attributes)
+        )
+        return scalars, has_loaded
+
+    def _note_resize(self, name: str, *, has_grown: bool) -> None:
+        self.fetched.add(name)
+        self.changed.add(name)
+        if not has_grown:
+            self.evicting.add(name)
+            return
+        self.growths[name] += 1
+        files = self.files.setdefault(name, set())
+        if name not in self.unsavable and len(files) < MAX_FILES:
+            # A temporary file is gone by now.
+            found = (path for path in opened_files() if path not in files and os.path.isfile(path))
+            files.update(islice(found, MAX_FILES - len(files)))
+
+    def _summary(self, name: str, value: Any) -> Any:
+        if name in self._whole and type(value) not in SCALARS:
+            if (digest := whole_digest(value, self._whole_bytes)) is not None:
+                return digest
+            self._whole.remove(name)
+        return sample_summary(value, is_brief=self._is_worker)
+
+
+Mark = tuple[Any, int, Any]
+"""An attribute's object, its length if it can grow, and the oldest key of a dict."""
+
+
+def marks_of(attributes: Mapping[str, Any]) -> dict[str, Mark]:
+    """Return what is compared around each fetch. It takes no longer for a large container."""
+    return {
+        name: (value, len(value), next(iter(value), None) if isinstance(value, dict) else None)
+        if isinstance(value, _GROWABLE)
+        else (value, 0, None)
+        for name, value in list(attributes.items())
+    }
+
+
+def cost_bytes(value: Any, *, is_worker: bool) -> float:
+    """Return a value's size, weighted by how long it takes to read it."""
+    is_slow = is_worker and is_collection(value)
+    if isinstance(value, torch.Tensor) and (value.layout is not torch.strided or value.is_nested):
+        return np.inf  # it has no `nbytes`
+    return size_bytes(value) * (WORKER_SHARE if is_slow else 1)
+
+
+def is_key(scalar: Any, attributes: Mapping[str, Any]) -> bool:
+    """Return True if one of the attributes is a dict with this key."""
+    return any(isinstance(one, dict) and scalar in one for one in attributes.values())
+
+
+def _is_of_process(name: str, value: Any) -> bool:
+    """Return True for a time or a pid. Saving it would make two equal runs differ."""
+    if type(value) is float:
+        return bool(STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S
+    return type(value) is int and "pid" in name and value == os.getpid()

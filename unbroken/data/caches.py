@@ -1,0 +1,75 @@
+"""Check that a table which a restart leaves to the script is a cache.
+
+A cache gets the same entry for a key whenever it is filled. So a snapshot holds the digests of a
+few entries, and each is compared when it appears again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from numbers import Number
+from typing import Any
+
+import numpy as np
+
+from unbroken.data.summaries import fingerprint
+from unbroken.state.packing import encode
+
+NUM_ENTRIES = 32
+_WHOLE_BYTES = 1 << 20
+
+
+class CacheCheck:
+    """The digests of some entries of one dict or list.
+
+    Args:
+        saved: The `digests` that it had before a restart.
+
+    Attributes:
+        digests: By the entry's key or position.
+        has_failed: The table is no cache, so the samples may depend on what it held.
+    """
+
+    def __init__(self, saved: Mapping[Any, str] | None = None) -> None:
+        self.digests = dict(saved or {})
+        self.has_failed = False
+        self._awaited = set(self.digests)
+        self._num_updates = 0
+
+    def update(self, table: Any, *, is_brief: bool) -> None:
+        """Take further entries, and test that the earlier ones are unchanged, or one of them."""
+        if self.has_failed:
+            return
+        self._num_updates += 1
+        first, stride = (self._num_updates % NUM_ENTRIES, NUM_ENTRIES) if is_brief else (0, 1)
+        self.has_failed = any(self._differs(table, key) for key in [*self.digests][first::stride])
+        for key, entry in list(islice(_entries(table), NUM_ENTRIES - len(self.digests))):
+            # Ids, counts and flags tell of the earlier fetches. A few of them may repeat by chance.
+            if entry is None or isinstance(entry, Number | np.bool_) or encode(key) is None:
+                self.has_failed = True
+            elif key not in self.digests:
+                self.digests[key] = fingerprint(entry, _WHOLE_BYTES)
+
+    def finds_other_entry(self, table: Any) -> bool:
+        """Compare the saved entries that have appeared again since the last call."""
+        arrived = {key for key in self._awaited if _entry(table, key) is not None}
+        self._awaited -= arrived
+        return any(self._differs(table, key) for key in arrived)
+
+    def _differs(self, table: Any, key: Any) -> bool:
+        entry = _entry(table, key)
+        return entry is not None and fingerprint(entry, _WHOLE_BYTES) != self.digests[key]
+
+
+def _entries(table: Any) -> Iterator[tuple[Any, Any]]:
+    """Return a dict's newest entries first, because the set-up may have made the oldest."""
+    if isinstance(table, dict):
+        return reversed(dict.items(table))
+    return ((number, entry) for number, entry in enumerate(table) if entry is not None)
+
+
+def _entry(table: Any, key: Any) -> Any:
+    if isinstance(table, dict):
+        return dict.get(table, key)  # a subclass may count the access
+    return table[key] if isinstance(table, list) and key in range(len(table)) else None

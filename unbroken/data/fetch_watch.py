@@ -1,0 +1,111 @@
+"""Tell observers when a DataLoader of this process fetches a batch, and which files it opens.
+
+Every loader counts, because a validation loader may share a dataset or a tokenizer with the
+training's.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from torch.utils.data._utils import fetch as fetching
+
+from unbroken.core.meter import metered
+from unbroken.core.patches import Patch
+
+_NO_DATA = (".py", ".pyc")
+_SYSTEM_FOLDERS = ("/proc/", "/sys/")
+
+
+class Observer(Protocol):
+    def begin_fetch(self) -> None: ...
+
+    def end_fetch(self) -> None: ...
+
+
+class _Fetch(threading.local):
+    opened: set[str] | None = None
+    """None outside a fetch."""
+
+
+_fetch = _Fetch()
+_observers: weakref.WeakSet[Observer] = weakref.WeakSet()
+# A loader's worker has other copies of the objects, and observes them itself.
+os.register_at_fork(after_in_child=_observers.clear)
+
+
+def observe_fetches(observer: Observer) -> None:
+    """Call the observer around each fetch, as long as it lives."""
+    _patch_fetchers()
+    _observers.add(observer)
+
+
+def begin_noting_files() -> None:
+    """Start a new list for `opened_files`."""
+    _add_audit_hook()
+    _fetch.opened = set()
+
+
+def opened_files() -> list[str]:
+    """Return the files that this thread's fetch has opened from Python, apart from code."""
+    return sorted(
+        path
+        for path in _fetch.opened or ()
+        if not path.endswith(_NO_DATA) and not path.startswith(_SYSTEM_FOLDERS)
+    )
+
+
+@functools.cache
+def _patch_fetchers() -> None:
+    of_map, of_stream = fetching._MapDatasetFetcher, fetching._IterableDatasetFetcher
+    Patch(of_map, fetch=_observed(of_map.fetch))
+    # The constructor calls the dataset's `__iter__`.
+    Patch(of_stream, __init__=_observed(of_stream.__init__), fetch=_observed(of_stream.fetch))
+
+
+def _observed(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def observed(*args: Any, **kwargs: Any) -> Any:
+        if not _observers or _fetch.opened is not None:  # a dataset may read another loader
+            return method(*args, **kwargs)
+        observers = _begin()
+        try:
+            return method(*args, **kwargs)
+        finally:
+            _end(observers)
+
+    return observed
+
+
+@metered
+def _begin() -> list[Observer]:
+    observers = list(_observers)
+    for observer in observers:
+        observer.begin_fetch()
+    begin_noting_files()
+    return observers
+
+
+@metered
+def _end(observers: list[Observer]) -> None:
+    try:
+        for observer in observers:
+            observer.end_fetch()
+    finally:
+        _fetch.opened = None
+
+
+@functools.cache
+def _add_audit_hook() -> None:
+    sys.addaudithook(_note_file)
+
+
+def _note_file(event: str, args: tuple[Any, ...]) -> None:
+    if event == "open" and _fetch.opened is not None and isinstance(args[0], str | os.PathLike):
+        _fetch.opened.add(os.fsdecode(args[0]))
