@@ -25,6 +25,9 @@ class Variables(dict):
     def read(self):
         return [dict(self)]
 
+    def cursors(self):
+        return ()
+
     def write(self, assigned):
         self.update(assigned[0])
 

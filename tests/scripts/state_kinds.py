@@ -30,6 +30,28 @@ class SlottedMeter:
     value: object
 
 
+class Ranked(collections.OrderedDict):
+    """Takes a rank with each value, and puts the newest entry first."""
+
+    def __init__(self):
+        super().__init__()
+        self.ranks = []
+
+    def __setitem__(self, key, entry):
+        rank, value = entry
+        self.ranks.append(rank)
+        super().__setitem__(key, value)
+        self.move_to_end(key, last=False)
+
+
+class Counting(list):
+    num_added = 0
+
+    def extend(self, items):
+        self.num_added += len(items)
+        super().extend(items)
+
+
 def in_place(change):
     return lambda value, step: (change(value, step), value)[1]
 
@@ -95,6 +117,16 @@ KINDS = {
         lambda: torch.distributions.Normal(zero(), 1.0),
         in_place(lambda prior, step: prior.loc.add_(1)),
         lambda prior: prior.loc.tolist(),
+    ),
+    "subclass of dict": Kind(
+        Ranked,
+        in_place(lambda value, step: value.__setitem__(str(step), (-step, step / 2))),
+        lambda value: ([*value.items()], value.ranks),
+    ),
+    "subclass of list": Kind(
+        Counting,
+        in_place(lambda value, step: value.extend([step / 2])),
+        lambda value: (value[:], value.num_added),
     ),
 }
 

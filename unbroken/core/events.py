@@ -293,6 +293,8 @@ SPIKE = EventType[Open]("spike")
 ROLLBACK = EventType[Rollback]("rollback")
 DIVERGED = EventType[Reason]("diverged")
 """A resume is not exact. The reason has the phrase of `core.inexact`."""
+UNCHECKED = EventType[Reason]("unchecked")
+"""What a resume relies on without a proof. The certificate lists it."""
 ROUNDED = EventType[Nothing]("rounded")
 """The first recomputed step that differs, but no more than nondeterministic kernels explain."""
 CORRUPTION = EventType[Open]("corruption")

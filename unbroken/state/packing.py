@@ -56,6 +56,15 @@ def fill(live: Any, value: Any) -> Any:
     return live
 
 
+def are_plain(items: list[Any]) -> bool:
+    """Return True if all items are scalars that MessagePack can hold."""
+    classes = set(map(type, items))
+    if int in classes and classes <= SCALARS:
+        integers = items if len(classes) == 1 else [item for item in items if type(item) is int]
+        return bool(max(map(abs, integers)).bit_length() < 64)
+    return classes <= SCALARS
+
+
 def _pack(value: Any) -> Any:
     kind = type(value)
     if kind is int and value.bit_length() > 63:  # the state of a NumPy generator
@@ -63,7 +72,8 @@ def _pack(value: Any) -> Any:
     if kind in SCALARS:
         return value
     if kind in _COLLECTIONS.values():
-        items = list(value) if set(map(type, value)) <= SCALARS else [_pack(item) for item in value]
+        items = list(value)
+        items = items if are_plain(items) else [_pack(item) for item in items]
         return [kind.__name__, items, getattr(value, "maxlen", None)]
     if kind in (dict, Counter) or (
         kind is defaultdict and value.default_factory in _FACTORIES.values()
@@ -79,7 +89,7 @@ def _pack(value: Any) -> Any:
             "dict",
             flavour,
             _pack(list(value)),
-            ["list", [_pack(item) for item in value.values()], None],
+            _pack(list(value.values())),
         ]
     if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufUS":
         return ["array", value.dtype.str, value.shape, value.tobytes()]

@@ -301,6 +301,7 @@ def _unchecked(history: History, *, has_recomputed: bool) -> list[str]:
             f"that code, settings files and packages were unchanged in {len(unrecorded)} of "
             f"{len(resumes)} resumes"
         )
+    unchecked += dict.fromkeys(one.unchecked for one in history.attempts if one.unchecked)
     unchecked.append("the contents of data files and of installed packages")
     return unchecked
 

@@ -31,6 +31,7 @@ from unbroken.core.events import (
     ROLLBACK,
     ROUNDED,
     START,
+    UNCHECKED,
 )
 from unbroken.core.order.ledger import fold_digests
 from unbroken.core.records import (
@@ -88,6 +89,7 @@ class Attempt:
     diverged: str = ""
     has_rounded: bool = False
     irreproducible: str = ""
+    unchecked: str = ""
     verified_step: int | None = None
     """If it ended with a corruption or other wrong steps: the last step that was not suspect."""
     skipped: dict[int, str] = field(default_factory=dict)
@@ -339,6 +341,8 @@ class _Reader:
             self._attempt.num_continued = steps
         elif record.name == IRREPRODUCIBLE.name:
             self._attempt.irreproducible = str(record.facts.get("reason"))
+        elif record.name == UNCHECKED.name:
+            self._attempt.unchecked = str(record.facts.get("reason"))
         elif collect(self._history.corruptions, record):
             self._attempt.verified_step = self._history.corruptions[-1].verified_step
         for commit in self._heads.pop(number, ()):

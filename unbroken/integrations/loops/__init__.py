@@ -24,4 +24,5 @@ In the loop:
     unbound     warns that no restart can succeed      way_out     handles an error after a restore
     opening     opens a loop's run                     new_loaders describes a loader that the loop
                                                                    built
+    makers      evaluates an iterator's call again     losses      finds the loss for the journal
 """

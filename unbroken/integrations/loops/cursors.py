@@ -9,8 +9,8 @@ import io
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from types import FrameType
-from typing import Any
+from types import FrameType, GeneratorType
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
@@ -19,9 +19,10 @@ from unbroken.core.log import logger
 from unbroken.core.meter import metered, unmetered_next
 from unbroken.core.ports import SystemClock
 from unbroken.data.failed import loaded
-from unbroken.integrations.loops.digests import batch_digest
+from unbroken.diagnosis.errors import kind_of_exception
+from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.makers import STRIDE, Maker, Mark
-from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker
+from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker, batch_digest
 from unbroken.state.packing import fingerprint_of
 
 MAX_DRAWS = 8
@@ -29,9 +30,30 @@ MAX_DRAWS = 8
 this many of the latest (10 KB each).
 """
 
+MAX_READING_S = 120.0
+"""If a restart would read an iterator for longer, it tries the position that the program holds."""
+
+TRIAL_S = 2.0
+"""That time is estimated after so much reading."""
+
+MAX_COUNTER = 10**9
+"""A larger integer may be the time."""
+
 _MAX_MEMBERS = 200
 _END = object()
 _clock = SystemClock()
+
+
+class Turns(NamedTuple):
+    """How a restart reads a generator that expects the loop's body to run between its items.
+
+    Attributes:
+        make: Returns a new iterator, because a generator ends with its error.
+        restore: Gives the program's objects the state in which the body has left them.
+    """
+
+    make: Callable[[], Iterator[Any]]
+    restore: Callable[[], None]
 
 
 class Cursor:
@@ -44,6 +66,8 @@ class Cursor:
         goal: During a restart, the result of `state` at the snapshot.
         reading_s: The time that its items have taken, apart from the first, which may start workers
             or fill a buffer.
+        turns: During a restart, what to do if the iterator raises an error.
+        took_short_cut: A restart has made the iterator from the position that the program holds.
     """
 
     def __init__(self, origin: Any = None) -> None:
@@ -53,6 +77,8 @@ class Cursor:
         self.maker: Maker | None = None
         self.is_left = False
         self.reading_s = 0.0
+        self.turns: Turns | None = None
+        self.took_short_cut = self._takes_turns = False
         self._taken = (0, 0)
         self._iterator: Any = None
         self._replaced: list[Any] = []
@@ -92,7 +118,7 @@ class Cursor:
             LOADERS.consumers.append(self)
             self.is_left = False
             try:
-                item = self._next_recorded()
+                item = self._next_in_turns(self.turns) if self.turns else self._next_recorded()
             finally:
                 LOADERS.consumers.pop()
         self.count += 1
@@ -123,6 +149,36 @@ class Cursor:
             yield
         finally:
             consumers.pop()
+
+    def _next_in_turns(self, turns: Turns) -> Any:
+        """Read without the loop's body. After an error, begin again with a stand-in for it."""
+        if self._takes_turns:
+            turns.restore()
+            return self._next_recorded()
+        try:
+            return self._next_recorded()
+        except StopIteration:
+            raise
+        except Exception as error:
+            # Before the first item, no body was left out. A fault of the storage may pass.
+            if not self.count or kind_of_exception(error) != "script":
+                raise
+        self._takes_turns, count = True, self.count
+        turns.restore()
+        self._start_again(turns.make)
+        for self.count in range(count):
+            self._next_in_turns(turns)
+        self.count = count
+        return self._next_in_turns(turns)
+
+    def _start_again(self, make: Callable[[], Iterator[Any]]) -> None:
+        for tracker, number in list(self._fetches.items()):
+            tracker.replay = None
+            for consumer in LOADERS.consumers:
+                consumer.count_fetches(tracker, -number)
+        self._replaced.append(self._iterator)
+        LOADERS.streams.write(self._start)
+        self._iterator = make()
 
     def _next_recorded(self) -> Any:
         streams, fetches = LOADERS.streams, LOADERS.num_fetches
@@ -183,7 +239,26 @@ class Cursor:
             "digest": self._digest,
             "loaders": loaders,
             "taken": self._taken,
+            "counters": self.counters(),
         } | (self.maker.state() if self.maker else {})
+
+    def counters(self) -> dict[str, int]:
+        """Return the integers that the program's generator reads later. A restart compares them.
+
+        Below any other iterator of the program, a thread may be reading ahead.
+        """
+        is_comparable = not (self._is_plain or self.took_short_cut or LOADERS.is_resplit)
+        for member in self.members() if is_comparable else ():
+            if type(member).__module__ not in ("builtins", "itertools", __name__):
+                break
+            frame = member.gi_frame if type(member) is GeneratorType else None
+            if frame is not None and (names := frames.live_in(frame)) is not None:
+                return {
+                    f"{frame.f_code.co_name}.{name}": value
+                    for name, value in frames.read(frame, names).items()
+                    if type(value) is int and abs(value) < MAX_COUNTER
+                }
+        return {}
 
     def members(self) -> list[Any]:
         """Return the iterators that this one reads from, as far as they can be found."""
@@ -226,14 +301,16 @@ class Cursor:
             pass
 
     def skip_to(self, count: int, remember: Callable[[], Callable[[], None]]) -> None:
-        """Like `advance`, but from the newest position that the program has held.
+        """Like `advance`. If that would take minutes, go on from the newest position that the
+        program has held.
 
         `remember` returns a function that undoes all later changes to the program's objects.
         """
         maker, goal = self.maker, self.goal
         if maker is not None and goal is not None and not LOADERS.is_resplit:
             maker.load(goal)
-            if marks := maker.marks_between(self.count, count):
+            marks = maker.marks_between(self.count, count)
+            if marks and not self._reaches_soon(marks[0].taken):
                 digests = {
                     number: digest
                     for mark in marks
@@ -243,6 +320,16 @@ class Cursor:
                 digests |= {count: goal["digest"]} if count == goal["count"] else {}
                 self._try_mark(maker, marks[0], digests, remember())
         self.advance(count)
+
+    def _reaches_soon(self, count: int) -> bool:
+        """Take items until `count` are taken, or the rest turns out to need `MAX_READING_S`."""
+        num_timed, before_s = 0, self.reading_s
+        while self.count < count and next(self, _END) is not _END:
+            num_timed += self.count > 1
+            spent_s = self.reading_s - before_s
+            if spent_s >= TRIAL_S and spent_s * (count - self.count) > MAX_READING_S * num_timed:
+                return False
+        return True
 
     def _try_mark(
         self, maker: Maker, mark: Mark, digests: Mapping[int, str], undo: Callable[[], None]
@@ -257,6 +344,7 @@ class Cursor:
                     break
             else:
                 self._replaced.append(first)
+                self.took_short_cut = True
                 return
         self._replaced.append(self._iterator)
         self._iterator, self.count = first, taken
@@ -292,9 +380,9 @@ class Cursor:
             if (newest := tracker.newest_pass()) is not None:
                 newest.resume(replay)
         self._taken = goal.get("taken", (0, 0))
-        has_same_fetches = list(self._fetches.values()) == [
-            saved["fetches"] for saved in goal["loaders"]
-        ]
+        saved_fetches = [saved["fetches"] for saved in goal["loaders"]]
+        # Without a fetch, a pass that was made before its cursor is not listed.
+        has_same_fetches = [*filter(None, self._fetches.values())] == [*filter(None, saved_fetches)]
         self.goal = None
         self._draws = dict(goal["draws"])
         if self.maker is not None:

@@ -1,4 +1,4 @@
-"""Short digests of a step's batches and of the state after it.
+"""Short digests of the state after a step.
 
 A restart compares them when it computes the step again.
 """
@@ -9,30 +9,18 @@ import operator
 from collections import UserDict
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from blake3 import blake3
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.parts import FoundParts
 from unbroken.snapshot.capture import sampling
 from unbroken.state import packing, sharded, tensors, zero3
-from unbroken.training.own_loops.batch_digest import content_digest, thinned
-
-if TYPE_CHECKING:
-    from unbroken.integrations.loops.graph import LoopGraph
-    from unbroken.integrations.loops.parts import FoundParts
-
-MAX_WHOLE = 1 << 14
-"""A tensor of a batch with more elements is sampled, so that a batch of images costs no more than
-one of tokens.
-"""
 
 MAX_MEMBERS = 16
-
-
-def batch_digest(batch: Any) -> str:
-    return content_digest(thinned(batch, MAX_WHOLE))
 
 
 class StateDigests:

@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from types import FrameType
 from typing import Any
 
-from unbroken.integrations.loops.liveness import EVERY, Names
+from unbroken.integrations.loops.liveness import EVERY, Names, Scope
+from unbroken.integrations.loops.sites import SOURCES
 
 _HAS_COPY = sys.version_info < (3, 13)
 """Until then, `f_locals` of a function is a copy of its variables."""
@@ -42,6 +43,19 @@ def write(frame: FrameType, values: Mapping[str, Any]) -> None:
     if _HAS_COPY and _is_function(frame):
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
     _drop_copy(frame, variables)
+
+
+def scope_of(frame: FrameType) -> Scope | None:
+    """Return the function or module that a frame runs, or None for that of a library."""
+    source = SOURCES.get(frame.f_code.co_filename)
+    return None if source is None else source.scope_of(frame.f_code)
+
+
+def live_in(frame: FrameType) -> Names | None:
+    """Return what is live around a frame's present statement, or None for a frame of a library."""
+    scope = scope_of(frame)
+    source = SOURCES.get(frame.f_code.co_filename)
+    return source.liveness(scope).at_line(frame.f_lineno) if source and scope else None
 
 
 def is_constructor_of(value: Any, frame: FrameType) -> bool:

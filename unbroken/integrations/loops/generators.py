@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType, GeneratorType
 from typing import Any, cast
 
+from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.sites import SOURCES, last_name
@@ -83,8 +84,7 @@ def runs_in(generator: Any, frame: FrameType) -> bool:
 
 
 def _is_at_yield_from(frame: FrameType) -> bool:
-    source = SOURCES.get(frame.f_code.co_filename)
-    scope = None if source is None else source.scope_of(frame.f_code)
+    scope = frames.scope_of(frame)
     return scope is not None and any(
         isinstance(node, ast.YieldFrom) and node.lineno <= frame.f_lineno <= (node.end_lineno or 0)
         for node in ast.walk(scope)

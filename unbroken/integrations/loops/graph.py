@@ -151,13 +151,14 @@ class LoopGraph(ObjectGraph):
                 module.named_modules(), module.named_parameters(), module.named_buffers()
             ):
                 self.register(f":{path}.{name}", member)
+        self.walk_container_attributes()
         self.first = FirstEntries(self)
         self.watch(excluded=self._with_cursors)  # a cursor moves without a write to its holder
 
     def remember(self) -> Callable[[], None]:
         """Return a function that gives all holders, generators and files their present state."""
         contents: list[tuple[Any, Any]] = [
-            (value, list(value) if isinstance(before, list) else self.entries_of(value) or {})
+            (value, entries.items_of(value) if isinstance(before, list) else self.entries_of(value))
             for value, before in self.holders.values()
         ]
         states = []
@@ -168,7 +169,10 @@ class LoopGraph(ObjectGraph):
         def undo() -> None:
             decoder = Decoder(self, [], torch.device("cpu"))
             for value, content in contents:
-                (entries.fill if isinstance(content, list) else decoder.assign)(value, content)
+                if isinstance(content, list):
+                    decoder.fill(value, content)
+                else:
+                    decoder.assign(value, content or {})
             for value, state in states:
                 if state is not None:
                     put_state(value, state)
@@ -288,7 +292,7 @@ def _children(path: str, value: Any) -> Iterator[tuple[str, Any]]:
     kind = kind_of(value)
     if kind in (Kind.SEQUENCE, Kind.TUPLE, Kind.DICT):
         if len(value) <= MAX_ITEMS and not isinstance(value, set | frozenset):
-            pairs = dict.items(value) if kind is Kind.DICT else enumerate(value)
+            pairs = dict.items(value) if kind is Kind.DICT else enumerate(entries.items_of(value))
             for position, (key, child) in enumerate(list(pairs)):
                 yield path + label_of(key, position), child
     elif kind is Kind.MODULE or (

@@ -95,6 +95,20 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     return iterate(iterable)
 
 
+def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
+    """Like `iterator`, but only during a run.
+
+    One from the set-up is counted without the hook, and stored runs have that form.
+    """
+    return function(iterable) if _run is None else iterator(function, iterable)
+
+
+def assigned_loss(value: Any) -> None:
+    """Called after each assignment to `loss`, in a loop that has several."""
+    if _run is not None and _is_wanted():
+        _run.assigned_loss(sys._getframe(1), value)
+
+
 def patch_data_loader(module: ModuleType) -> None:
     """Track a loader that begins one endless pass in its constructor, as YOLO's does.
 

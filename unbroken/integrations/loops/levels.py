@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
@@ -10,7 +11,7 @@ from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.saving import Capture
-from unbroken.integrations.loops.sites import SOURCES, Site
+from unbroken.integrations.loops.sites import Site
 
 
 @dataclass(eq=False)
@@ -72,11 +73,18 @@ class Stack:
         self._frames = [(frame, innermost)]
         while frame is not levels[0].frame and frame.f_back is not None:
             frame = frame.f_back
-            if (names := _live_in(frame)) is not None:
+            if (names := frames.live_in(frame)) is not None:
                 self._frames.insert(0, (frame, names))
 
     def read(self) -> list[dict[str, Any]]:
         return [frames.read(frame, names) for frame, names in self._frames]
+
+    def cursors(self) -> Iterator[tuple[FrameType, str, Cursor]]:
+        """Yield the variables that hold a cursor."""
+        for frame, names in self._frames:
+            for name, value in frames.read(frame, names).items():
+                if type(value) is Cursor:
+                    yield frame, name, value
 
     def write(self, assigned: list[dict[str, Any]]) -> None:
         for (frame, _), values in zip(self._frames, assigned, strict=False):
@@ -97,13 +105,3 @@ class Stack:
                 for variables in found
             ]
             self.write(replaced)
-
-
-def _live_in(frame: FrameType) -> Names | None:
-    """Return what is live around a frame's present statement, or None for a frame of a library."""
-    code = frame.f_code
-    source = SOURCES.get(code.co_filename)
-    scope = None if source is None else source.scope_of(code)
-    return (
-        None if source is None or scope is None else source.liveness(scope).at_line(frame.f_lineno)
-    )

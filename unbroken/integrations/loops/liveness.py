@@ -87,13 +87,13 @@ class Liveness:
                 return self._loop(node, live, exits)
             case ast.With():
                 targets = [item.optional_vars for item in node.items if item.optional_vars]
-                return (self._block(node.body, live, exits) - _assigned(targets)).union(
+                return (self._block(node.body, live, exits) - assigned_names(targets)).union(
                     *map(_reads, node.items)
                 )
             case ast.Assign():
-                return (live - _assigned(node.targets)) | _reads(node)
+                return (live - assigned_names(node.targets)) | _reads(node)
             case ast.AnnAssign() if node.value is not None:
-                return (live - _assigned([node.target])) | _reads(node)
+                return (live - assigned_names([node.target])) | _reads(node)
             case ast.FunctionDef() | ast.ClassDef():
                 return (live - {node.name}) | _reads(node)
             case ast.Match():
@@ -115,7 +115,7 @@ class Liveness:
             body = self._block(
                 node.body, head, exits._replace(after_break=live, after_continue=head)
             )
-            head = head.union(body - _assigned(targets), *map(_reads, targets))
+            head = head.union(body - assigned_names(targets), *map(_reads, targets))
         self._at_head[node] = head
         return head | _reads(node.iter) if isinstance(node, ast.For) else head
 
@@ -169,9 +169,9 @@ def _reads(node: ast.AST) -> Names:
         )
     names = Names().union(*map(_reads, ast.iter_child_nodes(node)))
     if isinstance(node, ast.AugAssign):
-        return names | _assigned([node.target])
+        return names | assigned_names([node.target])
     if isinstance(node, _COMPREHENSIONS):
-        return (names - _assigned(one.target for one in node.generators)) | _reads(
+        return (names - assigned_names(one.target for one in node.generators)) | _reads(
             node.generators[0].iter
         )
     if isinstance(node, _FUNCTIONS):
@@ -194,7 +194,8 @@ def _local_names(function: ast.AST) -> Names:
     return Names(names - shared)
 
 
-def _assigned(targets: Iterable[ast.AST]) -> Names:
+def assigned_names(targets: Iterable[ast.AST]) -> Names:
+    """Return the variables that the targets of an assignment bind."""
     nodes = (node for target in targets for node in ast.walk(target))
     return Names(
         node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)

@@ -4,9 +4,10 @@
     while True:
         batch, state = next(loader)
 
-Every few items, a mark records those arguments of the call that have changed. A restart repeats the
-call with a mark's arguments, and reads on from there. The cursor checks the items, and reads the
-first iterator from its start if they differ.
+Every few items, a mark records those arguments of the call that have changed. A restart can repeat
+the call with a mark's arguments, and read on from there. The cursor compares a few items, which
+does not prove that the iterator has no other state. So it takes this short cut only in place of
+minutes of reading, and says so.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Any, NamedTuple
 
-from unbroken.data.dataset_state import size_bytes
+from unbroken.data.summaries import size_bytes
 from unbroken.integrations.loops import frames
-from unbroken.integrations.loops.sites import Site, own_nodes
+from unbroken.integrations.loops.sites import last_name, own_nodes
 from unbroken.state import packing
 
 STRIDE = 4
@@ -108,25 +109,44 @@ class Maker:
         for text, (is_first, data) in mark.arguments.items():
             value = packing.decode(data)
             values[text] = _fill(values[text], value) if is_first else value
-        node = _Substitution(values).visit(copy.deepcopy(self._node))
-        names = {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
-        variables = self._frame.f_globals | frames.read(self._frame, frozenset(names))
-        tree = ast.fix_missing_locations(ast.Expression(node))
-        code = compile(tree, self._frame.f_code.co_filename, "eval")
-        iterator: Iterator[Any] = iter(eval(code, variables | {_GIVEN: values}))  # noqa: S307
-        return iterator
+        return new_iterator(self._node, self._frame, values)
 
 
-def maker_of(node: ast.expr, site: Site, frame: FrameType) -> Maker | None:
+def new_iterator(node: ast.expr, frame: FrameType, values: Mapping[str, Any]) -> Iterator[Any]:
+    """Evaluate an expression of a frame again, with other `values` for some of its arguments."""
+    node = _Substitution(values).visit(copy.deepcopy(node))
+    names = {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
+    variables = frame.f_globals | frames.read(frame, frozenset(names))
+    code = compile(
+        ast.fix_missing_locations(ast.Expression(node)), frame.f_code.co_filename, "eval"
+    )
+    iterator: Iterator[Any] = iter(eval(code, variables | {_GIVEN: values}))  # noqa: S307
+    return iterator
+
+
+def last_assigned(name: str, frame: FrameType) -> ast.expr | None:
+    """Return what the source assigns to a variable last before a frame's present line."""
+    scope, found = frames.scope_of(frame), None
+    for node in own_nodes(scope) if scope else ():
+        match node:
+            case ast.Assign(targets=[ast.Name(id=target)]) | ast.AnnAssign(ast.Name(id=target)):
+                found = node.value if target == name and node.lineno < frame.f_lineno else found
+    return found
+
+
+def maker_of(node: ast.expr, frame: FrameType) -> Maker | None:
     """Return the maker of an iterator, given its expression or the variable that holds it.
 
-    There is none if the call has no small argument, or reads from another iterator.
+    There is none if the call has no small argument, or reads from another iterator. The limit of an
+    `islice` would count anew.
     """
     if isinstance(node, ast.Name):
-        assigned = _last_assigned(node.id, site)
+        assigned = last_assigned(node.id, frame)
         if assigned is None:
             return None
         node = assigned
+    if "islice" in map(last_name, ast.walk(node)):
+        return None
     values = {text: _value_of(text, frame) for text in map(ast.unparse, _arguments_in(node))}
     if any(issubclass(type(value), Iterator) for value in values.values()):
         return None
@@ -154,17 +174,6 @@ class _Substitution(ast.NodeTransformer):
         if _is_dotted_name(node) and (text := ast.unparse(node)) in self._values:
             return ast.Subscript(ast.Name(_GIVEN, ast.Load()), ast.Constant(text), ast.Load())
         return self.generic_visit(node)
-
-
-def _last_assigned(name: str, site: Site) -> ast.expr | None:
-    found = None
-    for node in own_nodes(site.scope):
-        if node is site.node:
-            break
-        match node:
-            case ast.Assign(targets=[ast.Name(id=target)]) | ast.AnnAssign(ast.Name(id=target)):
-                found = node.value if target == name else found
-    return found
 
 
 def _arguments_in(node: ast.expr) -> Iterator[ast.expr]:

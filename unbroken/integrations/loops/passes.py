@@ -29,19 +29,29 @@ from unbroken.core.patches import Patch
 from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
-from unbroken.integrations.loops.digests import batch_digest
 from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.state.discovery.origins import LIBRARIES, library_attributes
 from unbroken.state.generators import KINDS
 from unbroken.state.rng import RngState
+from unbroken.training.own_loops.batch_digest import content_digest, thinned
 from unbroken.worker.attach.wrapping import process_rank
 
 VERSION = 2
+
+MAX_WHOLE = 1 << 14
+"""A tensor of a batch with more elements is sampled, so that a batch of images costs no more than
+one of tokens.
+"""
 
 _own_iters: dict[Any, Any] = {}
 """The `__iter__` of each loader class that is tracked."""
 
 _END = object()
+
+
+def batch_digest(batch: Any) -> str:
+    """Return the digest by which a restart compares a batch that it loads again."""
+    return content_digest(thinned(batch, MAX_WHOLE))
 
 
 class Goal(NamedTuple):

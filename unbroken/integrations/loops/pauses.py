@@ -43,6 +43,7 @@ def stop_variables(site: Site) -> set[str]:
     }
 
 
+@functools.lru_cache(maxsize=1 << 14)
 def _is_outside(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool:
     """Return True if the value of an expression comes from outside the training."""
     if depth > _MAX_DEPTH:

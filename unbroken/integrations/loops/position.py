@@ -8,19 +8,24 @@ holds. The innermost level skips its finished iterations, and gets the variables
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import ast
+import contextlib
+from collections.abc import Iterator, Mapping
+from functools import partial
+from types import FrameType
+from typing import Any, cast
 
 import msgspec
 import torch
 
 from unbroken.core.errors import Damaged
-from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.cursors import Cursor, Turns
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.levels import Level, Stack
+from unbroken.integrations.loops.makers import last_assigned, new_iterator
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.pauses import stop_variables
-from unbroken.integrations.loops.restoring import Restorer
+from unbroken.integrations.loops.restoring import Restorer, TurnRestorer
 from unbroken.integrations.loops.saving import Capture, lost_of
 from unbroken.state import packing
 
@@ -132,7 +137,7 @@ class Resume:
     """Leads a restart back to a saved position.
 
     Attributes:
-        missing: What could not be restored.
+        missing: What could not be restored, or differs from the snapshot afterwards.
     """
 
     def __init__(
@@ -180,11 +185,16 @@ class Resume:
                 goal["count"] = other["count"]
                 return
 
-    def skip_iterations(self, depth: int, level: Level) -> None:
-        """Skip the finished iterations. That of an outer level has begun, and is not skipped."""
+    def skip_iterations(self, levels: list[Level]) -> None:
+        """Skip the last level's finished iterations. That of an outer level has begun, and is not
+        skipped.
+        """
+        depth, level = len(levels) - 1, levels[-1]
         if level.cursor is not None and level.cursor.goal is not None:
             count = level.cursor.goal["count"] - (not self.ends_at(depth))
-            level.cursor.skip_to(count, self._known.remember)
+            saved = self.position.levels[depth].top or self.position.now
+            with self._allowing_turns(saved, Stack(levels, level.live_around), level):
+                level.cursor.skip_to(count, self._known.remember)
 
     def restore_top(self, depth: int, stack: Stack) -> None:
         """Return to the beginning of an outer level's iteration."""
@@ -199,15 +209,53 @@ class Resume:
 
     def arrive(self, stack: Stack) -> None:
         """Restore the variables of the snapshot, and the loaders."""
-        self._restore(self.position.now, stack)
-        arrivals = [cursor.arrive() for cursor in self._aimed.values()]
-        if not all(arrivals):
-            LOADERS.mismatch = LOADERS.mismatch or "an iterator did not repeat its items"
+        position = self.position
+        restorer = self._restore(position.now, stack)
+        self.missing += restorer.differences(stack.read())
+        # The loop may have replaced the others since its epoch began.
+        in_use = {*position.now.cursors, *(level.cursor for level in position.levels)}
+        for number, cursor in self._aimed.items():
+            has_arrived = cursor.arrive()
+            if number in in_use and not has_arrived:
+                LOADERS.mismatch = LOADERS.mismatch or "an iterator did not repeat its items"
+            elif number in in_use:
+                saved = self._goals[number].get("counters", {})
+                counters = cursor.counters().items()
+                self.missing += [name for name, one in counters if saved.get(name, one) != one]
         self._restore_loaders(packing.decode(self.position.loaders))
         if LOADERS.is_resplit:  # the ranks read other batches now
             LOADERS.mismatch = ""
         LOADERS.is_replaying = False
         LOADERS.take()
+
+    @property
+    def short_cuts(self) -> list[str]:
+        """The expressions that were evaluated again at a position that the program has held."""
+        makers = (cursor.maker for cursor in self._aimed.values() if cursor.took_short_cut)
+        return [maker.text for maker in makers if maker is not None]
+
+    @contextlib.contextmanager
+    def _allowing_turns(
+        self, saved: SavedCapture, stack: Stack, level: Level | None = None
+    ) -> Iterator[None]:
+        """Let the cursors of the variables and of a level use `saved` between their items."""
+        made: dict[Cursor, tuple[ast.expr | None, FrameType]] = {
+            cursor: (last_assigned(name, frame), frame) for frame, name, cursor in stack.cursors()
+        }
+        if level is not None and level.cursor is not None:
+            made[level.cursor] = cast(ast.For, level.site.node).iter, level.frame
+
+        def restore() -> None:
+            stack.write(self._restorer(TurnRestorer, saved).restore(stack.read()))
+
+        for cursor, (node, frame) in made.items():
+            if node is not None:
+                cursor.turns = Turns(partial(new_iterator, node, frame, {}), restore)
+        try:
+            yield
+        finally:
+            for cursor in made:
+                cursor.turns = None
 
     def _restore_loaders(self, saved: Mapping[str, Any]) -> None:
         for tracker in LOADERS.trackers.values():
@@ -219,16 +267,22 @@ class Resume:
                 tracker.restore(saved[tracker.path])
             tracker.replay = None
 
-    def _restore(self, saved: SavedCapture, stack: Stack) -> None:
+    def _restore(self, saved: SavedCapture, stack: Stack) -> Restorer:
+        restorer = self._restorer(Restorer, saved)
+        with self._allowing_turns(saved, stack):
+            stack.write(restorer.restore(stack.read()))
+        self.missing += restorer.missing
+        return restorer
+
+    def _restorer(self, cls: type[Restorer], saved: SavedCapture) -> Restorer:
         capture = {
             "data": saved.data,
             "cursors": saved.cursors,
             "tensors": self._tensors[slice(*saved.tensors)],
         }
-        restorer = Restorer(self._known, capture, self._goals, self._aimed, self._device)
+        restorer = cls(self._known, capture, self._goals, self._aimed, self._device)
         restorer.kept = self._stop_variables
-        stack.write(restorer.restore(stack.read()))
-        self.missing += restorer.missing
+        return restorer
 
 
 def _packed(value: Any) -> bytes:

@@ -1,10 +1,11 @@
-"""Give a loop's variables and objects the values that `saving` has described."""
+"""Give a loop's variables and objects the values that `saving` has described, and check them."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import Dataset
@@ -12,10 +13,20 @@ from torch.utils.data import Dataset
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
+from unbroken.integrations.loops.saving import LoopEncoder
 from unbroken.state.discovery import entries
+from unbroken.state.discovery.comparison import Comparison
 from unbroken.state.discovery.decoder import Missing, class_named, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder, label_of
 from unbroken.training.own_loops.held.first_entries import FirstEntriesDecoder
+
+
+class _Entry(NamedTuple):
+    """A restored value. `place` is the depth of its frame, or the path of its holder."""
+
+    place: int | str
+    key: Any
+    node: Any
 
 
 class Restorer(FirstEntriesDecoder):
@@ -49,6 +60,8 @@ class Restorer(FirstEntriesDecoder):
         self._goals = goals
         self._aimed = aimed
         self._writes: list[Callable[[], None]] = []
+        self._restored: list[_Entry] = []
+        self.has_container_attributes = saved["data"].get("has_container_attributes", False)
         self.kept: Container[str] = ()
         self.missing: list[str] = []
 
@@ -57,12 +70,14 @@ class Restorer(FirstEntriesDecoder):
         variables.
         """
         data, known = self._saved["data"], self.graph
+        self._advance_variables(frames)
         assigned = [
-            self._variables(nodes, live)
-            for nodes, live in zip(data["frames"], frames, strict=False)
+            self._variables(depth, nodes, live)
+            for depth, (nodes, live) in enumerate(zip(data["frames"], frames, strict=False))
         ]
+        unsaved = () if self.has_container_attributes else known.container_attributes
         for path, holder in known.holders.items():
-            if not self._leaves(path):
+            if not self._leaves(path) and path not in unsaved:
                 self._holder(path, holder, data["changes"].get(path))
         self.missing += [path for path in data["changes"] if path not in known.holders]
 
@@ -71,23 +86,68 @@ class Restorer(FirstEntriesDecoder):
         for write in self._writes:
             write()
         self._writes.clear()  # they refer to this object, and would keep its cursors alive
-        for path, state in data["states"].items():
-            if state is not None and path in known.with_state and not self._leaves(path):
-                put_state(known.with_state[path], state)
+        self.restore_states()
         return assigned
 
-    def _variables(self, nodes: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, Any]:
+    def restore_states(self) -> None:
+        """Restore the random generators, input files and buffers."""
+        for path, state in self._saved["data"]["states"].items():
+            if state is not None and path in self.graph.with_state and not self._leaves(path):
+                put_state(self.graph.with_state[path], state)
+
+    def differences(self, frames: list[dict[str, Any]]) -> list[str]:
+        """Encode the restored values again, and return the paths of those that are not the saved
+        ones. Call once the frames have their variables.
+        """
+        known, encoder = self.graph, LoopEncoder(self.graph, None)
+        comparison = Comparison(self.tensors, encoder.tensors)
+        entries_of = functools.cache(lambda path: known.entries_of(known.objects[path]) or {})
+        found = []
+        for place, key, node in self._restored:
+            if isinstance(place, int):
+                path, value = key, frames[place].get(key, ABSENT)
+            else:
+                path = known.child_path(place, known.objects[place], key, 0)
+                value = entries_of(place).get(key, ABSENT)
+            # A frame that has stopped at another line than before may not read the variable.
+            is_dead = isinstance(place, int) and value is ABSENT
+            if not is_dead and not comparison.is_equal(node, encoder.variable(path, value)):
+                found.append(path)
+        for path, (how, content, *_) in self._saved["data"]["changes"].items():
+            if how == "items" and path in known.holders and not self._leaves(path):
+                value = known.objects[path]
+                now = encoder.items(path, value)
+                if not comparison.has_equal_items(content, now, is_set=isinstance(value, set)):
+                    found.append(path)
+        return found
+
+    def _advance_variables(self, frames: list[dict[str, Any]]) -> None:
+        """The script's generators may change the values of other variables, so they run first."""
+        for nodes, live in zip(self._saved["data"]["frames"], frames, strict=False):
+            for name, node in nodes.items():
+                match node:
+                    case ["cursor", *_, None | str()] if not self._leaves(name):
+                        with contextlib.suppress(Missing):  # it is reported in its turn
+                            self.value(node, live.get(name, ABSENT))
+
+    def _variables(
+        self, depth: int, nodes: Mapping[str, Any], live: Mapping[str, Any]
+    ) -> dict[str, Any]:
         changed = [[name, node] for name, node in nodes.items() if node != ["same"]]
         before = self._first_variables
         return {
             name: before[name]
             for name, node in nodes.items()
             if node == ["same"] and name in before
-        } | self._entries("", changed, live)
+        } | self._entries(depth, changed, live)
 
-    def _entries(self, path: str, pairs: Sequence[Any], live: Mapping[Any, Any]) -> dict[Any, Any]:
+    def _entries(
+        self, place: int | str, pairs: Sequence[Any], live: Mapping[Any, Any]
+    ) -> dict[Any, Any]:
         """Return the entries that can be restored."""
+        path = place if isinstance(place, str) else ""
         found: dict[Any, Any] = {}
+        restored = []
         is_whole = True
         for key_node, node in pairs:
             try:
@@ -102,14 +162,17 @@ class Restorer(FirstEntriesDecoder):
                 elif key in self.kept and node is True:
                     # The flag's default is an attribute of the class.
                     found[key] = False
+                else:
+                    restored.append(_Entry(place, key, node))
             except Missing as missing:
                 is_whole = False
                 if not missing.is_harmless:
                     self.missing.append(f"{path}.{key_node}" if path else key_node)
-        if is_whole or not path:
-            return found
-        # A flag may say that the missing file or client is open.
-        return {key: value for key, value in found.items() if type(value) is not bool}
+        if path and not is_whole:
+            # A flag may say that the missing file or client is open.
+            found = {key: value for key, value in found.items() if type(value) is not bool}
+        self._restored += [entry for entry in restored if entry.key in found]
+        return found
 
     def _holder(self, path: str, holder: Holder, change: list[Any] | None) -> None:
         value, before = holder
@@ -122,7 +185,7 @@ class Restorer(FirstEntriesDecoder):
             except (Missing, IndexError):
                 self.missing.append(path)
                 return
-            self._writes.append(functools.partial(_fill_if_other, value, items))
+            self._writes.append(functools.partial(self._fill_if_other, value, items))
             return
         live = self.graph.entries_of(value) or {}
         _, pairs, dropped = change or (None, [], [])
@@ -133,6 +196,10 @@ class Restorer(FirstEntriesDecoder):
         is_cache = change is None and issubclass(type(value), Dataset)
         if not is_cache:
             self._writes.append(functools.partial(self.assign, value, wanted))
+
+    def _fill_if_other(self, sequence: Any, items: list[Any]) -> None:
+        if not entries.are_identical(entries.items_of(sequence), items):
+            self.fill(sequence, items)
 
     def _changed_items(self, change: list[Any], live: Any, before: list[Any]) -> list[Any]:
         return (
@@ -190,6 +257,19 @@ class Restorer(FirstEntriesDecoder):
         return self._aimed[number]
 
 
-def _fill_if_other(sequence: Any, items: list[Any]) -> None:
-    if not entries.are_identical(sequence, items):
-        entries.fill(sequence, items)
+class TurnRestorer(Restorer):
+    """Stands in for the loop's body between two items of a generator. See `cursors.Turns`.
+
+    It leaves the iterators and the random generators where they are.
+    """
+
+    def restore_states(self) -> None:
+        pass
+
+    def value(self, node: Any, live: Any) -> Any:
+        match node:
+            case ["cursor", *_] if live is ABSENT:
+                raise Missing
+            case ["cursor", *_]:
+                return live
+        return super().value(node, live)

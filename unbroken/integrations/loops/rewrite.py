@@ -11,6 +11,8 @@ while condition:        ->    with hooks.loop(path, line):
 if condition: break     ->    if hooks.leaving(line, number, condition): break
 
 it = iter(loader)       ->    it = hooks.iterator(iter, loader)
+
+loss = value            ->    loss = value; hooks.assigned_loss(loss)     (if a loop has several)
 """
 
 from __future__ import annotations
@@ -53,10 +55,20 @@ class _Rewriter(ast.NodeTransformer):
             for line, site in source.sites.items()
             for number, one in enumerate(site.exits)
         }
+        self._assignments_of_loss = {
+            _span(statement)
+            for site in source.sites.values()
+            if len(site.assignments_of_loss) > 1
+            for statement in site.assignments_of_loss
+        }
 
     def visit(self, node: ast.AST) -> Any:
         if isinstance(node, ast.expr) and _span(node) in self._exits:
             return _call("leaving", node, *self._exits[_span(node)], node)
+        if isinstance(node, ast.stmt) and _span(node) in self._assignments_of_loss:
+            loss = ast.copy_location(ast.Name("loss", ast.Load()), node)
+            hook = ast.copy_location(ast.Expr(_call("assigned_loss", loss, loss)), node)
+            return [super().visit(node), hook]
         return super().visit(node)
 
     def visit_For(self, node: ast.For) -> ast.stmt:
@@ -76,9 +88,9 @@ class _Rewriter(ast.NodeTransformer):
         return self._enclosed(node, node.test)
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
-        is_kept = (node.lineno, node.col_offset) in self._source.iterators
-        if is_kept and isinstance(node.func, ast.Name):
-            return _call("iterator", node, node.func, *node.args)
+        is_part = self._source.iterators.get((node.lineno, node.col_offset))
+        if is_part is not None and isinstance(node.func, ast.Name):
+            return _call("iterator_in_loop" if is_part else "iterator", node, node.func, *node.args)
         return self.generic_visit(node)
 
     def _enclosed(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:
@@ -86,7 +98,7 @@ class _Rewriter(ast.NodeTransformer):
         return ast.copy_location(ast.With([ast.withitem(context, None)], [loop]), loop)
 
 
-def _span(node: ast.expr) -> tuple[int | None, ...]:
+def _span(node: ast.expr | ast.stmt) -> tuple[int | None, ...]:
     return node.lineno, node.col_offset, node.end_lineno, node.end_col_offset
 
 

@@ -28,7 +28,7 @@ from unbroken.core.trial import PROGRESS, trial_in_force
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
-from unbroken.integrations.loops import frames, megatron_core
+from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import StateDigests
 from unbroken.integrations.loops.evidence import Evidence, listed
@@ -41,6 +41,7 @@ from unbroken.integrations.loops.indirect import (
 )
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
+from unbroken.integrations.loops.losses import StepLoss
 from unbroken.integrations.loops.makers import maker_of
 from unbroken.integrations.loops.parted import Parting, find_parting
 from unbroken.integrations.loops.parts import FoundParts
@@ -67,6 +68,12 @@ NOT_REACHED = (
     "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore "
     "the script and its arguments, or use a new run folder with UNBROKEN_START_FROM={directory}. "
     "{way_out}"
+)
+
+
+SHORT_CUT = (
+    "Reading {iterators} from the start would take minutes, so it continues from the position in "
+    "its arguments. A few items were compared. Any other state in it begins anew."
 )
 
 
@@ -115,6 +122,7 @@ class LoopRun(Adapter):
         self._referenced: set[str] | None = None
         self._problem = ""
         self._digests = StateDigests(known, parts)
+        self._loss = StepLoss()
         self._rereading = RereadNotice()
         self._unbound = UnboundNotice()
         self._known_cursors = dict(known.of_type(Cursor))
@@ -333,8 +341,7 @@ class LoopRun(Adapter):
 
     @guarded
     def _find_maker(self, cursor: Cursor, node: ast.expr) -> None:
-        root = self._levels[0]
-        cursor.maker = maker_of(node, root.site, root.frame)
+        cursor.maker = maker_of(node, self._levels[0].frame)
         # It refers to the frame, whose variables must be freed when the function returns.
         self.exits.callback(setattr, cursor, "maker", None)
 
@@ -365,6 +372,13 @@ class LoopRun(Adapter):
         if level.has_inner:
             self.own_loop.safeguard.call(lambda: self._remember_top(level))
         return True
+
+    @metered
+    def assigned_loss(self, frame: FrameType, value: Any) -> None:
+        """Called after an assignment to `loss`, in a loop that has several."""
+        has_updated = self._updates() > self._saved_updates
+        if frame is self._levels[-1].frame and self.loop_phase is LoopPhase.IN_STEP:
+            self._loss.assigned(value, is_after_update=has_updated)
 
     def cuts_epoch(self) -> bool:
         """Return True if `unbroken check` ends the innermost level here, to get to what follows."""
@@ -565,8 +579,8 @@ class LoopRun(Adapter):
         self._has_dropped_no_data = False
         batches, samples = LOADERS.take()
         digest = UNKNOWN_UNIT if LOADERS.is_quiet else self._inspect(batches)
-        loss = None if self.skips_step else _loss_of(self._levels[-1])
-        self.own_loop.unit(digest, samples, loss)
+        loss = self._loss.take(self._levels[-1].frame)
+        self.own_loop.unit(digest, samples, None if self.skips_step else loss)
         self.end_step()
         if self._learning_rate is not None and not LOADERS.is_quiet:
             self.log({"learning_rate": self._learning_rate})
@@ -669,7 +683,7 @@ class LoopRun(Adapter):
         if level.top is not None:  # its saved iteration has ended without the saved loop inside it
             with uncatchable(leave=self.leave):
                 raise self._not_reached(resume)
-        resume.skip_iterations(depth, level)
+        resume.skip_iterations(self._levels)
         if resume.ends_at(depth):
             self._begin_training(level.live_at_head)
             if self._parting is not None:
@@ -699,6 +713,9 @@ class LoopRun(Adapter):
         assert self._live is not None
         stack = Stack(self._levels, self._live)
         resume.arrive(stack)
+        if iterators := ", ".join(f"`{text}`" for text in resume.short_cuts):
+            logger.info(f"Rank {process_rank()}: {SHORT_CUT.format(iterators=iterators)}")
+            self.own_loop.state.assumption = f"that {iterators} has no state beside its arguments"
         saved = self.own_loop.rank_state
         restore_gradients(self._found.optimizers.values(), saved["gradients"])
         megatron_core.restore(self._found.megatron, saved, is_resplit=LOADERS.is_resplit)
@@ -746,12 +763,3 @@ class _Iterations:
 def _is_below(frame: FrameType, outer: FrameType) -> bool:
     """Return False if the outer frame is that of a generator which has yielded."""
     return frame is outer or any(caller is outer for caller, _ in traceback.walk_stack(frame))
-
-
-def _loss_of(level: Level) -> torch.Tensor | None:
-    """Return the script's variable `loss`, which is that of the step's last micro-batch."""
-    loss = frames.read_one(level.frame, "loss")
-    if type(loss) is not torch.Tensor or loss.numel() != 1:
-        return None
-    is_scalar = loss.dtype is torch.float32 and not loss.ndim
-    return loss if is_scalar else loss.detach().float().reshape(())

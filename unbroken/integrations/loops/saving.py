@@ -16,7 +16,7 @@ from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.new_loaders import COLLATORS, constructed_attributes, is_data_class
 from unbroken.state.discovery.encoder import state_of
-from unbroken.state.discovery.entries import are_identical, is_same
+from unbroken.state.discovery.entries import are_identical, is_same, items_of
 from unbroken.state.discovery.graph import ABSENT, Holder
 from unbroken.state.discovery.kinds import name_of
 from unbroken.state.discovery.sizes import LARGE_BYTES
@@ -35,7 +35,7 @@ class Capture:
     """The variables of the loop's frames at one moment.
 
     Attributes:
-        data: "frames", "changes" and "states".
+        data: "frames", "changes", "states" and "has_container_attributes" (see `Decoder`).
         tensors, cursors: What the data refers to by number.
         unsaved: By path, the objects that the data only names.
         referenced: The paths of the known objects that the data refers to.
@@ -60,7 +60,7 @@ def capture(
     Tensors are referenced, not copied. With `remade`, the ids of the objects that a restart makes
     again, all other new loaders are saved too.
     """
-    encoder = _LoopEncoder(known, remade)
+    encoder = LoopEncoder(known, remade)
     data = {
         "frames": [
             encoder.variables(variables, {} if depth else known.variables)
@@ -73,6 +73,7 @@ def capture(
             and (change := encoder.changes(path, known.holders[path]))
         },
         "states": {path: encoder.state(path, value) for path, value in known.with_state.items()},
+        "has_container_attributes": True,
     }
     known.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
     return Capture(
@@ -95,7 +96,7 @@ def lost_of(found: Capture, remade: Container[int]) -> list[str]:
     return [path for path, value in found.unsaved.items() if id(value) not in remade]
 
 
-class _LoopEncoder(FirstEntriesEncoder):
+class LoopEncoder(FirstEntriesEncoder):
     """Adds frames, cursors and loaders."""
 
     graph: LoopGraph
@@ -200,9 +201,12 @@ class _LoopEncoder(FirstEntriesEncoder):
         return verdicts[value]
 
     def _new_items(self, path: str, value: Any, before: list[Any]) -> list[Any] | None:
-        if len(value) == len(before):
+        items = items_of(value)
+        if len(items) == len(before):
             is_equal = (
-                value == set(before) if isinstance(value, set) else are_identical(value, before)
+                set(items) == set(before)
+                if isinstance(value, set)
+                else are_identical(items, before)
             )
             if is_equal and Cursor not in map(type, before[:MAX_CURSORS]):
                 return None
@@ -211,12 +215,12 @@ class _LoopEncoder(FirstEntriesEncoder):
                 if is_equal or SCALARS.issuperset(map(type, before))
                 else {id(item): place for place, item in enumerate(before)}
             )
-            if places and all(id(item) in places for item in value):  # shuffled data
-                return ["order", [places[id(item)] for item in value]]
+            if places and all(id(item) in places for item in items):  # shuffled data
+                return ["order", [places[id(item)] for item in items]]
         return ["items", self.items(path, value)]
 
 
-class _LoaderProbe(_LoopEncoder):
+class _LoaderProbe(LoopEncoder):
     """Finds out whether a new loader is small, and has only parts that a restart can create."""
 
     _num_items = 0

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from types import CodeType, MappingProxyType
 from typing import NamedTuple
 
-from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope
+from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope, assigned_names
 
 _BOTH = frozenset({"backward", "step"})
 _OPTIMIZER = re.compile(r"optim|(^|_)opts?($|_)", re.IGNORECASE)
@@ -135,6 +135,17 @@ class Site:
             found += [Exit(test, True, is_at_end) for test in _operands(statement.test, ast.Or)]
         return [one for one in found if not isinstance(one.condition, ast.Constant)]
 
+    @functools.cached_property
+    def assignments_of_loss(self) -> list[ast.stmt]:
+        """The statements in this loop that assign the variable `loss`."""
+        return [
+            statement
+            for statement in _statements(self.node)
+            if isinstance(statement, ast.Assign | ast.AugAssign | ast.AnnAssign)
+            and statement.value is not None
+            and "loss" in assigned_names(_targets(statement))
+        ]
+
     @property
     def place(self) -> str:
         return f"{os.path.basename(self.source.path)}:{self.node.lineno}"
@@ -148,7 +159,8 @@ class Source:
 
     Attributes:
         sites: By line, the loops that may turn out to train. Only these are rewritten.
-        iterators: The line and the column of each `iter(loader)` whose result is kept.
+        iterators: For the line and the column of each `iter(loader)` whose result is kept, whether
+            it is only a part of the assigned expression.
         backward_hooks: What the hooks do that the file adds to the backward pass.
         is_engine: The file is from one of `ENGINES`.
     """
@@ -172,9 +184,10 @@ class Source:
         }
         self._find_sites()
         self.iterators = {
-            (call.lineno, call.col_offset)
+            (call.lineno, call.col_offset): call is not value
             for scope in (self.ordinary if _MAY_CALL_ITER.search(text) else ())
-            for call in filter(_is_iter_call, _kept_values(scope))
+            for value in _kept_values(scope)
+            for call in filter(_is_iter_call, _alternatives(value))
         }
         self._summaries = {}
         if not self.sites:
@@ -327,8 +340,14 @@ SOURCES: dict[str, Source] = {}
 
 def sources_with(pattern: str) -> list[Source]:
     """Return the files whose text has a match, so that the others need no syntax tree."""
+    return _sources_with(pattern, tuple(SOURCES.values()))
+
+
+@functools.lru_cache(maxsize=1024)
+def _sources_with(pattern: str, sources: tuple[Source, ...]) -> list[Source]:
+    """The search for pauses asks for the same few patterns thousands of times."""
     search = re.compile(pattern.encode()).search
-    return [source for source in SOURCES.values() if search(source.text)]
+    return [source for source in sources if search(source.text)]
 
 
 def has_training_site() -> bool:
@@ -513,6 +532,20 @@ def _kept_values(scope: Scope) -> Iterator[ast.expr]:
             yield node.value
         elif isinstance(node, ast.Call) and last_name(node.func) == "RerunDataIterator":
             yield from node.args
+
+
+def _targets(statement: ast.Assign | ast.AugAssign | ast.AnnAssign) -> list[ast.expr]:
+    return statement.targets if isinstance(statement, ast.Assign) else [statement.target]
+
+
+def _alternatives(node: ast.expr) -> list[ast.expr]:
+    """Return the expressions that may become the value of `a if b else c`, `a or b` or `a, b`."""
+    match node:
+        case ast.IfExp(body=body, orelse=orelse):
+            return _alternatives(body) + _alternatives(orelse)
+        case ast.BoolOp(values=parts) | ast.Tuple(elts=parts):
+            return [found for part in parts for found in _alternatives(part)]
+    return [node]
 
 
 def _is_iter_call(node: ast.expr) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -31,6 +31,7 @@ from unbroken.state.discovery.kinds import (
     name_of,
     native_bases,
 )
+from unbroken.state.discovery.tasks import TaskHandle
 from unbroken.state.generators import BY_NAME, KINDS
 
 
@@ -47,7 +48,13 @@ class Decoder:
     Each method takes `live`, the value that the restarted script has in that place, or `ABSENT`. It
     supplies what no snapshot holds, such as a function or a local class. If repeated code has
     created it, it is filled in place, because others may refer to it.
+
+    Attributes:
+        has_container_attributes: False for a snapshot that lacks
+            `ObjectGraph.container_attributes`. The containers' own methods must update them then.
     """
+
+    has_container_attributes = True
 
     def __init__(
         self,
@@ -87,6 +94,8 @@ class Decoder:
             case ["clock", name]:
                 now = CLOCKS[name]()
                 return live if type(live) is type(now) and live and live <= now else now
+            case ["task", progress, arguments]:
+                return self._task(self.graph.objects.get(progress), arguments, live)
             case ["new", number, *content]:
                 self._built[number] = value = self.new(number, content, live)
                 return value
@@ -139,6 +148,14 @@ class Decoder:
                 return live
         raise Missing
 
+    def _task(self, progress: Any, arguments: dict[str, Any], live: Any) -> Any:
+        if type(live) is TaskHandle and live.task is not None:
+            live.progress().update(live, **arguments)  # type: ignore[union-attr]
+            return live
+        if progress is None:
+            raise Missing(is_harmless=True)
+        return progress.add_task(**arguments)
+
     def _sequence(
         self, number: int, kind: Any, items: list[Any], limit: int | None, live: Any
     ) -> Any:
@@ -148,7 +165,7 @@ class Decoder:
         if self._claim(live, kind) and getattr(live, "maxlen", None) == limit:
             value = live
         self._built[number] = value
-        entries.fill(value, self.items(items, live))
+        self.fill(value, self.items(items, live))
         return value
 
     def items(self, node: list[Any], live: Any) -> list[Any]:
@@ -157,7 +174,7 @@ class Decoder:
             return list(content)
         if how == "stacked":
             return [one.clone() for one in self.value(content, ABSENT)]
-        olds = list(live) if isinstance(live, list | tuple | deque) else []
+        olds = entries.items_of(live) if isinstance(live, list | tuple | deque) else []
         return [
             self.value(item, olds[place] if place < len(olds) else ABSENT)
             for place, item in enumerate(content)
@@ -167,11 +184,11 @@ class Decoder:
         self._built[number] = value = live if self._claim(live, kind) else kind()
         if factory is not None:
             value.default_factory = self.value(factory, getattr(live, "default_factory", None))
-        self.assign(value, self.pairs(pairs, dict(live) if isinstance(live, dict) else {}))
+        self.assign(value, self.pairs(pairs, _entries_of_dict(live)))
         return value
 
     def _object(
-        self, number: int, kind: Any, attributes: list[Any], pairs: list[Any], live: Any
+        self, number: int, kind: Any, attributes: list[Any] | None, pairs: list[Any], live: Any
     ) -> Any:
         if not can_rebuild(kind):
             raise Missing
@@ -179,13 +196,15 @@ class Decoder:
             live if self._claim(live, kind) else native_bases(kind)[0].__new__(kind)
         )
         of_live = entries.attributes_of(live) if type(live) is kind else None
-        for key, child in self.pairs(attributes, of_live or {}).items():
-            if isinstance(value, dict):
-                vars(value)[key] = child
-            else:
-                entries.put(value, key, child)
-        for key, child in self.pairs(pairs, dict(dict.items(value)) if pairs else {}).items():
-            (OrderedDict if isinstance(value, OrderedDict) else dict).__setitem__(value, key, child)
+        wanted = self.pairs(attributes or [], of_live or {})
+        if not isinstance(value, dict):
+            _assign(value, entries.attributes_of(value) or {}, wanted)
+            return value
+        if attributes is None:  # its entries are its attributes
+            object.__setattr__(value, "__dict__", value)
+        elif kind.__dictoffset__:
+            _assign(vars(value), dict(vars(value)), wanted)
+        _assign(value, _entries_of_dict(value), self.pairs(pairs, _entries_of_dict(value)))
         return value
 
     def pairs(self, pairs: list[Any], live: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -206,15 +225,37 @@ class Decoder:
     def assign(self, holder: Any, wanted: Mapping[Any, Any]) -> None:
         """Make the entries of a holder equal to `wanted`, in a dict also in their order."""
         live = self.graph.entries_of(holder) or {}
-        if isinstance(holder, dict) and not _begins_with(wanted, live):
+        if self.has_container_attributes or not isinstance(holder, dict):
+            _assign(holder, live, wanted)
+            return
+        if not _begins_with(wanted, live):
             holder.clear()
             live = {}
-        for key in live.keys() - wanted.keys():
-            if not isinstance(live[key], ModuleType):  # an import has added it to its package
-                entries.drop(holder, key)
         for key, value in wanted.items():
             if live.get(key, ABSENT) is not value:
-                entries.put(holder, key, value)
+                holder[key] = value
+
+    def fill(self, sequence: Any, items: list[Any]) -> None:
+        """Replace the items of a list, deque or set."""
+        cls = entries.base_of(sequence) if self.has_container_attributes else type(sequence)
+        cls.clear(sequence)
+        (cls.update if isinstance(sequence, set) else cls.extend)(sequence, items)
+
+
+def _assign(holder: Any, live: Mapping[Any, Any], wanted: Mapping[Any, Any]) -> None:
+    if isinstance(holder, dict) and not _begins_with(wanted, live):
+        entries.base_of(holder).clear(holder)
+        live = {}
+    for key in live.keys() - wanted.keys():
+        if not isinstance(live[key], ModuleType):  # an import has added it to its package
+            entries.drop(holder, key)
+    for key, value in wanted.items():
+        if live.get(key, ABSENT) is not value:
+            entries.put(holder, key, value)
+
+
+def _entries_of_dict(value: Any) -> dict[Any, Any]:
+    return (entries.read(value) or {}) if isinstance(value, dict) else {}
 
 
 def _immutable(node: list[Any]) -> Any:

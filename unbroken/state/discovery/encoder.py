@@ -34,9 +34,10 @@ from unbroken.state.discovery.kinds import (
     name_of,
     tensor_of,
 )
+from unbroken.state.discovery.tasks import TaskHandle
 from unbroken.state.flatten import has_state
 from unbroken.state.generators import KINDS
-from unbroken.state.packing import SCALARS
+from unbroken.state.packing import SCALARS, are_plain
 
 MAX_DEPTH = 40
 
@@ -84,6 +85,8 @@ class Encoder:
             return value
         if (node := _immutable(value)) is not None:
             return node
+        if type(value) is TaskHandle:
+            return self._task(value)
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
         if depth > MAX_DEPTH or len(self.tensors) > MAX_TENSORS:
@@ -126,12 +129,15 @@ class Encoder:
                 return ["dict", cls.__name__, self.pairs(path, value, depth, is_dict=True), factory]
             case Kind.OBJECT if self._wraps_handle(value):
                 return None
+            case Kind.DICT if can_rebuild(cls) and cls.__dictoffset__ and vars(value) is value:
+                pairs = self.pairs(path, entries.read(value) or {}, depth, is_dict=True)
+                return ["object", name_of(cls), None, pairs]
             case kind if can_rebuild(cls):
                 attributes = self.pairs(
                     path, entries.attributes_of(value) or {}, depth, is_dict=False
                 )
                 pairs = (
-                    self.pairs(path, dict(dict.items(value)), depth, is_dict=True)
+                    self.pairs(path, entries.read(value) or {}, depth, is_dict=True)
                     if kind is Kind.DICT
                     else []
                 )
@@ -142,7 +148,7 @@ class Encoder:
         return None
 
     def items(self, path: str, value: Any, depth: int = 0) -> list[Any]:
-        items = list(value)
+        items = entries.items_of(value)
         if are_plain(items):
             return ["plain", items]
         if len(items) >= MIN_STACKED and self._are_scalar_tensors(items):
@@ -176,6 +182,16 @@ class Encoder:
         self.tensors.append(tensor.clone() if tensor.is_inference() else tensor)
         self.tensor_paths.append(path)
         return len(self.tensors) - 1
+
+    def _task(self, handle: TaskHandle) -> list[Any]:
+        if (task := handle.task) is None:
+            return ["task", None, {}]
+        numbers = {"total": task.total, "completed": task.completed}
+        arguments = {"description": task.description, "visible": task.visible, **numbers}
+        # The columns' formats may need each field.
+        arguments |= {name: one if are_plain([one]) else 0 for name, one in task.fields.items()}
+        plain = {name: one for name, one in arguments.items() if are_plain([one])}
+        return ["task", self.graph.path_of(handle.progress()), plain]
 
     def _tensor(self, path: str, value: torch.Tensor) -> list[Any] | None:
         local = sharded.local(value.detach())
@@ -243,15 +259,6 @@ def state_of(value: Any) -> bytes | None:
         case Kind.BUFFER:
             return bytes(memoryview(value).cast("B"))
     return None if value.closed else packing.encode(value.tell())
-
-
-def are_plain(items: list[Any]) -> bool:
-    """Return True if all items stand for themselves."""
-    classes = set(map(type, items))
-    if int in classes and classes <= SCALARS:
-        integers = items if len(classes) == 1 else [item for item in items if type(item) is int]
-        return bool(max(map(abs, integers)).bit_length() < 64)
-    return classes <= SCALARS
 
 
 def is_dense(tensor: torch.Tensor) -> bool:

@@ -1,6 +1,7 @@
 """Read and write the entries of containers, objects, classes, closures and modules in one way.
 
-No property runs.
+No property runs, and no method of a container's subclass: its `__setitem__` may expect another
+value than it stores, and its `__iter__` may shuffle.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def read(value: Any) -> dict[Any, Any] | None:
     """
     kind: Any = type(value)
     if issubclass(kind, dict):
-        return dict(value.items()) if kind.__module__ == "collections" else dict(dict.items(value))
+        return dict(base_of(value).items(value))
     if kind is CellType:
         with contextlib.suppress(ValueError):
             return {"cell_contents": value.cell_contents}
@@ -77,6 +78,17 @@ def read(value: Any) -> dict[Any, Any] | None:
     return attributes_of(value)
 
 
+def items_of(sequence: Any) -> list[Any]:
+    """Return a copy of the items of a list, deque, set or tuple."""
+    return list(base_of(sequence).__iter__(sequence))
+
+
+def base_of(container: Any) -> Any:
+    """Return the class from Python's library that holds a container's content."""
+    cls: Any = type(container)
+    return _base_of_class(cls)
+
+
 def is_same(one: Any, other: Any) -> bool:
     return one is other or (type(one) is type(other) and type(one) in SCALARS and one == other)
 
@@ -88,7 +100,7 @@ def are_identical(items: Sequence[Any], others: Sequence[Any]) -> bool:
 def put(holder: Any, key: Any, value: Any) -> None:
     kind: Any = type(holder)
     if issubclass(kind, dict | list | deque):
-        holder[key] = value
+        base_of(holder).__setitem__(holder, key, value)
     elif issubclass(kind, type) or kind is CellType or key in _slot_names(kind):
         (type.__setattr__ if issubclass(kind, type) else object.__setattr__)(holder, key, value)
     else:
@@ -98,16 +110,11 @@ def put(holder: Any, key: Any, value: Any) -> None:
 def drop(holder: Any, key: Any) -> None:
     kind: Any = type(holder)
     if issubclass(kind, dict):
-        del holder[key]
+        base_of(holder).__delitem__(holder, key)
     elif issubclass(kind, type) or kind is CellType or key in _slot_names(kind):
         (type.__delattr__ if issubclass(kind, type) else object.__delattr__)(holder, key)
     else:
         del object.__getattribute__(holder, "__dict__")[key]
-
-
-def fill(sequence: Any, items: list[Any]) -> None:
-    sequence.clear()
-    (sequence.update if isinstance(sequence, set) else sequence.extend)(items)
 
 
 def attributes_of(value: Any) -> dict[str, Any] | None:
@@ -123,13 +130,31 @@ def attributes_of(value: Any) -> dict[str, Any] | None:
     return found
 
 
+class _SequenceView:
+    """Like a dict's view, for a subclass of a sequence."""
+
+    def __init__(self, sequence: Any) -> None:
+        self._sequence = sequence
+
+    def __len__(self) -> int:
+        return int(base_of(self._sequence).__len__(self._sequence))
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(items_of(self._sequence))
+
+
+@functools.lru_cache(maxsize=4096)
+def _base_of_class(cls: type) -> type:
+    bases = (OrderedDict, dict, *SEQUENCES, tuple, frozenset)
+    return next((base for base in bases if issubclass(cls, base)), cls)
+
+
 def _live_views(holder: Any) -> list[Any]:
     kind: Any = type(holder)
     if issubclass(kind, SEQUENCES):
-        return [holder]
+        return [holder if kind in SEQUENCES else _SequenceView(holder)]
     if issubclass(kind, dict):
-        base: Any = OrderedDict if issubclass(kind, OrderedDict) else dict
-        return [base.keys(holder), dict.values(holder)]
+        return [base_of(holder).keys(holder), dict.values(holder)]
     if issubclass(kind, type):
         return [vars(holder).values()]
     return [object.__getattribute__(holder, "__dict__").values()] if kind.__dictoffset__ else []

@@ -56,6 +56,7 @@ class ObjectGraph:
         with_state: The generators, input files and buffers, whose state is not in entries.
         lost: The paths of the objects that may be changing and cannot be saved.
         unexplored: The paths at which a limit has stopped the walk.
+        container_attributes: The paths of the holders that are the `__dict__` of a container.
     """
 
     def __init__(self) -> None:
@@ -64,11 +65,13 @@ class ObjectGraph:
         self.with_state: dict[str, Any] = {}
         self.lost: list[str] = []
         self.unexplored: list[str] = []
+        self.container_attributes: set[str] = set()
         self.timers = Timers()
         self._paths: dict[int, str] = {}
         self._views: dict[tensors.View, str] = {}
         self._queue: deque[str] = deque()
         self._is_full = False
+        self._tried: set[str] = set()
 
         self._children: dict[str, dict[Any, str]] = defaultdict(dict)
         self._num_parents: Counter[str] = Counter()
@@ -126,6 +129,27 @@ class ObjectGraph:
             path = self._queue.popleft()
             self.visit(path, self.objects[path])
 
+    def walk_container_attributes(self) -> None:
+        """Add the attributes of the script's subclasses of dict, list, deque and set.
+
+        Call after all other walks, so that it renames nothing that a stored run refers to.
+        """
+        while found := [
+            (path, vars(value))
+            for path, (value, _) in self.holders.items()
+            if self._may_have_attributes(value) and f"{path}.__dict__" not in self._tried
+        ]:
+            for path, attributes in found:
+                self._tried.add(name := f"{path}.__dict__")
+                self.add(name, attributes, path)
+                self.container_attributes |= {name} & self.objects.keys()
+            self.walk()
+
+    def _may_have_attributes(self, value: Any) -> bool:
+        cls: Any = type(value)
+        is_container = kind_of(value) in (Kind.DICT, Kind.SEQUENCE)
+        return is_container and bool(cls.__dictoffset__) and origins.is_open_class(cls)
+
     def visit(self, path: str, value: Any) -> None:
         """Add what an object holds."""
         kind = kind_of(value)
@@ -180,11 +204,11 @@ class ObjectGraph:
     def _visit_items(self, path: str, value: Any) -> None:
         # That of a set differs between processes.
         has_order = not isinstance(value, set | frozenset)
-        if has_order and self._is_explored(path, value):
-            for number, item in enumerate(list(value)):
+        if has_order and self._is_explored(path, items := entries.items_of(value)):
+            for number, item in enumerate(items):
                 self.add(f"{path}[{number}]", item, path, number)
-        if kind_of(value) is Kind.SEQUENCE:
-            self.holders[path] = Holder(value, list(value))
+        if kind_of(value) is Kind.SEQUENCE:  # `add` may have replaced an item
+            self.holders[path] = Holder(value, entries.items_of(value))
 
     def _visit_entries(self, path: str, value: Any) -> None:
         found = self.entries_of(value)
@@ -257,7 +281,7 @@ class ObjectGraph:
         """Return True if a holder has other contents than when training began."""
         value, before = self.holders[path]
         if isinstance(before, list):
-            return not entries.are_identical(list(value), before)
+            return not entries.are_identical(entries.items_of(value), before)
         now = self.entries_of(value) or {}
         return not entries.are_identical([*now, *now.values()], [*before, *before.values()])
 
@@ -279,7 +303,7 @@ class ObjectGraph:
         before = self.holders[path].before
         if isinstance(before, list):
             before[:] = [ABSENT]
-            keys = list(self._children[path])
+            keys = [key for key in self._children[path] if type(key) is int]
         else:
             keys = list(before if keys is None else keys)
             before.update(dict.fromkeys(keys, ABSENT))

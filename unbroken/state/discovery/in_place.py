@@ -11,6 +11,7 @@ import msgspec
 import torch
 
 from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.comparison import Comparison
 from unbroken.state.discovery.decoder import Decoder, Missing
 from unbroken.state.discovery.encoder import Encoder
 from unbroken.state.discovery.graph import ObjectGraph
@@ -35,6 +36,14 @@ def restore_content(
     """Return the saved value, which is `live` if that could be filled. Raises Missing."""
     decoder = _ContentDecoder(graph, saved["tensors"], device)
     return decoder.value(msgspec.msgpack.decode(saved["node"]), live)
+
+
+def has_content(graph: ObjectGraph, saved: Mapping[str, Any], value: Any) -> bool:
+    """Return True if a value is what `content_of` has described."""
+    encoder = _ContentEncoder(graph)
+    node = encoder.value("", value)
+    comparison = Comparison(saved["tensors"], encoder.tensors)
+    return comparison.is_equal(msgspec.msgpack.decode(saved["node"]), node)
 
 
 class _ContentEncoder(Encoder):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from unbroken.core.events import DIVERGED
+from unbroken.core.events import DIVERGED, UNCHECKED
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
@@ -64,6 +64,7 @@ class LoopState:
     Attributes:
         training: The models, optimizers and generators, with those that engines bring.
         ranks_per_batch: How many ranks compute the same samples.
+        assumption: What this rank's restore relies on without a proof, or "".
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class LoopState:
         self._config = config
         self._clock = clock
         self._has_begun = False
+        self.assumption = ""
         adopt_engines(parts, wrapped)
         self.device = device_of(parts.models)
         self._held = None if holds is None else self._track_held(holds)
@@ -139,7 +141,7 @@ class LoopState:
         self._completed = completed
         self._saved = generation.loader_state
         is_resumed = generation.plan.source != "fresh"
-        self._is_unchecked = is_resumed
+        self._is_unchecked = self._may_differ_later = is_resumed
         if self._data.job is not None:
             self._data.job.end()
         if self._held is not None and is_resumed:
@@ -187,15 +189,27 @@ class LoopState:
         Call on all ranks in each step. Only the first one after a restart has a collective.
         """
         if not self._is_unchecked:
+            # A dataset's cache is compared as it fills again.
+            if self._may_differ_later and (reason := self._data.mismatch()):
+                self._note_inexact(reason)
             return
         self._is_unchecked = False
         own_reason = self._data.mismatch() or self._named.mismatch
         if not own_reason and self._held is not None:
             own_reason = self._held.mismatch
         session = self._session
-        if reason := max(session.exchange.share(own_reason, str)):
-            step = session.counters.step
-            session.journal.note(DIVERGED.record(step, {"reason": f"{INEXACT_RESUME}: {reason}"}))
+        of_ranks = session.exchange.share((own_reason, self.assumption), tuple[str, str])
+        reason, assumption = map(max, zip(*of_ranks, strict=True))
+        step = session.counters.step
+        if reason:
+            self._note_inexact(reason)
+        if assumption:
+            session.journal.note(UNCHECKED.record(step, {"reason": assumption}))
+
+    def _note_inexact(self, reason: str) -> None:
+        self._may_differ_later = False
+        step, text = self._session.counters.step, f"{INEXACT_RESUME}: {reason}"
+        self._session.journal.note(DIVERGED.record(step, {"reason": text}))
 
     def before_boundary(self, *, last: bool) -> None:
         if self._held is not None:

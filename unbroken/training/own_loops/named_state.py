@@ -20,7 +20,7 @@ from unbroken.core.log import logger
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.decoder import Missing
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
-from unbroken.state.discovery.in_place import content_of, restore_content
+from unbroken.state.discovery.in_place import content_of, has_content, restore_content
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.ddp_buckets import can_replay, hook_states
 from unbroken.worker.attach.wrapping import process_rank
@@ -101,7 +101,8 @@ class NamedState:
             return False
         if value is not place.value and place.holder is not None:
             entries.put(place.holder, place.key, value)
-        return value is place.value or place.holder is not None
+        is_in_place = value is place.value or place.holder is not None
+        return is_in_place and has_content(self._elsewhere, content, value)
 
     def _places(self) -> dict[str, _Place]:
         places = {

@@ -1,8 +1,14 @@
-"""An iterator is made again from the position that the program holds, and not read from step 0."""
+"""A restart reads an iterator from its start. Only in place of minutes of reading does it make the
+iterator again from the position that the program holds, and then it says so.
+"""
+
+import itertools
+from types import SimpleNamespace
 
 import pytest
 
 from tests.rigs.scripts_in_process import Script
+from unbroken.integrations.loops import cursors
 
 ROWS = """
 import contextlib, types
@@ -121,6 +127,25 @@ loader = batches(state)
 }
 
 
+LIMITED = """
+def batches(state):
+    while True:
+        state["row"] += 1
+        yield rows(state["row"])
+result = {"row": 0}
+for batch in itertools.islice(batches(result), 30):
+    update(batch)
+"""
+
+
+@pytest.fixture
+def slow_items(monkeypatch):
+    """Each item seems to take a minute."""
+    monkeypatch.setattr(
+        cursors, "_clock", SimpleNamespace(monotonic=itertools.count(0, 60).__next__)
+    )
+
+
 def prepared_by_last_restart(script, capfd):
     """Fail after steps 13 and 26, compare with the plain script, and count the rows read again."""
     expected = script.plain()
@@ -137,14 +162,32 @@ def prepared_by_last_restart(script, capfd):
 
 
 @pytest.mark.parametrize("name", HOLD_IT)
-def test_I13_a_restart_continues_from_the_programs_position(tmp_path, capfd, name):
-    again, said = prepared_by_last_restart(Script(tmp_path, ROWS + HOLD_IT[name]), capfd)
-    assert again <= (14 if "epochs" in name else 8)
-    assert "again" not in said
+def test_I25_a_short_cut_is_named_in_the_log_and_the_certificate(tmp_path, capfd, name, slow_items):
+    script = Script(tmp_path, ROWS + HOLD_IT[name])
+    again, said = prepared_by_last_restart(script, capfd)
+    assert again <= (16 if "epochs" in name else 10)  # two of them show how slow they are
+    assert "again" not in said and "would take minutes" in said
+    assert any("no state beside its arguments" in one for one in script.certificate().unchecked)
+
+
+@pytest.mark.matrix(quick=2)
+@pytest.mark.parametrize("name", HOLD_IT)
+def test_I13_a_restart_reads_quick_items_from_the_start(tmp_path, capfd, name):
+    script = Script(tmp_path, ROWS + HOLD_IT[name])
+    again, said = prepared_by_last_restart(script, capfd)
+    assert again == 26 and "would take minutes" not in said
+    assert not any("no state beside its arguments" in one for one in script.certificate().unchecked)
+
+
+def test_I13_a_limit_around_a_slow_iterator_does_not_count_anew(tmp_path, capfd, slow_items):
+    script = Script(tmp_path, ROWS + LIMITED)
+    expected = script.plain()
+    script.attached(fail_after=27, every=13)
+    assert script.attached(every=13) == expected and script.num_updates == 4
 
 
 @pytest.mark.parametrize("name", LACK_A_PART)
-def test_I13_a_position_that_leads_to_other_items_is_not_used(tmp_path, capfd, name):
+def test_I13_a_position_that_leads_to_other_items_is_not_used(tmp_path, capfd, name, slow_items):
     again, said = prepared_by_last_restart(Script(tmp_path, ROWS + LACK_A_PART[name]), capfd)
     assert again >= 26
     assert "`batches(state)` does not continue" in said

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.integrations.loops import sites
+from unbroken.integrations.loops import pauses, sites
 from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.rewrite import compile_with_hooks
 
@@ -145,3 +145,20 @@ def test_a_pause_is_found_through_a_name_that_is_not_ascii(condition):
     with mock.patch.dict(sites.SOURCES, {"train.py": source}, clear=True):
         (site,) = source.sites.values()
         assert is_pause(site, site.exits[0].condition)
+
+
+def test_the_search_for_pauses_reads_each_function_once_for_each_depth():
+    """Each function here calls the next one four times, as in a package with many wrappers."""
+    functions = "".join(
+        f"def f{n}():\n    return f{n + 1}() + f{n + 1}() + f{n + 1}() + f{n + 1}()\n"
+        for n in range(5)
+    )
+    loop = "while True:\n    loss.backward()\n    optimizer.step()\n    if f0():\n        break\n"
+    with (
+        mock.patch.dict(sites.SOURCES, clear=True),
+        mock.patch.object(pauses, "sources_with", wraps=sites.sources_with) as searches,
+    ):
+        compile_with_hooks((functions + loop).encode(), "train.py")
+        (site,) = sites.SOURCES["train.py"].sites.values()
+        assert not is_pause(site, site.exits[0].condition)
+    assert searches.call_count <= 1 + 4 * 5

@@ -2,6 +2,7 @@
 or is named (I24).
 """
 
+import collections
 import copy
 import functools
 import itertools
@@ -13,13 +14,14 @@ import weakref
 from types import SimpleNamespace
 
 import pytest
+import rich.progress
 import torch
 from torch import nn
 
 from tests.scripts import token_holders
 from tests.scripts.state_kinds import KINDS
 from unbroken.core.ports import SystemClock
-from unbroken.state.discovery import graph
+from unbroken.state.discovery import decoder, graph
 from unbroken.state.flatten import view
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.held import held_state
@@ -134,6 +136,32 @@ def test_state_continues_through_restarts(name, holder):
             process.snapshot()
         snapshot = process.snapshot()
         assert not (process.held.mismatch or process.record.lost or process.record.left)
+
+
+def test_a_value_that_the_restore_has_changed_is_named(monkeypatch):
+    build = callback_with(window=lambda: None, best=lambda: math.inf)
+    process = Process(build)
+    vars(process.holder).update(window=collections.deque([0.5, 1.5], 3), best=0.25)
+    snapshot = process.snapshot()
+    assert not Process(build, snapshot).held.mismatch
+    monkeypatch.setattr(
+        decoder.Decoder, "fill", lambda self, window, items: window.append(items[0])
+    )
+    assert Process(build, snapshot).held.mismatch.startswith("Callback.window could not")
+
+
+def test_a_callback_keeps_the_task_that_its_start_hook_has_added():
+    def begin_epoch(callback):
+        callback.task = callback.progress.add_task("epoch")
+
+    build = callback_with(progress=lambda: rich.progress.Progress(disable=True))
+    process = Process(build, start_hook=begin_epoch)
+    begin_epoch(process.holder)
+    process.holder.progress.advance(process.holder.task, 3)
+    callback = Process(build, process.snapshot(), start_hook=begin_epoch).holder
+    callback.progress.advance(callback.task)
+    assert [task.completed for task in callback.progress.tasks] == [4]
+    assert type(copy.deepcopy(callback.task)) is int
 
 
 @pytest.mark.parametrize("clock", [time.time, time.time_ns, time.monotonic, time.perf_counter])

@@ -17,10 +17,12 @@ from torch.optim import Optimizer
 
 from unbroken.state import names, sharded, tensors
 from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.comparison import Comparison
 from unbroken.state.discovery.decoder import Missing, put_state
-from unbroken.state.discovery.encoder import are_plain, state_of
+from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT
 from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.state.packing import are_plain
 from unbroken.state.restore import load_optimizer
 from unbroken.training.own_loops.held.first_entries import (
     FirstEntries,
@@ -244,6 +246,26 @@ class HeldDecoder(FirstEntriesDecoder):
         elif live is not ABSENT:
             entries.drop(target, change.key)
 
+    def is_applied(self, change: Change) -> bool:
+        """Encode the change's place again, and return True if it has the saved value."""
+        if change.path in self.graph.with_gradients:
+            value = self.graph.with_gradients[change.path].grad
+        else:
+            value = self.graph.objects[change.path]
+            if change.key is not None:
+                value = (entries.read(value) or {}).get(change.key, ABSENT)
+        encoder = HeldEncoder(self.graph, self.first, self._models)
+        found = encoder.encode(change.path, change.key, change.name, value)
+        # Alone, a value spells out the parts that it shares with earlier ones.
+        if found.is_too_large:
+            return True
+        comparison, now = Comparison(self.tensors, encoder.tensors), found.change.node
+        if change.key is None and kind_of(value) is Kind.DICT:
+            return comparison.has_equal_pairs(change.node, now)
+        if change.key is None and kind_of(value) is Kind.SEQUENCE:
+            return comparison.has_equal_items(change.node, now, is_set=isinstance(value, set))
+        return comparison.is_equal(change.node, now)
+
     def new(self, number: int, content: list[Any], live: Any) -> Any:
         match content:
             case ["optimizer", state] if isinstance(live, Optimizer):
@@ -271,7 +293,7 @@ class HeldDecoder(FirstEntriesDecoder):
     def _fill(self, target: Any, node: Any) -> None:
         match kind_of(target):
             case Kind.SEQUENCE:
-                entries.fill(target, self.items(node, target))
+                self.fill(target, self.items(node, target))
             case Kind.DICT:
                 self.assign(target, self.pairs(node, entries.read(target) or {}))
             case Kind.OPTIMIZER:

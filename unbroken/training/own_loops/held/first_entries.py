@@ -14,10 +14,10 @@ from pathlib import PurePath
 from typing import Any
 
 from unbroken.state.discovery.decoder import Decoder, Missing
-from unbroken.state.discovery.encoder import Encoder, are_plain
-from unbroken.state.discovery.entries import is_same
+from unbroken.state.discovery.encoder import Encoder
+from unbroken.state.discovery.entries import is_same, items_of
 from unbroken.state.discovery.graph import ABSENT, MAX_ITEMS, ObjectGraph
-from unbroken.state.packing import SCALARS
+from unbroken.state.packing import SCALARS, are_plain
 
 
 class FirstEntries:
@@ -67,7 +67,7 @@ class FirstEntries:
             return set()
         if not self._lengths[path] <= len(sequence) <= MAX_ITEMS:
             return set()
-        now = dict(enumerate(sequence))
+        now = dict(enumerate(items_of(sequence)))
         unchanged = self.unchanged_keys(path, now, is_copy=is_copy)
         replaced = {first for index, first in self.by_path[path].items() if index not in unchanged}
         has_moved = any(_has_text(item) and item in replaced for item in now.values())
@@ -101,7 +101,7 @@ class FirstEntriesEncoder(Encoder):
             ["first", path, index]
             if index in unchanged
             else self.value(f"{path}[{index}]", item, depth)
-            for index, item in enumerate(list(value))
+            for index, item in enumerate(items_of(value))
         ]
         return ["each", nodes]
 

@@ -138,6 +138,7 @@ class HeldGraph(ObjectGraph):
             ):
                 self._add_optimized(f"{path} parameter {number}", parameter, path)
         self._add_counting({**roots.named(), **self.objects})
+        self.walk_container_attributes()
 
     def leaves(self, path: str) -> list[torch.Tensor]:
         """Return the plain tensors that hold this rank's values of one of `tensors`, or none if

@@ -28,6 +28,7 @@ from unbroken.state import names, pointers, sharded, tensors, wrappers
 from unbroken.state.discovery.decoder import Missing
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
+from unbroken.state.discovery.tasks import mark_task_handles
 from unbroken.state.flatten import Item, flatten
 from unbroken.state.rebuild import Builder, Pieces
 from unbroken.state.training_state import HELD, RANK_HELD, Parts
@@ -85,6 +86,7 @@ class HeldState:
         self.optimized = _outside_models(parts)
         self.mismatch = ""
         self.is_thorough = False
+        mark_task_handles()
 
         # The values as the script has built them.
         graph = self._walk()
@@ -200,6 +202,7 @@ class HeldState:
             left=selection.left[: 8 * MAX_LEFT],
             lost=sorted({*selection.lost, *self._record.lost}),
             counters=self._counters.read(),
+            has_container_attributes=bool(graph.container_attributes),
         )
         self._report()
 
@@ -511,7 +514,7 @@ class HeldState:
     def _apply(self, stored: Mapping[str, list[torch.Tensor]]) -> list[str]:
         """Restore the record's values.
 
-        Returns the names of those that have tensors and no place.
+        Returns the names of those that have tensors and no place, or that differ afterwards.
         """
         record = self._record
         selection = self._select()
@@ -528,16 +531,19 @@ class HeldState:
         decoder = HeldDecoder(
             selection.graph, selection.first, numbered, self._device, self._parts.models
         )
+        decoder.has_container_attributes = (
+            record.has_container_attributes or not selection.graph.container_attributes
+        )
         selection.undo()
         selection.expect(record.changes, set(record.referenced))
+        applied = []
         for change in record.changes:
             try:
                 decoder.apply(change)
+                applied.append(change)
             except (Missing, LookupError, TypeError, ValueError):  # the script may have been edited
-                (missing if change.has_tensors else record.left).append(
-                    ".".join(filter(None, (change.path, change.key)))
-                )
-        return missing
+                (missing if change.has_tensors else record.left).append(change.name)
+        return missing + [change.name for change in applied if not decoder.is_applied(change)]
 
     def _apply_first_format(self, stored: Mapping[str, list[torch.Tensor]]) -> list[str]:
         first_format.create_copies(self._record, self._select().graph, self._parts.models)

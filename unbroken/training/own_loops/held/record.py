@@ -19,6 +19,10 @@ class Change(msgspec.Struct, array_like=True):
     node: Any = None
     has_tensors: bool = False
 
+    @property
+    def name(self) -> str:
+        return ".".join(filter(None, (self.path, self.key)))
+
 
 class Saved(msgspec.Struct, array_like=True):
     """In the first format: a value's place and skeleton.
@@ -56,6 +60,7 @@ class Record(msgspec.Struct, omit_defaults=True):
             again.
         left, lost: What has changed and is not saved. See `selection`.
         counters: See `LibraryCounters`.
+        has_container_attributes: See `Decoder`. It is set only if the script has such containers.
         saved, copies, constants: The first format's counterparts of `changes` and `digests`.
     """
 
@@ -67,6 +72,7 @@ class Record(msgspec.Struct, omit_defaults=True):
     left: list[str] = []
     lost: list[str] = []
     counters: dict[str, int] = {}
+    has_container_attributes: bool = False
     saved: dict[str, Saved] = {}
     copies: dict[str, Copy] = {}
     constants: dict[str, str] = {}

@@ -1,0 +1,315 @@
+"""A restore brings back containers, handles and generators of any kind, and names what it has not
+brought back (I24).
+"""
+
+import struct
+
+import pytest
+
+from tests.rigs.journals import journal
+from tests.rigs.scripts_in_process import Script
+from unbroken.state.discovery import decoder
+
+STEPS = """
+for step in range(15):
+    update(torch.randn(4, 8))
+    {body}
+result = {result}
+"""
+
+RANKED = """
+import bisect
+class Ranked({base}):
+    def __init__(self):
+        super().__init__()
+        self.ranks = []
+    def __setitem__(self, name, entry):
+        rank, value = entry
+        bisect.insort(self.ranks, (rank, name))
+        super().__setitem__(name, value)
+        for _, key in self.ranks if hasattr(self, "move_to_end") else ():
+            self.move_to_end(key)
+    def __delitem__(self, name):
+        raise TypeError
+    def clear(self):
+        raise TypeError
+scores = Ranked()
+"""
+
+WATCH = """
+class Watch:
+    def __init__(self):
+        self.rows, self.row = [], None
+    def over(self, items):
+        for number, item in enumerate(items):
+            assert self.row is None
+            self.row = [number]
+            yield item
+            assert self.rows
+    def close(self, value):
+        self.rows.append([*self.row, value])
+        self.row = None
+loader, watch = DataLoader(Noisy(10), 2, shuffle=True), Watch()
+"""
+
+BAR = """
+import rich.progress
+progress = rich.progress.Progress(disable=True)
+"""
+
+PROGRAMS = {
+    "a dict takes pairs": RANKED.format(base="dict")
+    + STEPS.format(
+        body="scores[str(step)] = -step, step", result="[*scores.items()], scores.ranks"
+    ),
+    "a generator takes turns with the step": WATCH
+    + """
+for epoch in range(3):
+    for number, batch in enumerate(watch.over(loader)):
+        watch.close(number * update(batch).item())
+result = watch.rows
+""",
+    "each epoch has a task of a progress bar": BAR
+    + """
+for epoch in range(3):
+    task = progress.add_task("epoch", total=5)
+    for step in range(5):
+        update(torch.randn(4, 8))
+        progress.advance(task)
+result = progress.tasks[-1].completed
+""",
+    "an iterator is renewed inside an epoch": """
+validation = DataLoader(torch.randn(6, 8), 2, generator=torch.Generator())
+waiting, result = iter(validation), []
+for epoch in range(3):
+    for step in range(5):
+        update(torch.randn(4, 8))
+        if step == 0:
+            result.append([next(waiting) for _ in range(3)])
+            waiting = iter(validation)
+""",
+    "an ordered dict sorts itself": RANKED.format(base="collections.OrderedDict")
+    + STEPS.format(
+        body="scores[str(step)] = -step, step", result="[*scores.items()], scores.ranks"
+    ),
+    "each epoch has such a dict": RANKED.format(base="collections.OrderedDict")
+    + """
+result = []
+for epoch in range(3):
+    scores = Ranked()
+    scores["first"] = 0, 0
+    for step in range(5):
+        update(torch.randn(4, 8))
+        scores[str(step)] = -1 - step, step
+        scores.move_to_end("first")
+    result.append([*scores.items(), scores.ranks])
+""",
+    "a dict doubles what it gets": """
+class Doubled(dict):
+    def __setitem__(self, key, value):
+        super().__setitem__(key, 2 * value)
+seen = Doubled()
+"""
+    + STEPS.format(body="seen[step] = step", result="dict(seen)"),
+    "a dict's entries are also its attributes": """
+class Easy(dict):
+    def __setattr__(self, key, value):
+        super().__setattr__(key, value)
+        super().__setitem__(key, value)
+    __setitem__ = __setattr__
+state = Easy()
+state.total = 0
+"""
+    + STEPS.format(body="state.total += step", result="state.total, dict(state)"),
+    "a list counts what it gets, and is read in a random order": """
+class Memory(list):
+    count = 0
+    def extend(self, items):
+        self.count += len(items)
+        super().extend(items)
+    def __iter__(self):
+        return iter(random.sample(self[:], len(self)))
+memory = Memory()
+"""
+    + STEPS.format(body="memory.extend([step])", result="memory[:], memory.count, random.random()"),
+    "a set takes only its own kind of update": """
+class Tags(set):
+    def update(self, text):
+        super().update(text.split())
+tags = Tags()
+"""
+    + STEPS.format(body="tags.update(f'a{step} b')", result="sorted(tags)"),
+    "an epoch's object loses an attribute": """
+import types
+result = []
+for epoch in range(3):
+    notes = types.SimpleNamespace(is_first=True)
+    for step in range(5):
+        update(torch.randn(4, 8))
+        result.append(vars(notes).pop("is_first", False))
+""",
+    "a generator reads the meters of the step": """
+class Meters:
+    def __init__(self):
+        self.total = self.count = 0
+    def log_every(self, items, every):
+        number = 0
+        for item in items:
+            yield item
+            if number % every == 0:
+                mean = self.total / self.count
+            number += 1
+def train_one_epoch(loader):
+    meters = Meters()
+    for number, batch in enumerate(meters.log_every(loader, 2)):
+        meters.total += number * update(batch).item()
+        meters.count += 1
+    return meters.total
+loader, result = DataLoader(Noisy(10), 2, shuffle=True), []
+for epoch in range(3):
+    result.append(train_one_epoch(loader))
+""",
+    "a variable holds the generator that takes turns": WATCH
+    + """
+for epoch in range(3):
+    batches = watch.over(loader)
+    for batch in batches:
+        watch.close(update(batch).item())
+result = watch.rows
+""",
+    "next reads the generator that takes turns": WATCH
+    + """
+batches = watch.over(torch.full((4, 8), float(number)) for number in itertools.count())
+for step in range(15):
+    watch.close(update(next(batches)).item())
+result = watch.rows
+""",
+    "the epochs take turns with a generator": WATCH
+    + """
+for epoch in watch.over(range(3)):
+    for batch in loader:
+        update(batch)
+    watch.close(epoch)
+result = watch.rows
+""",
+    "a step adds the task": BAR
+    + """
+task = None
+for step in range(15):
+    if step % 5 == 0:
+        if task is not None:
+            progress.remove_task(task)
+        task = progress.add_task("part", total=5)
+    update(torch.randn(4, 8))
+    progress.advance(task)
+result = [(one.description, one.completed) for one in progress.tasks]
+""",
+    "an object holds the tasks": BAR
+    + """
+import types
+def new_tasks():
+    return {name: progress.add_task(name) for name in ("steps", "samples")}
+bars = types.SimpleNamespace()
+for epoch in range(3):
+    bars.tasks = new_tasks()
+    for step in range(5):
+        update(torch.randn(4, 8))
+        progress.advance(bars.tasks["samples"], 4)
+result = progress.tasks[-1].completed
+""",
+    "an iterator is renewed under a condition": """
+validation = DataLoader(torch.randn(6, 8), 2, shuffle=True)
+waiting, result = iter(validation), []
+for step in range(15):
+    update(torch.randn(4, 8))
+    result.append(next(waiting))
+    waiting = iter(validation) if step % 2 else waiting
+""",
+}
+
+
+@pytest.mark.matrix(quick=4)
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_I13_two_resumes_are_exact_and_silent(name, tmp_path, runtime, capsys):
+    script = Script(tmp_path, PROGRAMS[name])
+    expected = script.plain()
+    assert script.attached(fail_after=10, every=4) is None
+    assert script.attached(fail_after=6, every=4) is None
+    assert script.attached(every=4) == expected
+    assert script.num_updates == 3
+    assert "WARNING" not in capsys.readouterr().err
+    assert script.certificate().grade != "inexact"
+
+
+def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
+    tmp_path, runtime, capsys
+):
+    text = """
+        def batches(results):
+            num_good = 0
+            while True:
+                yield torch.ones(4, 8) * (num_good > 12)
+                num_good += bool(results)
+        results = []
+        for batch in itertools.islice(batches(results), 15):
+            results.append(update(batch).item())
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=8)
+    script.attached()
+    assert "batches.num_good could not be restored" in capsys.readouterr().err
+    assert script.certificate().grade == "inexact"
+
+
+@pytest.mark.parametrize(
+    ("state", "body", "name"),
+    [
+        ("totals = {}", "totals['all'] = torch.full((2,), step)", "totals['all']"),
+        ("last = None", "last = [last and last[1], torch.full((2,), step)]", "last"),
+        ("totals = []", "totals.append({'all': torch.full((2,), step)})", "totals"),
+    ],
+)
+def test_I24_a_value_that_the_restore_has_changed_is_named(
+    state, body, name, tmp_path, runtime, capsys, monkeypatch
+):
+    script = Script(tmp_path, state + STEPS.format(body=body, result=state.split()[0]))
+    script.attached(fail_after=8)
+    new = decoder.Decoder.new
+
+    def new_with_a_fault(self, number, content, live):
+        value = new(self, number, content, live)
+        return value + 1 if content[0] == "tensor" else value
+
+    monkeypatch.setattr(decoder.Decoder, "new", new_with_a_fault)
+    script.attached()
+    assert f"{name} could not be restored" in capsys.readouterr().err
+    assert script.certificate().grade == "inexact"
+
+
+LOSSES = {
+    "the step is in the loop": """
+        loss = model(torch.randn(4, 8)).square().mean()
+        result.append(loss.item())
+        loss.backward()
+        optimizer.step()
+    """,
+    "a function makes the step": """
+        loss = update(torch.randn(4, 8)).detach()
+        result.append(loss.item())
+    """,
+}
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_a_validation_that_reuses_the_name_loss_stays_out_of_the_journal(name, tmp_path, runtime):
+    text = f"""
+    result = []
+    for step in range(6):
+        {LOSSES[name].strip()}
+        if step % 2:
+            loss = 100 + model(torch.randn(4, 8)).square().mean()
+    """
+    script = Script(tmp_path, text)
+    _, losses = script.attached()
+    stored = [bytes.fromhex(one["loss"]) for one in journal(script.run) if "loss" in one]
+    assert stored == [struct.pack(">d", loss) for loss in losses]

@@ -1,0 +1,50 @@
+"""The tasks of rich's progress bars, whose handles are plain integers.
+
+A restarted script has a new `Progress`, which knows nothing of the earlier numbers. So each handle
+gets a class of its own. A snapshot then holds the task instead of its number, wherever the script
+keeps it.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import weakref
+from typing import Any
+
+from unbroken.core.patches import Patch
+
+
+class TaskHandle(int):
+    """A result of `Progress.add_task`."""
+
+    progress: weakref.ref[Any]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """The script's own checkpoints get the plain number."""
+        return int, (int(self),)
+
+    @property
+    def task(self) -> Any:
+        """None if the task or its bar is gone."""
+        tasks = getattr(self.progress(), "tasks", ())
+        return next((task for task in tasks if task.id == self), None)
+
+
+def mark_task_handles() -> None:
+    """Make `add_task` return a `TaskHandle` from now on, if the script uses rich. Idempotent."""
+    if module := sys.modules.get("rich.progress"):
+        _patch(module.Progress)
+
+
+@functools.cache
+def _patch(cls: Any) -> None:
+    plain_add_task = cls.add_task
+
+    @functools.wraps(plain_add_task)
+    def add_task(progress: Any, *args: Any, **kwargs: Any) -> TaskHandle:
+        handle = TaskHandle(plain_add_task(progress, *args, **kwargs))
+        handle.progress = weakref.ref(progress)
+        return handle
+
+    Patch(cls, add_task=add_task)
