@@ -25,4 +25,5 @@ In the loop:
     opening     opens a loop's run                     new_loaders describes a loader that the loop
                                                                    built
     makers      evaluates an iterator's call again     losses      finds the loss for the journal
+    dropped     stands in for a part of an old iterator
 """

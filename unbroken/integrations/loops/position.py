@@ -90,12 +90,12 @@ def position_of(
     saved_levels, lost = [], list(known.lost)
     remade: set[int] = set()
     for level in levels:
-        remade |= level.remade.keys() | set(
-            map(id, level.cursor.members() if level.cursor is not None else ())
-        )
+        members = set(map(id, level.cursor.members() if level.cursor is not None else ()))
+        remade |= level.remade.keys() | members | now.parts_of(members)
         number = None if level.cursor is None else cursors.setdefault(level.cursor, len(cursors))
         top = None
         if level is not levels[-1] and level.top is not None:
+            level.top.drop_iterators(now)
             top = saved(level.top)
             lost += lost_of(level.top, remade)
         at_top = _packed(level.top_streams), _packed(level.top_loaders)
@@ -271,7 +271,6 @@ class Resume:
         restorer = self._restorer(Restorer, saved)
         with self._allowing_turns(saved, stack):
             stack.write(restorer.restore(stack.read()))
-        self.missing += restorer.missing
         return restorer
 
     def _restorer(self, cls: type[Restorer], saved: SavedCapture) -> Restorer:
@@ -282,6 +281,7 @@ class Resume:
         }
         restorer = cls(self._known, capture, self._goals, self._aimed, self._device)
         restorer.kept = self._stop_variables
+        restorer.missing = self.missing
         return restorer
 
 

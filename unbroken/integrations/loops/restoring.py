@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.dropped import DroppedPart
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
 from unbroken.integrations.loops.saving import LoopEncoder
@@ -215,6 +216,8 @@ class Restorer(FirstEntriesDecoder):
                 origin = self.value(origin, ABSENT) if is_new else self.graph.objects.get(origin)
                 live = ABSENT if is_new else live
                 return self._cursor(self._saved["cursors"][number], count, path, origin, live)
+            case ["dropped", path]:
+                return DroppedPart(path, self.missing)
         return super().value(node, live)
 
     def new(self, number: int, content: list[Any], live: Any) -> Any:

@@ -5,20 +5,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping, Set
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.dropped import DroppedPart
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.new_loaders import COLLATORS, constructed_attributes, is_data_class
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.entries import are_identical, is_same, items_of
 from unbroken.state.discovery.graph import ABSENT, Holder
-from unbroken.state.discovery.kinds import name_of
+from unbroken.state.discovery.kinds import can_rebuild, name_of
 from unbroken.state.discovery.sizes import LARGE_BYTES
 from unbroken.state.packing import SCALARS
 from unbroken.training.own_loops.held.first_entries import FirstEntriesEncoder
@@ -40,6 +42,8 @@ class Capture:
         unsaved: By path, the objects that the data only names.
         referenced: The paths of the known objects that the data refers to.
         needs_live: The variables that a restart cannot create, each with the id of its value.
+        iterators: By id, the program's own iterators, with the nodes and paths of their parts that
+            cannot be saved.
     """
 
     data: dict[str, Any] = field(default_factory=dict)
@@ -50,6 +54,23 @@ class Capture:
     tensor_paths: list[str] = field(default_factory=list)
     cursor_paths: list[str] = field(default_factory=list)
     needs_live: dict[str, int] = field(default_factory=dict)
+    iterators: dict[int, tuple[Any, list[tuple[list[Any], str]]]] = field(default_factory=dict)
+
+    def parts_of(self, identities: Set[int]) -> set[int]:
+        """Return the ids of the unsaved parts of the iterators with these ids."""
+        parts = (self.iterators[identity][1] for identity in self.iterators.keys() & identities)
+        return {id(self.unsaved[path]) for _, path in chain(*parts) if path in self.unsaved}
+
+    def drop_iterators(self, later: Capture) -> None:
+        """Let a restart rebuild the iterators that `later` lacks without their unsaved parts.
+
+        The start of an epoch may ask the last epoch's iterator for its count, and then replace it.
+        Its queue or thread is of no more use.
+        """
+        for identity in self.iterators.keys() - later.iterators.keys():
+            for node, path in self.iterators.pop(identity)[1]:
+                node[:] = ["dropped", path]
+                self.unsaved.pop(path, None)
 
 
 def capture(
@@ -85,6 +106,7 @@ def capture(
         encoder.tensor_paths,
         encoder.cursor_paths,
         encoder.needs_live,
+        encoder.iterators,
     )
 
 
@@ -107,6 +129,9 @@ class LoopEncoder(FirstEntriesEncoder):
         self._is_in_loader = False
         self._num_unsavable = 0
         self.needs_live: dict[str, int] = {}
+        self.iterators: dict[int, tuple[Any, list[tuple[list[Any], str]]]] = {}
+        self._unsaved_parts: list[tuple[list[Any], str]] | None = None
+        """Of the innermost iterator that is being encoded."""
         self.first = known.first
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []
@@ -173,11 +198,15 @@ class LoopEncoder(FirstEntriesEncoder):
 
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
         cls: Any = type(value)
+        if cls is DroppedPart:  # a look at it would count as a use
+            return None
         was_in_loader = self._is_in_loader
         if was_in_loader:
             for name, function in COLLATORS.items():
                 if value is function:
                     return ["collator", name]
+        if issubclass(cls, Iterator) and can_rebuild(cls):
+            return self._iterator(path, value, depth)
         if not (is_data_class(cls) if was_in_loader else self._saves_loader(value)):
             return super().mutable(path, value, depth)
         self._is_in_loader = True
@@ -187,7 +216,17 @@ class LoopEncoder(FirstEntriesEncoder):
 
     def unsavable(self, path: str, value: Any) -> list[Any]:
         self._num_unsavable += 1
-        return super().unsavable(path, value)
+        node = super().unsavable(path, value)
+        if self._unsaved_parts is not None:
+            self._unsaved_parts.append((node, path))
+        return node
+
+    def _iterator(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        outer, self._unsaved_parts = self._unsaved_parts, []
+        self.iterators[id(value)] = value, self._unsaved_parts
+        node = super().mutable(path, value, depth)
+        self._unsaved_parts = outer
+        return node
 
     def _is_missing_later(self, value: Any) -> bool:
         return self._remade is not None and id(value) not in self._remade

@@ -8,7 +8,7 @@
                                                                    restarted script
     handles    recognizes pids and descriptors          selected   the option `variables`
     in_place   saves an object that is not walked       tasks      marks the tasks of progress bars
-    comparison checks a restored value against its snapshot
+    functions  makes a lambda again                     comparison checks a restored value
 
 A restarted script builds its objects again, so a snapshot refers to them by path and holds only
 what has changed. Callers supply the roots: `training.own_loops.held` a trainer and its model,

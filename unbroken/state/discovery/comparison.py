@@ -70,8 +70,8 @@ class Comparison:
                 return kind == other_kind and self.is_equal(state, other)
             case ["packed" | "bytearray" | "generator", *_], _:
                 return _has_equal_bits(saved, now)
-        # A view has its tensor's values. Loaders and copies of the model are partly built from the
-        # process's own objects.
+        # A view has its tensor's values. Functions, loaders and copies of the model are built from
+        # the process's own objects.
         return True
 
 

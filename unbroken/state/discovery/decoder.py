@@ -11,14 +11,14 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import torch
 from torch import nn
 
 from unbroken.state import packing, sharded
-from unbroken.state.discovery import entries
+from unbroken.state.discovery import entries, functions
 from unbroken.state.discovery.clocks import CLOCKS
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
 from unbroken.state.discovery.kinds import (
@@ -124,6 +124,12 @@ class Decoder:
                 return self.tensors[index].numpy().copy()
             case ["packed", data]:
                 return packing.decode(data)
+            case ["function", *_] if type(live) is FunctionType:
+                return live
+            case ["function", *place]:
+                if (function := functions.function_at(*place)) is None:
+                    raise Missing(is_harmless=True)
+                return function
             case ["exhausted"]:
                 return iter(())
             case ["bytearray", data]:

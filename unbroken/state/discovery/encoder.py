@@ -21,7 +21,7 @@ import torch
 from torch import nn
 
 from unbroken.state import constants, packing, sharded, tensors
-from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery import entries, functions, origins
 from unbroken.state.discovery.graph import MAX_TENSORS, ObjectGraph, label_of
 from unbroken.state.discovery.handles import holds_handle, is_handle
 from unbroken.state.discovery.kinds import (
@@ -113,6 +113,8 @@ class Encoder:
                 return ["bytearray", bytes(value)]
             case Kind.ITERATOR if _is_exhausted(value):
                 return ["exhausted"]
+            case Kind.CODE if cls is FunctionType and (place := functions.place_of(value)):
+                return ["function", *place]
             case Kind.GENERATOR:
                 return ["generator", KINDS[cls].name, state_of(value)]
             case Kind.SEQUENCE | Kind.TUPLE if cls in SEQUENCES.values():

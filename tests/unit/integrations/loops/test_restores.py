@@ -57,6 +57,35 @@ import rich.progress
 progress = rich.progress.Progress(disable=True)
 """
 
+EPOCHS = """
+import queue
+class Buffered:
+    def __init__(self, rows):
+        self.queue, self.num_left = queue.Queue(), len(rows)
+        for row in rows:
+            self.queue.put(row)
+    def __iter__(self):
+        return self
+    def __next__(self):
+        if not self.num_left:
+            raise StopIteration
+        self.num_left -= 1
+        return self.queue.get()
+class Epochs:
+    number, batches = 0, None
+    def begin(self):
+        if self.batches is not None and not self.batches.num_left:
+            self.number += 1
+            {close}
+        self.batches = Buffered(torch.arange(160.0).add(self.number).sin().reshape(5, 4, 8))
+        return self.batches
+epochs = Epochs()
+for _ in range(3):
+    for batch in epochs.begin():
+        update(batch)
+    epochs.batches = epochs.batches if epochs.number < 2 else None
+"""
+
 PROGRAMS = {
     "a dict takes pairs": RANKED.format(base="dict")
     + STEPS.format(
@@ -92,6 +121,17 @@ for epoch in range(3):
     + STEPS.format(
         body="scores[str(step)] = -step, step", result="[*scores.items()], scores.ranks"
     ),
+    "such a dict has a derived value": RANKED.format(base="collections.OrderedDict")
+    + """
+class Criterion:
+    @classmethod
+    def log(cls, step):
+        if "double" not in scores:
+            scores["half"] = 1, lambda found: found[0] / 2
+            scores["double"] = 2, lambda found: found[0] * 2
+        scores[step] = 3 + step, step + 1
+"""
+    + STEPS.format(body="Criterion.log(step)", result="scores['double'](scores), scores.ranks"),
     "each epoch has such a dict": RANKED.format(base="collections.OrderedDict")
     + """
 result = []
@@ -217,6 +257,7 @@ for epoch in range(3):
         progress.advance(bars.tasks["samples"], 4)
 result = progress.tasks[-1].completed
 """,
+    "an epoch asks the last one's iterator, which has a queue": EPOCHS.format(close=""),
     "an iterator is renewed under a condition": """
 validation = DataLoader(torch.randn(6, 8), 2, shuffle=True)
 waiting, result = iter(validation), []
@@ -239,6 +280,18 @@ def test_I13_two_resumes_are_exact_and_silent(name, tmp_path, runtime, capsys):
     assert script.num_updates == 3
     assert "WARNING" not in capsys.readouterr().err
     assert script.certificate().grade != "inexact"
+
+
+@pytest.mark.parametrize(
+    "close", ["assert self.batches.queue.empty()", "list(self.batches.queue.queue)"]
+)
+def test_I24_the_use_of_a_dropped_iterators_unsaved_part_is_named(close, tmp_path, runtime, capsys):
+    script = Script(tmp_path, EPOCHS.format(close=close))
+    expected = script.plain()
+    script.attached(fail_after=8)
+    assert script.attached() == expected
+    assert "epochs.batches.queue could not be restored" in capsys.readouterr().err
+    assert script.certificate().grade == "inexact"
 
 
 def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
