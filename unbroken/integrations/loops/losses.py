@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import FrameType
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 
@@ -29,12 +29,13 @@ class StepLoss:
 
     def take(self, frame: FrameType) -> torch.Tensor | None:
         """Return the loss of the step's last micro-batch, and begin the next step."""
-        loss, self._chosen = self._chosen, None
-        if loss is None and not _is_scalar(loss := frames.read_one(frame, "loss")):
+        loss = frames.read_one(frame, "loss") if self._chosen is None else self._chosen
+        self._chosen = None
+        if not _is_scalar(loss):
             return None
         is_plain = loss.dtype is torch.float32 and not loss.ndim
         return loss if is_plain else loss.detach().float().reshape(())
 
 
-def _is_scalar(value: Any) -> bool:
+def _is_scalar(value: Any) -> TypeGuard[torch.Tensor]:
     return type(value) is torch.Tensor and value.numel() == 1

@@ -44,6 +44,8 @@ class Restorer(FirstEntriesDecoder):
         missing: The paths of what could not be restored.
     """
 
+    graph: LoopGraph
+
     def __init__(
         self,
         known: LoopGraph,
