@@ -270,7 +270,8 @@ class View(ExitStack):
         """Return the names to leave out. Raises FileNotFoundError if the folder is hidden."""
         record = self._record
         folder = self.path_of("." if file is None else file)
-        if self._files.outputs.hidden and record.call(self.is_hidden, folder):
+        is_hidden = bool(self._files.outputs.hidden) and record.call(self.is_hidden, folder)
+        if is_hidden:
             raise absent(folder if file is None else file)
         return record.call(self._left_out, folder) or set()
 
