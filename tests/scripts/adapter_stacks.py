@@ -38,6 +38,9 @@ With `saves`, a stack writes its own checkpoints: "once" ends it at OWN_CHECKPOI
 "regularly" does not.
 """
 
+QUIET_SNAPSHOTS = range(5, 8)
+"""With `quiet`, the first meeting among these steps takes the only automatic snapshot."""
+
 UNMODIFIED = Path(__file__).with_name("unmodified")
 
 on_forward = []
@@ -398,6 +401,32 @@ def wait_for_a_kill(folder, first):
     on_forward.append(count)
 
 
+def make_steps_quiet():
+    """Let the ranks meet at every third step. Passes take the place of the clock, which would need
+    hundreds of steps for that.
+    """
+    import pytest
+
+    from tests.rigs.short_steps import meet_every
+    from unbroken.training.rescue.budget import Budget
+    from unbroken.training.snapshots.memory_schedule import MemorySchedule
+
+    def count():
+        os.environ["QUIET_PASSES"] = str(int(os.environ["QUIET_PASSES"]) + 1)
+
+    def can_afford(*_, **__):
+        step = int(os.environ["QUIET_PASSES"]) // 2
+        return step in QUIET_SNAPSHOTS and os.environ.setdefault("SNAPSHOT", str(step)) == str(step)
+
+    os.environ |= {"UNBROKEN_LOSE_AT_MOST": "1h", "QUIET_PASSES": "0"}
+    on_forward.append(count)
+    patches = pytest.MonkeyPatch()
+    meet_every(patches, len(QUIET_SNAPSHOTS))
+    patches.setattr(MemorySchedule, "can_afford", can_afford)
+    # Even the shortest trial of the step records would take half of the training.
+    Budget.are_steps_short = property(lambda _: True, lambda *_: None)
+
+
 def digest_of(net):
     tensors = [
         tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
@@ -412,6 +441,7 @@ def train(
     attached=False,
     saves=False,
     loads=False,
+    quiet=False,
     victim=None,
     first=0,
     version=None,
@@ -425,6 +455,8 @@ def train(
     init_process_group()
     torch.manual_seed(0)
     random.seed(0)
+    if quiet:
+        make_steps_quiet()
     if victim == dist.get_rank():
         wait_for_a_kill(folder, first)
     if version:

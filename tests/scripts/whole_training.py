@@ -2,6 +2,7 @@
 
 Each rank adds its pid to a file in PASSES_DIR at each forward pass, for a killer outside the job.
 From pass HOLD_AT on it waits for that killer, so that the job cannot end before the kill.
+Pass SLOW_PASS takes so long that the default settings must take a snapshot after its step.
 """
 
 import os
@@ -16,15 +17,18 @@ from tests.rigs.device import init_process_group
 from tests.rigs.waiting import wait_until
 from tests.scripts import adapter_stacks
 
+SLOW_PASS = 3
+
 
 def show_pass():
     folder = Path(os.environ["PASSES_DIR"])
     path = folder / os.environ["RANK"]
     with open(path, "ab") as file:  # a restart would cut the repeated lines from a text file
         file.write(b"%d\n" % os.getpid())
-    if path.read_bytes().count(b"\n") >= int(os.environ["HOLD_AT"]):
+    number = path.read_bytes().count(b"\n")
+    if number >= int(os.environ["HOLD_AT"]):
         wait_until((folder / "killed").exists, "the kill", 600)
-    time.sleep(float(os.environ["PASS_S"]))
+    time.sleep(float(os.environ["SLOW_PASS_S" if number == SLOW_PASS else "PASS_S"]))
 
 
 def log_pass():

@@ -19,11 +19,12 @@ import unbroken
 from tests.rigs.attached import Job
 from tests.rigs.device import DEVICE, num_ranks
 from tests.rigs.forked_ranks import Jobs, engine, newest, starts
-from tests.rigs.journals import journal
+from tests.rigs.journals import events, journal
 from tests.rigs.stacks import STACKS, megatron_path
 from tests.rigs.tiny_run import end_agent
 from tests.rigs.waiting import wait_until
-from tests.scripts.adapter_stacks import OWN_CHECKPOINT, STEPS
+from tests.scripts.adapter_stacks import OWN_CHECKPOINT, QUIET_SNAPSHOTS, STEPS
+from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.store.logs.ending import last_events, planned_steps
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -52,12 +53,11 @@ class Trainings:
         result = self.jobs.run(folder, ranks, kill, **options)
         return result and json.loads(result)
 
-    def kill_from_outside(self, folder, dice, passes):
+    def kill_from_outside(self, folder, dice, passes, **options):
         """Kill a rank at a random moment of the two steps after so many forward passes."""
         with ThreadPoolExecutor() as pool:
-            result = pool.submit(
-                self.run, folder, RANKS, attached=True, victim=dice.randrange(RANKS), first=passes
-            )
+            options |= {"attached": True, "victim": dice.randrange(RANKS), "first": passes}
+            result = pool.submit(self.run, folder, RANKS, **options)
             wait_until(
                 lambda: (folder / "pid").exists() or result.done(), "the victim shows itself", 240
             )
@@ -85,6 +85,11 @@ def finished(trainings, tmp_path_factory):
     end_agent(folder / "run")
     assert result and newest(folder / "run")[0] == STEPS
     return folder, result
+
+
+@pytest.fixture(scope="module")
+def plain_weights(trainings, tmp_path_factory):
+    return trainings.run(tmp_path_factory.mktemp("plain") / "job", RANKS)["weights"]
 
 
 def stored(run):
@@ -120,20 +125,40 @@ def test_the_run_has_the_stacks_metrics_and_its_total_number_of_steps(trainings,
         range(1, STEPS + 1)
     )
     repository = Repository.open(DiskTier(str(run)))
-    events = last_events(repository.tier, "main", repository.log.state.generations)
-    assert planned_steps(events) == (STEPS if trainings.stack.is_trainer else None)
+    last = last_events(repository.tier, "main", repository.log.state.generations)
+    assert planned_steps(last) == (STEPS if trainings.stack.is_trainer else None)
 
 
-def test_I13_kills_from_outside_end_in_the_plain_jobs_bits(trainings, tmp_path):
+def test_I13_kills_from_outside_end_in_the_plain_jobs_bits(trainings, plain_weights, tmp_path):
     folder, dice = tmp_path / "killed", random.Random(0)
     for passes in (4, 5):
         trainings.kill_from_outside(folder, dice, passes)
     weights = trainings.run(folder, RANKS, attached=True)["weights"]
     end_agent(folder / "run")
-    assert weights == trainings.run(tmp_path / "plain", RANKS)["weights"]
+    assert weights == plain_weights
     resumed = [step for step, _ in starts(folder / "run")]
     assert 0 == resumed[0] < resumed[1] < resumed[2] < STEPS
     assert unbroken.open(folder / "run").certify().grade == "sequence"
+
+
+def test_I13_a_kill_among_quiet_steps_resumes_from_the_last_snapshot_to_the_plain_bits(
+    trainings, plain_weights, tmp_path
+):
+    run = tmp_path / "job/run"
+    first_pass_of_step_10 = 2 * 9 + 1
+    trainings.kill_from_outside(run.parent, random.Random(0), first_pass_of_step_10, quiet=True)
+    weights = trainings.run(run.parent, RANKS, attached=True, quiet=True)["weights"]
+    end_agent(run)
+
+    _, (resumed, source) = starts(run)
+    # The end of an epoch may have added a later one.
+    assert QUIET_SNAPSHOTS[0] <= resumed < STEPS and source == "memory"
+    assert not events(run, "rescued"), "short steps have no records"
+    steps = [record for record in journal(run) if record["type"] == "step"]
+    quiet = [record["step"] for record in steps if set(record["units"]) == {UNKNOWN_UNIT}]
+    assert quiet and quiet[0] < resumed, "the snapshot follows a quiet step"
+    assert weights == plain_weights
+    assert unbroken.open(run).certify().grade == "sequence"
 
 
 @pytest.mark.checkpoints_only

@@ -1,10 +1,12 @@
 """Each stack's unchanged command starts cold with default settings, is killed from outside at a
-random moment, and ends with the plain command's weights and files: `make test-kills`.
+random moment, resumes from the promised step, and ends with the plain command's weights and files:
+`make test-kills`.
 
 KILL_SEED chooses the rank and the moment.
 """
 
 import hashlib
+import itertools
 import os
 import random
 import re
@@ -19,11 +21,14 @@ import safetensors.torch
 from tests.rigs.attached import Job
 from tests.rigs.device import num_ranks
 from tests.rigs.forked_ranks import starts
+from tests.rigs.journals import journal
 from tests.rigs.plain_results import plain_result
 from tests.rigs.stacks import STACKS, search_path_of
 from tests.rigs.tiny_run import end_agent
 from tests.scripts.adapter_stacks import STEPS
+from tests.scripts.whole_training import SLOW_PASS
 from tests.stacks.recipes import tensors_in
+from unbroken.training.snapshots.memory_schedule import FIRST_AFTER_S
 
 pytestmark = [
     pytest.mark.long,
@@ -37,6 +42,11 @@ RANKS = num_ranks(3)
 PASSES = 2 * STEPS
 PASS_S = 0.1
 """Each forward pass waits this long, in place of a device."""
+
+FIRST_KILLED_PASS = SLOW_PASS + 4
+"""Two steps after the slow one, whose snapshot is then complete. Before that, a resume from step 0
+can be right.
+"""
 
 COMMAND = [
     "torchrun",
@@ -87,11 +97,30 @@ def pids_at_passes(folder, rank):
     return [*map(int, path.read_text().split("\n")[:-1])] if path.exists() else []
 
 
+def promised_steps(run, last_pass):
+    """Return the steps that a restart may resume from, if a rank has died in or after this pass.
+
+    The kill may fall into an update, or hit a state without a replica. So only a snapshot is
+    certain, once the step after it has finished on all ranks. A rescue can only add to that.
+    """
+    finished = (last_pass - 1) // 2
+    _, *records = journal(run)
+    before = list(itertools.takewhile(lambda record: record["type"] != "begin", records))
+
+    def steps_of(event):
+        return [record["step"] for record in before if record.get("name") == event]
+
+    snapshot = max(step for step in steps_of("captured") if step < finished)
+    assert snapshot > 0, f"no snapshot in {FIRST_AFTER_S} s of training"
+    return range(finished if steps_of("rescued") else snapshot, finished + 2)
+
+
 @pytest.mark.parametrize("stack", STACKS)
 def test_I13_a_killed_command_ends_with_the_plain_weights_and_files(stack, tmp_path):
     expected = plain_outputs(tmp_path / "plain", stack)
     dice = random.Random(f"{SEED} {stack}")
-    victim, number, delay_s = dice.randrange(RANKS), dice.randint(1, PASSES), dice.random() * 0.2
+    victim, number = dice.randrange(RANKS), dice.randint(FIRST_KILLED_PASS, PASSES)
+    delay_s = dice.random() * 0.2
     print(f"KILL_SEED={SEED}: rank {victim} dies {delay_s:.3f} s after its pass {number} begins")
     (passes := tmp_path / "passes").mkdir()
     job = start(
@@ -100,6 +129,7 @@ def test_I13_a_killed_command_ends_with_the_plain_weights_and_files(stack, tmp_p
         attach=["--loops"] if stack == "loops" else [],
         PASSES_DIR=str(passes),
         PASS_S=str(PASS_S),
+        SLOW_PASS_S=str(FIRST_AFTER_S),
         HOLD_AT=str(min(number + 4, PASSES)),
     )
     try:
@@ -112,7 +142,11 @@ def test_I13_a_killed_command_ends_with_the_plain_weights_and_files(stack, tmp_p
         job.process.kill()
         job.process.wait()
         end_agent(job.run)
-    print("The starts:", starts(job.run))
-    assert len(set(pids_at_passes(passes, victim))) <= 2 and job.outcome["restarts"] == 1
+    pids = pids_at_passes(passes, victim)
+    assert len(set(pids)) <= 2 and job.outcome["restarts"] == 1
+    _, (resumed, source) = starts(job.run)
+    promised = promised_steps(job.run, pids.count(pids[0]))
+    print(f"It has resumed from step {resumed} ({source}), and had to be in {promised}")
+    assert resumed in promised, job.errors[-6000:]
     assert f"weights-{RANKS - 1}.txt" in expected
     assert outputs(job.folder) == expected, job.errors[-6000:]
