@@ -28,6 +28,7 @@ from unbroken.integrations.loops.pauses import stop_variables
 from unbroken.integrations.loops.restoring import Restorer, TurnRestorer
 from unbroken.integrations.loops.saving import Capture, lost_of
 from unbroken.state import packing
+from unbroken.state.discovery.comparison import checking
 
 
 class SavedCapture(msgspec.Struct):
@@ -211,7 +212,8 @@ class Resume:
         """Restore the variables of the snapshot, and the loaders."""
         position = self.position
         restorer = self._restore(position.now, stack)
-        self.missing += restorer.differences(stack.read())
+        with checking():
+            self.missing += restorer.differences(stack.read())
         # The loop may have replaced the others since its epoch began.
         in_use = {*position.now.cursors, *(level.cursor for level in position.levels)}
         for number, cursor in self._aimed.items():

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import msgspec
 import torch
 
+from unbroken.core.optional_part import OptionalPart
 from unbroken.state import tensors
 
 Tensors = Sequence[torch.Tensor] | Mapping[int, torch.Tensor]
 
 _NOT_BY_VALUE = ("again", "clock", "cursor", "first", "keep", "known", "pid", "task")
 """The nodes that refer to something in the process. Their values are not in the snapshot."""
+
+
+def checking() -> AbstractContextManager[None]:
+    """Guard a comparison. The objects are arbitrary, and the restore itself has succeeded (I23)."""
+    return OptionalPart("the check of the restored values").guard()
 
 
 class Comparison:

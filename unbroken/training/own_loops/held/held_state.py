@@ -25,6 +25,7 @@ from unbroken.core.errors import Damaged, describe
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.state import names, pointers, sharded, tensors, wrappers
+from unbroken.state.discovery.comparison import checking
 from unbroken.state.discovery.decoder import Missing
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
@@ -543,7 +544,9 @@ class HeldState:
                 applied.append(change)
             except (Missing, LookupError, TypeError, ValueError):  # the script may have been edited
                 (missing if change.has_tensors else record.left).append(change.name)
-        return missing + [change.name for change in applied if not decoder.is_applied(change)]
+        with checking():
+            missing += [change.name for change in applied if not decoder.is_applied(change)]
+        return missing
 
     def _apply_first_format(self, stored: Mapping[str, list[torch.Tensor]]) -> list[str]:
         first_format.create_copies(self._record, self._select().graph, self._parts.models)
