@@ -111,6 +111,8 @@ def judge(plain, got, rules):
     wrong = Verdict.WRONG if got.code == 0 else Verdict.FAILED
     findings += [(wrong, problem) for problem in got.problems]
     messages = _messages(got)
+    # The files cannot show this, because a restart from step 0 makes the same ones.
+    findings += [(wrong, text) for text in messages if "is turned off after an unexpected" in text]
     if got.code is None:
         findings.append((Verdict.FAILED, "it hangs"))
     elif got.code == plain.code:

@@ -113,3 +113,8 @@ REFUSAL = "unbroken.Refused: runs/x holds step 8 of another job: --lr 2 (was 1).
 def test_a_persons_launch_is_judged(code, said, edit, model, *, has_trained, verdict):
     models = [{"model.txt": data} for data in (b"old", model, b"asked for")]
     assert judge_launch(code, said, [edit], models, has_trained=has_trained)[0] is verdict
+
+
+def test_equal_files_do_not_excuse_a_part_that_has_turned_itself_off():
+    said = "unbroken: WARNING: saving is turned off after an unexpected error (ValueError)\n"
+    assert judge(Outcome(), Outcome(output=said), {})[0] is Verdict.WRONG
