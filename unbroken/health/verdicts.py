@@ -52,6 +52,10 @@ class NodeVerdict(Struct, frozen=True):
             return replace(self, state="healthy", since_s=self.probation_until_s, reasons=())
         return self
 
+    def risk_level(self, now_s: float) -> int:
+        """Return the node's place in the order of risks. 0 means that nothing speaks against it."""
+        return list(DAILY_RISK).index(self.at(now_s).state)
+
     def updated(
         self, now_s: float, findings: Sequence[Finding], model_risk: float | None = None
     ) -> NodeVerdict:

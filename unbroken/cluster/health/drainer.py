@@ -30,7 +30,7 @@ from unbroken.health import drains
 from unbroken.health.drains import Drain, Launcher
 from unbroken.health.files import node_directory, read_json, read_new_json, write_json
 from unbroken.health.records import MAX_MESSAGE_CHARS
-from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, State
+from unbroken.health.verdicts import FILE_NAME, NodeVerdict, State
 
 POLL_S = 2.0
 POLLS_PER_S = 1000
@@ -77,7 +77,7 @@ class Drainer:
         self._clock = clock
         self._notices = NoticeReader(options.preemption_url) if options.preemption_url else None
         self._notice = ""
-        self._published = self._standing(None, "healthy")
+        self._published = self._standing(None, "healthy", 0)
         self._entry: tuple[Path, Launcher] | None = None
         self._renewed_s = self._polled_s = -math.inf
         self._glanced_s = -math.inf
@@ -149,6 +149,7 @@ class Drainer:
             NodeVerdict,
         )
         state = verdict.at(now_s).state if verdict else "healthy"
+        risk = verdict.risk_level(now_s) if verdict else 0
         try:
             if base is None:
                 return
@@ -174,11 +175,11 @@ class Drainer:
             if self._journal(base, placement, now_s, requests):
                 self._quiet = placement, base, requests
         finally:  # a full disk must not keep the job on a node that is about to be preempted
-            if (current := self._standing(drain, state)) != self._published:
+            if (current := self._standing(drain, state, risk)) != self._published:
                 self._publish(current)
                 self._published = current
 
-    def _standing(self, drain: Drain | None, state: State) -> Standing:
+    def _standing(self, drain: Drain | None, state: State, risk: int) -> Standing:
         limit_s = self._options.prepare_s
         wait_s = (
             0
@@ -189,7 +190,7 @@ class Drainer:
         )
         return Standing(
             drain.reason if drain else "",
-            list(DAILY_RISK).index(state),
+            risk,
             wait_s if limit_s else None,
         )
 

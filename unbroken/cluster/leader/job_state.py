@@ -157,8 +157,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         stays: Its running workers, if it has any, can be kept while others are replaced.
         lost: The ranks of its workers that have failed and wait for a replacement.
         is_joining: Its workers have not yet completed the replacement that began `round`.
-        risk: From 0 for a healthy node to 3 for a failing one. Spares with a lower risk are used
-            first.
+        risk: Its `NodeVerdict.risk_level`. Spares with a lower risk are used first.
         signal: The signal that asked this launcher to end, or 0.
         is_leaving: The job should continue without this node.
         drain: Why this node should give up its ranks, if the job can do without it.
