@@ -9,10 +9,12 @@ import random
 from msgspec.structs import replace
 
 from tests.rigs.memory_tier import MemoryTier
+from unbroken.cluster.leader.beacons import Beacons
 from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState, action_for
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import Rules
+from unbroken.cluster.leader.silent_nodes import should_hold_lease, without_leader
 from unbroken.core.errors import Transient
 from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import Options
@@ -25,8 +27,13 @@ STORAGE = "storage"
 
 
 class Unreachable:
-    def read(self):
+    def read(self, *_):
         raise Transient("no route to the storage")
+
+    def beside(self, name):
+        return self
+
+    swap = clear = read
 
 
 class Launcher:
@@ -48,6 +55,8 @@ class Launcher:
             world.rules.timeouts,
         )
         self.last, self.started, self.stores, self.starts = None, JobState(), 0, 0
+        self.beacons = Beacons(name, world.rules.timeouts)
+        self.last_s, self.is_closed = self.now_s, False
         self.take_role()
 
     @property
@@ -59,22 +68,30 @@ class Launcher:
 
     def take_role(self):
         self.leader, self.job, self.heard_s, self.inbox = self.election.leader, None, self.now_s, {}
+        has_gone = self.is_closed or (self.last and self.last.lacks_lease)
+        silent_s = None if has_gone else self.now_s - self.last_s
         self.membership = self.election.is_leader and Membership(
-            self.node, self.world.rules, self.world.options, self.now_s, self.last
+            self.node,
+            self.world.rules,
+            self.world.options,
+            self.now_s,
+            self.last,
+            silent_s=silent_s,
         )
 
     def tick(self):
         world, now_s = self.world, self.now_s
         self.set(beat=self.node.beat + 1)
-        is_closed = self.lead() if self.membership else self.follow()
-        self.last = self.job or self.last
-        self.obey(
-            None if is_closed or now_s - self.heard_s > world.rules.timeouts.node_s else self.job
-        )
+        self.is_closed = is_closed = self.lead() if self.membership else self.follow()
+        if self.job:
+            self.last, self.last_s = self.job, self.heard_s
+        self.obey(None if is_closed else self.known_job())
         lease = world.lease if world.reaches(self.name, STORAGE) else Unreachable()
         try:
             if self.membership:
-                self.election.renew(now_s, lease, has_nodes=not self.job.absent)
+                self.election.renew(
+                    now_s, lease, has_nodes=should_hold_lease(self.job, world.rules)
+                )
             elif self.election.leader == self.leader:
                 self.election.watch(
                     now_s,
@@ -83,10 +100,25 @@ class Launcher:
                     is_closed=is_closed,
                     has_resigned=bool(self.job and self.job.lacks_lease),
                 )
+            self.beacons.look(now_s, lease, self.missed())
         except Transient:
             pass
         if self.election.leader != self.leader:
             self.take_role()
+
+    def known_job(self):
+        rules, silent_s = self.world.rules, self.now_s - self.last_s
+        if self.last is None or (self.job and silent_s <= rules.timeouts.suspect_s):
+            return self.job
+        alive = self.beacons.alive(self.now_s)
+        kept = without_leader(self.last, self.node, rules, silent_s, alive)
+        return kept or (self.job if silent_s <= rules.timeouts.node_s else None)
+
+    def missed(self):
+        if self.membership:
+            return self.membership.missed
+        is_silent = self.now_s - self.last_s > self.world.rules.timeouts.missed_s
+        return [self.last.leader.id] if is_silent and self.last and not self.is_closed else []
 
     def lead(self):
         closed = [
@@ -99,6 +131,7 @@ class Launcher:
             [self.node, *self.inbox.values()],
             closed,
             may_start=self.election.is_confirmed(self.now_s),
+            cut_off=self.beacons.alive(self.now_s),
         )
         self.job, self.heard_s = replace(job, leader=self.leader), self.now_s
         return False

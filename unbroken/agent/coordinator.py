@@ -35,7 +35,7 @@ from unbroken.agent.startup import StartHandler
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, UnbrokenError
-from unbroken.core.events import GAVE_UP, HEALTH, UNPROTECTED
+from unbroken.core.events import GAVE_UP, HEALTH, LINK_DOWN, UNPROTECTED
 from unbroken.core.hosts import own_node_name, require_job_size
 from unbroken.core.lag import LAG
 from unbroken.core.os import hostname
@@ -100,6 +100,7 @@ class Coordinator(NodeAgent):
             m.Refuse: self._refuse,
             m.Status: self._status,
             m.Note: self._note,
+            m.Fallback: self._fallback,
         }
         self._add_services(self._registry)
         self._starts = StartHandler(folder, self._registry, self._tasks, self._local, say)
@@ -129,6 +130,7 @@ class Coordinator(NodeAgent):
         facts = self._registry.facts()
         stepped = facts["last_applied"] if facts["last_applied"] != facts["base"] else None
         self._diagnosis.call(lambda: self._judge.look(stepped))
+        self._registry.write_events(self._judge.take_events())
         self._watchdog.obey(self._judge.alarm, is_default=True)
         self._followers.publish(self._judge)
         self._review_shortages()
@@ -227,6 +229,10 @@ class Coordinator(NodeAgent):
                 self._hear_events(
                     [record for record in message.records if isinstance(record, EventRecord)]
                 )
+        if self._followers.take_returns() and self._num_workers() == self._registry.world_size:
+            gone, self._absent = {}, {}
+            self._arbiter.opened()
+            self._registry.ranks_returned()
         if is_announced:
             gone = self._absent | gone
         self._settle(gone)
@@ -390,11 +396,17 @@ class Coordinator(NodeAgent):
             )
             self._notes.clear()
             return
+        if note.name == LINK_DOWN.name:
+            self._registry.write_events([_event(note, self._registry.last_applied or 0)])
+            return
         if note.name != HEALTH.name or self._server.worker(0) is None:
             self._notes.append(note)
             return
         self._registry.write_events([_event(note, self._registry.last_applied or 0)])
         self._server.tell(note, rank=0)  # it may ask for a snapshot
+
+    def _fallback(self, client: Client, message: m.Fallback) -> None:
+        self._judge.restart_s = message.restart_s
 
     def _status(self, client: Client, message: m.Status) -> None:
         if message.awaits:

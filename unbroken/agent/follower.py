@@ -29,6 +29,7 @@ from unbroken.agent.peer_messages import (
     ToCoordinator,
 )
 from unbroken.agent.receipts import report_of
+from unbroken.agent.reconnection import Reconnection
 from unbroken.agent.server import Client
 from unbroken.agent.service import NodeAgent, only_workers, say
 from unbroken.agent.watchdog import Watchdog
@@ -49,8 +50,9 @@ from unbroken.store.tiers.choose import tier_at
 class Follower(NodeAgent):
     """Decides nothing.
 
-    If it loses the coordinator, it disconnects its workers, which then attach again as after any
-    agent failure.
+    If its connection to the coordinator breaks, it keeps its workers and snapshots, and connects
+    again. If the coordinator has exited, it disconnects its workers, which then attach again as
+    after any agent failure.
 
     If its node is given other ranks, as when a job shrinks, it is retired: it has no workers, but
     offers its snapshots until the job has resumed and no longer needs them.
@@ -65,6 +67,9 @@ class Follower(NodeAgent):
         self._slots_changed = self._report
         self._watchdog = Watchdog(self, folder, self._clock)
         self._socket: FollowerSocket | None = None
+        self._reconnection: Reconnection | None = None
+        self._num_heard = 0
+        self._is_reopened = False
         self._directive = Directive()
         self._reported: Inventory | None = None
         self._outbox = Outbox()
@@ -100,6 +105,8 @@ class Follower(NodeAgent):
     def _turn(self) -> None:
         if self._is_retired and self._has_resumed and not self._held:
             self._end()
+        if self._reconnection is not None:
+            self._take_reconnection(self._reconnection)
         if self._socket is None:
             return
         for message in self._socket.receive():
@@ -115,6 +122,7 @@ class Follower(NodeAgent):
             elif isinstance(message, CopyPart):
                 self._memory.start_copy(message, self._routes())
             elif message.ranks is None:
+                self._num_heard = message.number
                 self._server.tell(message.message)
             else:
                 for rank in message.ranks:
@@ -126,12 +134,29 @@ class Follower(NodeAgent):
             self.write_events(events)
         self._report()
         if not self._socket.is_connected:
-            say("lost the coordinator")
+            say("lost the connection to the coordinator")
+            broken = self._socket
             self._disconnect()
-            for client in [
-                client for client in self._server if client.rank >= 0 and self._is_training
-            ]:
-                self._rescue.dismiss(client)
+            self._reconnection = Reconnection(broken, self._server.wake)
+
+    def _take_reconnection(self, reconnection: Reconnection) -> None:
+        if not reconnection.is_over:
+            return
+        self._reconnection = None
+        if (reopened := reconnection.take()) is not None:
+            say("connected to the coordinator again")
+            self._use(reopened, is_reopened=True)
+            return
+        say("lost the coordinator")
+        self._outbox.take()
+        for client in [client for client in self._server if client.rank >= 0 and self._is_training]:
+            self._rescue.dismiss(client)
+
+    def _use(self, connection: FollowerSocket, *, is_reopened: bool) -> None:
+        self._socket = connection
+        self._is_reopened = is_reopened
+        self._reported = None
+        self._server.wake_on(connection.fd)
 
     def _run(self, task: Task) -> Done:
         return Done(task.round, task.node, report_of(task, self._memory, self._writer))
@@ -163,10 +188,11 @@ class Follower(NodeAgent):
             stall=self._watchdog.stall,
             not_rescued=self._not_rescued,
             local=self._local.state,
+            heard=self._num_heard if self._is_reopened else None,
         )
         if inventory != self._reported and self._send(inventory):
             self._reported = inventory
-        if (relay := self._outbox.take()) is not None:
+        if self._reconnection is None and (relay := self._outbox.take()) is not None:
             self._send(relay)
 
     def _send(self, message: ToCoordinator) -> bool:
@@ -176,9 +202,10 @@ class Follower(NodeAgent):
         if self._socket is not None:
             self._server.ignore(self._socket.fd)
             self._socket.close()
+        if self._reconnection is not None:
+            self._reconnection.cancel()
         self._directive = Directive()
-        self._socket = None
-        self._outbox.take()
+        self._socket = self._reconnection = None
         self._tasks.clear()  # the next coordinator numbers its rounds from the start
 
     def _worker_left(self, rank: int, why: str) -> None:
@@ -237,9 +264,12 @@ class Follower(NodeAgent):
             or not self._socket.is_connected
         ):
             self._disconnect()
-            self._socket = FollowerSocket(self._directory, invitation, self._id, self._clock)
-            self._server.wake_on(self._socket.fd)
-            self._memory.serve(message, self._socket.secret)
+            self._outbox.take()
+            self._num_heard = 0
+            connection = FollowerSocket(self._directory, invitation, self._id, self._clock)
+            self._use(connection, is_reopened=False)
+            self._memory.serve(message, connection.secret)
+        self._is_reopened = False
         if message.search is not None:
             self._local.offer(message.search)
         # The folder may have been replaced.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView
 from typing import TYPE_CHECKING
 
@@ -38,6 +39,9 @@ HEARTBEATS_PER_S = 1000
 a second.
 """
 
+MAX_REPEATED = 64
+"""The newest outcomes of checkpoints, which are kept for followers that have been cut off."""
+
 
 class Followers:
     """Feeds the followers' inventories and receipts to the registry, and sends them its decisions.
@@ -57,6 +61,10 @@ class Followers:
         self._nodes: list[Inventory] = []
         self._nodes_version = -1
         self._newcomers: set[str] = set()
+        self._retained: Collection[str] = ()
+        self._told: deque[Deliver] = deque(maxlen=MAX_REPEATED)
+        self._num_told = 0
+        self._has_returns = False
         self._published: object = None
         self._published_s = 0.0
 
@@ -108,6 +116,8 @@ class Followers:
 
     def retain(self, agents: Collection[str]) -> None:
         """Forget the followers that are not part of the job that is starting."""
+        self._retained = agents
+        self._told.clear()
         strangers = self._inventories.by_agent.keys() - agents
         for agent in strangers:
             self._forget(agent)
@@ -126,8 +136,9 @@ class Followers:
         self._clock.sleep(GATHER_S * len(known))
         for agent, message in self._socket.receive():
             if isinstance(message, Inventory):
-                self._greet(agent, self._socket.connection_of(agent), message)
-                self._inventories.put(agent, message)
+                # Otherwise the job has gone on without it, and another node has its ranks.
+                if message.heard is None or agent in self._retained:
+                    self._greet(agent, self._socket.connection_of(agent), message)
             elif isinstance(message, Done):
                 self._registry.receipts.put(agent, message)
             elif agent not in known:
@@ -147,6 +158,11 @@ class Followers:
                 for rank in lost.ranks
             )
 
+    def take_returns(self) -> bool:
+        """Return True if a follower has connected again by itself since the last call."""
+        has_returns, self._has_returns = self._has_returns, False
+        return has_returns
+
     def tell(
         self,
         message: m.Committed | m.Failed | m.DamageFound | m.Verdict,
@@ -154,7 +170,8 @@ class Followers:
     ) -> None:
         """Send to those of `ranks` that are remote, or to all remote workers."""
         if ranks is None:
-            to_all = Deliver(message)
+            self._num_told += 1
+            self._told.append(to_all := Deliver(message, number=self._num_told))
             for agent in self._inventories.by_agent:
                 self._send(agent, to_all)
             return
@@ -189,20 +206,27 @@ class Followers:
             self._socket = None
 
     def _greet(self, agent: str, connection: bytes, inventory: Inventory) -> None:
-        """Make up for the messages that a follower may have missed.
+        """Take in an inventory, and make up for the messages that its follower may have missed.
 
         It can connect again before a send has failed.
         """
         previous = self._connections.get(agent)
+        is_new = previous != connection or agent in self._unreachable
         self._connections[agent] = connection
-        if previous != connection or agent in self._unreachable:
+        self._unreachable.discard(agent)
+        self._inventories.put(agent, inventory)
+        if is_new and inventory.heard is not None:
+            self._has_returns = True
+            for missed in self._told:
+                if missed.number > inventory.heard:
+                    self._send(agent, missed)
+        if is_new:
             self._newcomers.add(agent)
             self._registry.receipts.fail(
                 agent,
                 f"the connection to the agent on {inventory.name or inventory.host} was "
                 "interrupted",
             )
-        self._unreachable.discard(agent)
 
     def _direct(self, judge: HangJudge) -> None:
         registry = self._registry

@@ -24,6 +24,7 @@ from unbroken.core.limits import (
     MIN_STEP_TIMES,
     STEP_TIMEOUT_S,
 )
+from unbroken.core.silence import Transport, patience_s
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.diagnosis.hangs import Diagnosis, diagnose
 
@@ -45,12 +46,18 @@ _LONG_PHASES = {
 
 
 class RankStall(Struct, frozen=True):
-    """One rank during a stall. It `is_warming_up` in the first steps after its start."""
+    """One rank during a stall.
+
+    Attributes:
+        is_warming_up: It is in the first steps after its start.
+        unanswering: The address of a host that does not acknowledge what the rank has sent.
+    """
 
     rank: int
     phase: Phase
     evidence: Evidence
     is_warming_up: bool = False
+    unanswering: str = ""
 
 
 class Stall(Struct, frozen=True, kw_only=True):
@@ -77,6 +84,7 @@ class Stall(Struct, frozen=True, kw_only=True):
     is_given: bool = False
     pause_s: float | None = None
     warm_up_s: float | None = None
+    transport: Transport = Transport()
 
 
 class Timer(NamedTuple):
@@ -95,6 +103,8 @@ class Judgement(NamedTuple):
     diagnosis: Diagnosis
     limit_s: float
     is_overdue: bool
+    link: str = ""
+    """The link that has fallen silent, if a rank shows one."""
 
 
 class Alarm(Struct, frozen=True, kw_only=True):
@@ -166,10 +176,13 @@ def allowed(one: RankStall, step_s: float, *, is_given: bool, has_hung: bool = F
     return step_s
 
 
-def judge(stalls: Sequence[Stall], timer: Timer, patience: float = 1.0) -> Judgement:
+def judge(
+    stalls: Sequence[Stall], timer: Timer, patience: float = 1.0, restart_s: float | None = None
+) -> Judgement:
     """Explain the stall and say whether it is a hang.
 
-    `patience` scales a learned limit that has already fired at this step.
+    `patience` scales a learned limit that has already fired at this step. `restart_s` is the cost
+    of going on without one node, if the job can.
     """
     ranks = [one for stall in stalls for one in stall.ranks]
     world_size = max(stall.world_size for stall in stalls)
@@ -192,10 +205,28 @@ def judge(stalls: Sequence[Stall], timer: Timer, patience: float = 1.0) -> Judge
             limit_s = min(limit_s, max(step_s, IDLE_FLOOR_S, PAUSE_FACTOR * max(warm_ups_s)))
     if len(ranks) < world_size:  # the launcher is about to deal with a rank that has exited
         limit_s = max(limit_s, HANG_FLOOR_S)
+    link = ""
+    if all(one.evidence.state == "waiting" for one in ranks):
+        if cut := next((one for one in ranks if one.unanswering), None):
+            link = f"the link between rank {cut.rank} and {cut.unanswering}"
+            diagnosis = Diagnosis(kind="unknown", opening=f"The ranks wait because {link} is down")
+        if not is_given:
+            limit_s = patience_s(limit_s, _recovery_s(stalls, world_size), restart_s)
     is_working = any(one.evidence.state == "working" for one in ranks)
     return Judgement(
-        diagnosis, limit_s, (timer.stalled_s if is_working else timer.quiet_s) > limit_s
+        diagnosis, limit_s, (timer.stalled_s if is_working else timer.quiet_s) > limit_s, link
     )
+
+
+def _recovery_s(stalls: Sequence[Stall], world_size: int) -> float:
+    """Return how long the transport could still end the wait of all ranks.
+
+    A node that reports nothing may be behind the same fault.
+    """
+    ranks = [one for stall in stalls for one in stall.ranks]
+    if len(ranks) < world_size or any(one.unanswering for one in ranks):
+        return min(stall.transport.timeout_s for stall in stalls)
+    return max(stall.transport.retry_s for stall in stalls) if len(stalls) > 1 else 0.0
 
 
 def _is_idle_in_pause(one: RankStall) -> bool:

@@ -12,8 +12,11 @@ from msgspec.structs import asdict, replace
 
 from unbroken.agent.hang import Alarm, Stall, Timer, advance, judge
 from unbroken.agent.heartbeat import Phase
+from unbroken.core.events import LINK_DOWN
 from unbroken.core.limits import HANG_PATIENCE, HEARTBEAT_S, LOOK_GAP
 from unbroken.core.ports import Clock, unix_time
+from unbroken.core.records import EventRecord
+from unbroken.core.silence import LinkDown
 from unbroken.diagnosis.hangs import Late
 
 MAX_RANKS_ENDED = 64
@@ -32,10 +35,13 @@ class HangJudge:
 
     Attributes:
         alarm: The order for the watchdogs, for as long as the hang lasts.
+        restart_s: See `Fallback`.
     """
 
     def __init__(self, clock: Clock, stalls: Callable[[], Iterable[Stall | None]]) -> None:
         self.alarm: Alarm | None = None
+        self.restart_s: float | None = None
+        self._link_down: LinkDown | None = None
         self._clock = clock
         self._stalls = stalls
         self._timer: Timer | None = None
@@ -56,6 +62,14 @@ class HangJudge:
         if self._late is not None and self._clock.monotonic() - self._late_s < REMEMBER_S:
             facts["was_late" if self._timer is None else "late"] = asdict(self._late)
         return facts
+
+    def take_events(self) -> list[EventRecord]:
+        """Return the outage of a link once training has outlasted it."""
+        down = self._link_down
+        if down is None or self._step == down.after:
+            return []
+        self._link_down = None
+        return [] if self._step is None else [LINK_DOWN.record(self._step, asdict(down))]
 
     def look(self, step: int | None) -> None:
         """Note the last step that this generation has applied, and judge the nodes' reports if that
@@ -96,7 +110,11 @@ class HangJudge:
         is_behind_hang = step < self._slow[0] and any(
             one.is_warming_up for stall in stalls for one in stall.ranks
         )
-        judgement = judge(stalls, timer, HANG_PATIENCE ** max(earlier_alarms, is_behind_hang))
+        patience = HANG_PATIENCE ** max(earlier_alarms, is_behind_hang)
+        judgement = judge(stalls, timer, patience, self.restart_s)
+        if judgement.link and self._step is not None:
+            seconds = round(timer.stalled_s, 1)
+            self._link_down = LinkDown(link=judgement.link, seconds=seconds, after=self._step)
         diagnosis = judgement.diagnosis
         self._late = Late.of(diagnosis, timer.stalled_s)
         self._late_s = self._looked_s

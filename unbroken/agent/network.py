@@ -8,10 +8,12 @@ or pose as the coordinator.
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 import secrets
 from collections import defaultdict
 from collections.abc import Iterator
+from socket import create_connection
 from typing import Any, cast
 
 import msgspec
@@ -30,6 +32,9 @@ from unbroken.core.ports import Clock
 
 MAX_PEER_MESSAGE_BYTES = 80 << 20
 """Room for the receipt of a node with 2 TB of shards."""
+
+PROBE_S = 2.0
+"""A new attempt finds a link that is back sooner than TCP's own, whose pauses keep growing."""
 
 # Frames are sent and received one by one, with plain integers as flags. pyzmq's multipart calls
 # take three times as long.
@@ -68,7 +73,7 @@ def listen(socket: Any, host: str, secret: bytes) -> tuple[str, int]:
 def connect(socket: Any, host: str, port: int, secret: bytes) -> None:
     """Start to connect.
 
-    The socket never reconnects, because messages could have been lost in between.
+    The socket never reconnects unnoticed, because messages could have been lost in between.
     """
     socket.curve_serverkey = zmq.curve_public(z85.encode(secret))
     socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
@@ -185,8 +190,24 @@ class FollowerSocket(_Endpoint):
 
     def __init__(self, directory: str, invitation: Join, agent_id: str, clock: Clock) -> None:
         self.secret = read_secret(directory, invitation.secret_file, clock)
-        super().__init__(zmq.DEALER)
         self.invitation = invitation
+        self._agent_id = agent_id
+        self._open()
+
+    def reopened(self) -> FollowerSocket:
+        """Return another connection to the same coordinator. It needs no storage, and may block.
+
+        Raises ConnectionRefusedError if the coordinator has exited, and otherwise OSError.
+        """
+        # ZeroMQ does not say why a connection has failed.
+        create_connection((self.invitation.host, self.invitation.port), PROBE_S).close()
+        other = copy.copy(self)
+        other._open()
+        return other
+
+    def _open(self) -> None:
+        super().__init__(zmq.DEALER)
+        invitation, agent_id = self.invitation, self._agent_id
         self._sent = Repeats()
         self._received = Repeats()
         self._socket.routing_id = f"{agent_id}/{next(_connections):012d}".encode()

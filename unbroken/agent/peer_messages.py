@@ -68,6 +68,8 @@ class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
     """A follower's state, sent when it changes. `ranks` are its connected workers.
 
     `not_rescued` is for the successor of a coordinator that could no longer journal that event.
+    `heard` is set on a connection that the follower has opened again by itself, to the `number` of
+    the last `Deliver` that it had received.
     """
 
     host: str
@@ -77,6 +79,7 @@ class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
     stall: Stall | None = None
     not_rescued: str = ""
     local: LocalState = LocalState()
+    heard: int | None = None
 
 
 class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
@@ -190,10 +193,14 @@ class Relay(Struct, frozen=True, tag="relay"):
 
 
 class Deliver(Struct, frozen=True, tag="deliver"):
-    """Pass a message on to some of the follower's workers, or to all of them."""
+    """Pass a message on to some of the follower's workers, or to all of them.
+
+    Those to all have a `number`, which grows.
+    """
 
     message: Committed | Failed | DamageFound | Verdict
     ranks: tuple[int, ...] | None = None
+    number: int = 0
 
 
 ToCoordinator = Inventory | Done | Relay | Journal

@@ -330,6 +330,11 @@ class SnapshotRegistry:
         if not self._has_lost_rank and not self._has_closed:
             self._restart_ends_s = self._folder.clock.monotonic() + RESTART_S
 
+    def ranks_returned(self) -> None:
+        """The ranks that `settle` has heard of were only cut off, and are back."""
+        self._has_lost_rank = False
+        self._restart_ends_s = None
+
     def end_restart(self, *, only_if_late: bool = False) -> None:
         """Begin the write that `expect_restart` has postponed."""
         if self._restart_ends_s is None or (

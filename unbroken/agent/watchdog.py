@@ -219,6 +219,7 @@ class Watchdog:
             is_given=self._timeout_s is not None,
             pause_s=self._pause_s,
             warm_up_s=self._warm_up_s,
+            transport=ranks[0].transport,
         )
 
     def _sound(self, alarm: Alarm) -> Generator[float, None, None]:

@@ -16,6 +16,7 @@ from unbroken.agent.heartbeat import HeartbeatPage, Phase
 from unbroken.core.limits import FIRST_STEPS
 from unbroken.core.messages import Hello, Watch
 from unbroken.core.os import ask_for_stacks, descendants, process_facts
+from unbroken.core.traffic import unanswering_peer
 from unbroken.core.usage import TransferMeter, cpu_seconds, moved_bytes, waits_for_file_server
 from unbroken.diagnosis.evidence import Evidence, Sample, Task, examine
 from unbroken.diagnosis.stacks import parse_dump
@@ -80,6 +81,7 @@ class WatchedRank:
         self.pid = pid
         self.timeout_s = watch.timeout_s
         self.aloud = watch.aloud
+        self.transport = watch.transport
         self.page = HeartbeatPage(hello.rank, times)
         self.reading = self.page.read()
         self.idle_s = 0.0
@@ -151,8 +153,12 @@ class WatchedRank:
             self._usage = now_s, usage
         if not is_first:
             evidence = self._evidence(before, has_worked)
+            # It stays named, because the rank moves on only a moment after the link is back.
+            peer = self.stall.unanswering if self.stall is not None else ""
+            if evidence.state == "waiting":
+                peer = peer or unanswering_peer(self.pid)
             self.stall = RankStall(
-                self.rank, self.reading.phase, evidence, self.reading.steps < FIRST_STEPS
+                self.rank, self.reading.phase, evidence, self.reading.steps < FIRST_STEPS, peer
             )
         # A thread that holds the GIL keeps the rank from answering. A dump needs no GIL, but is
         # only safe while no Python code runs.

@@ -427,7 +427,9 @@ def _delegated_outcome(
 def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], None]) -> Surroundings:
     """Export the workers' variables, and create what the launcher depends on. Starts no process."""
     clock, end_signals = SystemClock(), named(command.end_signals) | set(ALWAYS)
-    os.environ[NODE_TIMEOUT_VARIABLE] = str(command.endpoint.rules.timeouts.node_s)
+    # A launcher inside an attached command would take the default for the user's choice.
+    if (timeouts := command.endpoint.rules.timeouts).is_given:
+        os.environ[NODE_TIMEOUT_VARIABLE] = str(timeouts.node_s)
     os.environ[NODE_NAME_VARIABLE] = command.node_name
     os.environ["UNBROKEN_GRACE_S"] = str(command.grace_s)
     os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = command.end_signals

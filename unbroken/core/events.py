@@ -259,6 +259,8 @@ RECOVERY = EventType[Open]("recovery")
 """The launcher's account of the failure before this generation: the `attempt`, `rank`, `node` and
 `cause`.
 """
+LINK_DOWN = EventType[Open]("link_down")
+"""The fields of `core.silence.LinkDown`."""
 GAVE_UP = EventType[Open]("gave_up")
 """The fields of `diagnosis.causes.Surrender`."""
 RESCUED = EventType[Rescued]("rescued")

@@ -121,6 +121,7 @@ class Failure(Struct, frozen=True, kw_only=True):
             does. Most errors prove nothing.
         index: The node index of `rank`.
         is_shared: Other ranks of that node have the same error.
+        is_cut_off: The node that was lost still reached the storage, so the fault is the network's.
         is_run_full: The run folder has no space. Only rank 0 may notice, but no other node would
             fare better.
         is_skippable: The script allows `step` to be left out.
@@ -163,6 +164,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     simplifies: bool = False
     moment: Moment = ""
     follows_data: bool = False
+    is_cut_off: bool = False
 
     @property
     def what(self) -> str:

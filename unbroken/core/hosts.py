@@ -18,7 +18,7 @@ from unbroken.core.os import hostname
 from unbroken.core.ports import environment
 
 NODE_TIMEOUT_S = 30.0
-"""A node that is silent for this long is lost. A node whose connections close is noticed sooner."""
+"""The least silence after which a node is lost. One whose connections close is noticed sooner."""
 
 MIN_NODE_TIMEOUT_S, MAX_NODE_TIMEOUT_S = 4.0, 3600.0
 NODE_TIMEOUT_VARIABLE = "UNBROKEN_NODE_TIMEOUT_S"
@@ -51,10 +51,12 @@ _SIOCGIFADDR = 0x8915
 class Timeouts:
     """The timeouts between launchers.
 
-    All derive from the setting `node_timeout_s`, so their order cannot be wrong (I12).
+    All derive from the setting `node_timeout_s`, so their order cannot be wrong (I12). If that
+    `is_given`, no job waits longer for a silent node.
     """
 
     node_s: float = NODE_TIMEOUT_S
+    is_given: bool = False
 
     @property
     def renew_s(self) -> float:
@@ -68,6 +70,14 @@ class Timeouts:
         It spans at least three heartbeats.
         """
         return max(1.5, self.node_s / 6)
+
+    @property
+    def missed_s(self) -> float:
+        """The silence after which launchers look for each other in the storage.
+
+        They then know by `suspect_s` who is alive.
+        """
+        return self.suspect_s / 2
 
     @property
     def lease_s(self) -> float:

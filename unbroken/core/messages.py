@@ -23,6 +23,7 @@ from unbroken.core.board import Waiting
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.records import Generation, Keep, Record
 from unbroken.core.rescue_messages import RescueMessage
+from unbroken.core.silence import Transport
 from unbroken.core.step_point import StepPoint
 
 FOLLOWERS_PER_MESSAGE = 1024
@@ -259,6 +260,7 @@ class Watch(Struct, frozen=True, kw_only=True, tag="watch"):
 
     timeout_s: float | None = None
     aloud: bool = False
+    transport: Transport = Transport()
 
 
 class Watched(Struct, frozen=True, kw_only=True, tag="watched"):
@@ -420,6 +422,12 @@ class Posted(Struct, frozen=True, kw_only=True, tag="posted"):
     waiting: Waiting | None
 
 
+class Fallback(Struct, frozen=True, kw_only=True, tag="fallback"):
+    """From the launcher: what it would cost to go on without one node. None if the job cannot."""
+
+    restart_s: float | None
+
+
 class Error(Struct, frozen=True, kw_only=True, tag="error"):
     """The agent refuses; `code` is an exit code, `kind` the error class's name."""
 
@@ -527,6 +535,7 @@ Message = (
     | Retain
     | Retrying
     | Posted
+    | Fallback
     | Shortage
     | Plan
     | Wait

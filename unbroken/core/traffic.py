@@ -1,4 +1,4 @@
-"""The bytes that other processes have moved over TCP, from the kernel's socket statistics.
+"""What the TCP connections of other processes do, from the kernel's socket statistics.
 
 /proc counts neither `send` nor `recv`.
 """
@@ -6,10 +6,14 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import os
 import socket
 import struct
 from collections.abc import Iterable, Iterator
+
+MIN_REPEATS = 3
+"""Of one packet. A busy network loses some too, but rarely the same one so often."""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -20,6 +24,7 @@ _ESTABLISHED = 1
 _HEADER = struct.Struct("=IHHII")
 _REQUEST = struct.Struct("=BBBxI48x")
 _SOCKET_INODE = struct.Struct("=68xI")
+_PEER = struct.Struct("=B2xB20x16s")
 _ATTRIBUTE = struct.Struct("=HH")
 _ACKED_AND_RECEIVED = struct.Struct("=120xQQ")
 
@@ -29,20 +34,36 @@ def tcp_bytes(pids: Iterable[int]) -> dict[int, int]:
 
     Empty if the kernel does not say.
     """
-    inodes = {inode for pid in pids for inode in _socket_inodes(pid)}
     found: dict[int, int] = {}
-    for family in (socket.AF_INET, socket.AF_INET6):
-        with contextlib.suppress(OSError, struct.error):
-            for record in _connections(family):
-                (inode,) = _SOCKET_INODE.unpack_from(record)
-                if inode in inodes:
-                    found[inode] = _bytes_of(record)
+    with contextlib.suppress(struct.error):
+        for inode, record in _connections_of(pids):
+            found[inode] = _bytes_of(record)
     return found
+
+
+def unanswering_peer(pid: int) -> str:
+    """Return the address of a host to which a process keeps sending again, or ""."""
+    for _, record in _connections_of([pid]):
+        family, num_repeats, address = _PEER.unpack_from(record)
+        if num_repeats >= MIN_REPEATS:
+            peer = ipaddress.ip_address(address[:4] if family == socket.AF_INET else address)
+            return str(getattr(peer, "ipv4_mapped", None) or peer)
+    return ""
 
 
 def growth(before: dict[int, int], now: dict[int, int]) -> int:
     """Return the bytes that were moved between two results of `tcp_bytes`."""
     return sum(max(0, count - before.get(inode, 0)) for inode, count in now.items())
+
+
+def _connections_of(pids: Iterable[int]) -> Iterator[tuple[int, bytes]]:
+    inodes = {inode for pid in pids for inode in _socket_inodes(pid)}
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with contextlib.suppress(OSError, struct.error):
+            for record in _connections(family):
+                (inode,) = _SOCKET_INODE.unpack_from(record)
+                if inode in inodes:
+                    yield inode, record
 
 
 def _socket_inodes(pid: int) -> Iterator[int]:

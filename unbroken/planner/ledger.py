@@ -32,6 +32,7 @@ from unbroken.core.failures import OUTAGES
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.rescues import RescueOutcome, outcome_of
 from unbroken.core.scheduler_job import stop_in_words
+from unbroken.core.silence import LinkDown
 from unbroken.core.spikes import SpikeRecord, spikes_in
 from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
@@ -61,6 +62,7 @@ SLOW_FACTOR = 1.5
 _NO_CAUSE = "cause not recorded"
 _CORRUPTIONS_SHOWN = 10
 _SPIKES_SHOWN = 10
+_LINKS_SHOWN = 10
 _NEIGHBOURS = 256
 _TIMELINE_BINS = 480
 _OUTAGE = ("detection", "queueing", "startup", "outage", "restart", "restore")
@@ -146,6 +148,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
         corruptions: The silent data corruptions that were detected. `notes` describes the latest
             ones.
         spikes: The spikes and divergences, likewise.
+        links_down: The outages of links that have restarted no worker, likewise.
         gave_up: Why the last launcher has stopped restarting.
         finished: The script has reached its end. None if its writer does not record that.
     """
@@ -169,6 +172,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     gave_up: Surrender | None = None
     finished: bool | None = None
     spikes: list[SpikeRecord] = []
+    links_down: list[LinkDown] = []
 
     @property
     def failures(self) -> list[Incident]:
@@ -253,6 +257,7 @@ def account(
     for event in (event for attempt in attempts for event in attempt.corruption_events):
         collect(corruptions, event)
     spikes = spikes_in(event for attempt in attempts for event in attempt.spike_events)
+    links_down = [down for attempt in attempts for down in attempt.links_down.values()]
     return Ledger(
         started=to_utc(start_s),
         wall_s=wall_s,
@@ -271,6 +276,7 @@ def account(
             *notes,
             *map(str, corruptions[-_CORRUPTIONS_SHOWN:]),
             *_spike_notes(spikes),
+            *map(str, links_down[-_LINKS_SHOWN:]),
             *_skip_notes(attempts, surviving),
             *_steering_notes(attempts),
             *_overhead_notes(attempts),
@@ -278,6 +284,7 @@ def account(
         ],
         corruptions=corruptions,
         spikes=spikes,
+        links_down=links_down,
         gave_up=gave_up,
         finished=None if last.number(START, "attempt") is None else is_finished(last.events),
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
@@ -387,7 +394,11 @@ class _Book:
         regrouping = extra * (np.isin(steps, list(attempt.regroups)) & ~is_first)
         self._add("restart", times_s, regrouping)
         self._note_survived(attempt, times_s, regrouping)
-        work, extra = work - regrouping, extra - regrouping
+        # The step in progress may have passed its collectives, so that the next one has waited.
+        delayed = [step + later for step in attempt.links_down for later in (0, 1)]
+        cut_off = (extra - regrouping) * (np.isin(steps, delayed) & ~is_first)
+        self._add("outage", times_s, cut_off)
+        work, extra = work - regrouping - cut_off, extra - regrouping - cut_off
         parts = {
             "productive": (work - extra) * ~is_discarded,
             "recomputed": (work - extra) * is_discarded,

@@ -28,6 +28,7 @@ from unbroken.core.events import (
     CORRUPTION,
     CORRUPTION_TRACED,
     EVALUATION,
+    LINK_DOWN,
     RECOVERY,
     REGROUPED,
     SPIKE,
@@ -43,6 +44,7 @@ from unbroken.core.records import (
     Record,
     StepRecord,
 )
+from unbroken.core.silence import LinkDown
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalTail, read_outline
 from unbroken.store.repository import Repository
@@ -69,6 +71,7 @@ class Attempt:
         corruption_events: All events about silent data corruption.
         spike_events: Those about spikes.
         rescue_events: Those of the rescue after its failure.
+        links_down: The outages of links that training has outlasted, by the step that they delayed.
         skipped: The steps that were left out because of an error or an anomaly.
         differences: What its restore has found changed, such as files and packages.
     """
@@ -85,6 +88,7 @@ class Attempt:
     corruption_events: list[EventRecord] = field(default_factory=list)
     spike_events: list[EventRecord] = field(default_factory=list)
     rescue_events: list[EventRecord] = field(default_factory=list)
+    links_down: dict[int, LinkDown] = field(default_factory=dict)
     skipped: list[int] = field(default_factory=list)
     differences: tuple[str, ...] = ()
 
@@ -116,6 +120,9 @@ class Attempt:
                 self.stalls_s[record.step + 1] += self.number(CAPTURED, "stall_s") or 0.0
             elif record.name == REGROUPED.name:
                 self.regroups.setdefault(record.step, []).append(record)
+            elif record.name == LINK_DOWN.name and (down := LinkDown.of(record)):
+                # The launcher and the watchdog may both have seen it.
+                self.links_down.setdefault(down.after + 1, down)
             elif record.name == EVALUATION.name:
                 self.evaluations_s[record.step] += self.number(EVALUATION, "seconds") or 0.0
 

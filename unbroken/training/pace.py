@@ -23,6 +23,7 @@ import torch
 from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.core.pace import Pace
 from unbroken.core.ports import Clock, environment
+from unbroken.training.collectives.transport import own_transport
 from unbroken.worker import link
 
 SAMPLE_S = 0.05
@@ -91,7 +92,7 @@ class PaceMeter:
             ).start()
 
     def _sample(self, thread_id: int, launcher: str) -> None:
-        launch = link.tell(link.Stepped(), launcher)
+        launch = link.tell(link.Stepped(own_transport()), launcher)
         if launch is None or not launch.has_spares:
             return
         dice = random.Random()  # a fixed period could keep hitting the same part of a step

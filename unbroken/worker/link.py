@@ -24,6 +24,7 @@ from unbroken.core.messages import Note
 from unbroken.core.os import short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.ports import environment
+from unbroken.core.silence import Transport
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.health.records import Finding
 from unbroken.worker.attached_link import own_placeholder
@@ -139,6 +140,8 @@ class Sampled(Struct, frozen=True, tag=True):
 
 class Stepped(Struct, frozen=True, tag=True):
     """A worker has finished its first step."""
+
+    transport: Transport = Transport()
 
 
 class Paced(Struct, frozen=True, tag=True):

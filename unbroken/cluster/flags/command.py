@@ -256,7 +256,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
             attachment = as_one_job(attachment, attached_step, args, given)
         args.log_dir = log_dir or os.path.join(scratch, "logs")
         program, settings = _program(args), _settings(args, is_command=is_command)
-        policy, timeouts = policy_options(settings), Timeouts(settings["node_timeout_s"].value)
+        policy, node_timeout = policy_options(settings), settings["node_timeout_s"]
+        timeouts = Timeouts(node_timeout.value, is_given=node_timeout.origin != "default")
         step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
         _fill_rendezvous(args)
         options = _restart_options(args, settings, is_command=is_command)
@@ -276,6 +277,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
             has_spares=":" in args.nnodes,
             name=name,
             outage_s=options.outage_s,
+            trains_on=policy.continues,
         )
         policy.require_workers(options.min_workers * config.min_nodes)
         has_leader = config.max_nodes == 1 or endpoint is not None

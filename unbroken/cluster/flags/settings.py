@@ -131,8 +131,8 @@ LAUNCH = Table(
             name="node_timeout_s",
             default=NODE_TIMEOUT_S,
             help=(
-                "A node that is silent for this long is lost. The other timeouts between "
-                "launchers derive from it."
+                "A node that is silent for this long is lost. If unset, the job waits longer "
+                "when a restart would not help."
             ),
             check=_node_timeout,
         ),

@@ -266,7 +266,7 @@ class NodeMonitor:
 
         Node 0 does that for a node that is gone.
         """
-        if failure.asked_to_end:
+        if failure.asked_to_end or failure.is_cut_off:
             return
         node = self._report.node if failure.rank in self._placement.ranks else None
         if failure.is_node_lost:

@@ -80,6 +80,8 @@ class Announcer:
         waiting = None if job.waiting == self._over else job.waiting
         if job.standstill is not None and job.phase == "running":
             waiting = job.standstill.waiting
+        if job.silence is not None:
+            waiting = job.silence.waiting
         if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
             self._board = Board(
                 time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded

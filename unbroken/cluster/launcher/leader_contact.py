@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 
 from unbroken.cluster.launcher.announcer import Announcer
+from unbroken.cluster.launcher.link_outages import LinkOutages
 from unbroken.cluster.launcher.rounds import Rounds
 from unbroken.cluster.launcher.surroundings import Surroundings
 from unbroken.cluster.leader.job_state import JobState
@@ -40,6 +41,7 @@ class LeaderContact:
         self._now = around.clock.monotonic
         self._is_alone = pool.setup.config.max_nodes == 1
         self._reached_s = self._now()
+        self._outages = LinkOutages(around.monitor, around.clock, around.say)
         self._last_heard: JobState | None = None
         self.history: list[Failure] = []
         self.has_reached = False
@@ -66,6 +68,7 @@ class LeaderContact:
                 node = self._meeting.node
                 who = f"the spare {node.host}" if node.index is None else str(node)
                 self._say_once(f"{who} now leads the job")
+        self._outages.follow(job, self._meeting.node)
         return job
 
     def gone_ranks(self) -> tuple[int, ...]:
@@ -114,7 +117,8 @@ class LeaderContact:
         """Tell the leader how long the start has taken, and the ranks' speeds when they change."""
         attempt, node = self._pool.links.attempt, self._meeting.node
         if attempt.has_stepped and not node.start_s:
-            self._meeting.publish(start_s=self._now() - self._rounds.started_s)
+            start_s = self._now() - self._rounds.started_s
+            self._meeting.publish(start_s=start_s, transport=attempt.transport)
         paces = tuple(
             attempt.paces[rank] for rank in self._pool.assignment.ranks if rank in attempt.paces
         )

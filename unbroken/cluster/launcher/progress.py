@@ -20,7 +20,16 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core import unprotected
 from unbroken.core.events import EventType, Open
 from unbroken.core.limits import COPY_TIMEOUT_S, PERSIST_TIMEOUT_S, REPLY_TIMEOUT_S, RESCUE_S
-from unbroken.core.messages import Dismiss, Hello, Note, Posted, Retrying, Status, StatusReply
+from unbroken.core.messages import (
+    Dismiss,
+    Fallback,
+    Hello,
+    Note,
+    Posted,
+    Retrying,
+    Status,
+    StatusReply,
+)
 from unbroken.core.os import pidfd, wait_any
 from unbroken.core.ports import SystemClock
 from unbroken.core.rescue_messages import Rescue
@@ -157,7 +166,7 @@ class ProgressMonitor:
             self.note_for_next_agent(kind, {}, facts)
         self._with_agent(lambda agent: agent.send(Note(name=kind.name, at=at, facts=facts)))
 
-    def send(self, message: Posted | Retrying) -> None:
+    def send(self, message: Fallback | Posted | Retrying) -> None:
         """Send a message that has no answer."""
         self._with_agent(lambda agent: agent.send(message))
 

@@ -87,6 +87,7 @@ def endpoint_of(
     has_spares: bool,
     name: str | None = None,
     outage_s: float = 0,
+    trains_on: bool = False,
 ) -> Endpoint | None:
     """Return the endpoint, or None for a single node and for the backends that are left to
     TorchElastic.
@@ -99,6 +100,7 @@ def endpoint_of(
         name: The name that the user gave this node.
         outage_s: The setting `outage_timeout_s`. A `join_timeout` that the user has given takes
             precedence.
+        trains_on: See `Rules`.
 
     Raises:
         ValueError: A flag is invalid.
@@ -162,6 +164,7 @@ def endpoint_of(
         join_timeout_s=join_s,
         last_call_s=last_call_s,
         outage_timeout_s=0 if conf.get("join_timeout") else outage_s,
+        trains_on=trains_on,
         timeouts=timeouts,
     )
     usual_connect_s = join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)

@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from unbroken.core.board import Waiting
 from unbroken.core.failures import Failure, Move
 from unbroken.core.pace import Pace
+from unbroken.core.silence import Transport
 from unbroken.diagnosis.hangs import Late
 from unbroken.worker.link import Fits, Stage
 
@@ -99,6 +100,37 @@ class Standstill(Struct, frozen=True, kw_only=True):
         )
 
 
+class Silence(Struct, frozen=True, kw_only=True):
+    """The launcher on `here` has not heard those on `nodes` for `lasted_s`, and keeps its workers
+    until `limit_s`.
+
+    Attributes:
+        is_alive: They still write to the storage, so it is the network that has failed.
+        gives_way: The job could go on with those nodes, but not with the others.
+    """
+
+    here: str
+    nodes: tuple[str, ...]
+    is_alive: bool
+    lasted_s: float
+    limit_s: float
+    gives_way: bool = False
+
+    @property
+    def link(self) -> str:
+        return f"the link between {self.here} and {', '.join(self.nodes)}"
+
+    @property
+    def waiting(self) -> Waiting:
+        """What the job's views show."""
+        return Waiting(
+            subject="the network" if self.is_alive else ", ".join(self.nodes),
+            error=f"{self.link} is down" if self.is_alive else f"nothing arrives on {self.link}",
+            lasted_s=self.lasted_s,
+            limit_s=self.limit_s,
+        )
+
+
 class StandbyGroup(Struct, frozen=True, kw_only=True):
     """Hot standbys for all ranks of a likely next round, which meet at `store`.
 
@@ -169,6 +201,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         tested: Its last result. `can_test` is False for a launcher that takes part in no tests.
         paces, start_s: Those of its workers, if the job has spares, and how long they took to reach
             their first step.
+        transport: That of its workers, once they have made a step.
         has_looped: Its workers have entered their training loop in `round`.
         fits: What its rank 0 has reported.
         standbys: Its part in each of the job's `standby_groups`, by number. It `wants_standbys` if
@@ -208,6 +241,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     tested: TestResult = TestResult()
     paces: tuple[Pace, ...] = ()
     start_s: float = 0.0
+    transport: Transport = Transport()
     has_looped: bool = False
     idleness: Idleness | None = None
     fits: Fits | None = None
@@ -329,6 +363,10 @@ class JobState(Struct, frozen=True, kw_only=True):
         test: The test that the next round waits for.
         waiting: What else it waits for. After an outage, this stays set during the round that tries
             again.
+        silence: The members that the running workers wait for.
+        start_s: The longest that workers have taken to reach their first step.
+        restart_s: What it would cost to go on without the silent nodes, or else without any one.
+            None if the job cannot.
         idle_start_s: The longest that all ranks were idle on their way to the training loop. None
             until they have reached it once.
         absent: The nodes that the next round waits for.
@@ -363,6 +401,9 @@ class JobState(Struct, frozen=True, kw_only=True):
     test: NodeTest | None = None
     waiting: Waiting | None = None
     standstill: Standstill | None = None
+    silence: Silence | None = None
+    start_s: float = 0
+    restart_s: float | None = None
     idle_start_s: float | None = None
     absent: str = ""
     lacks_lease: bool = False

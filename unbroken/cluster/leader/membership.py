@@ -26,6 +26,7 @@ from unbroken.cluster.leader.seating import (
     room_of,
     spares_for,
 )
+from unbroken.cluster.leader.silent_nodes import judge_silence
 from unbroken.cluster.leader.standby_groups import group_for, plan_groups
 from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.board import Waiting, subject_of
@@ -50,7 +51,8 @@ If more are lost at once, all workers restart.
 class Membership:
     """Folds the launchers' states into the job's.
 
-    A successor continues from `previous`, the last state that it received.
+    A successor continues from `previous`, the last state that it received. `silent_s` is the time
+    since then if the previous leader has fallen silent, and None if it has exited or resigned.
     """
 
     def __init__(
@@ -60,6 +62,8 @@ class Membership:
         options: Options,
         now_s: float,
         previous: JobState | None = None,
+        *,
+        silent_s: float | None = None,
     ) -> None:
         self._roster = Roster(own, rules, now_s)
         self._options = options
@@ -69,9 +73,10 @@ class Membership:
         self._history: list[Failure] = []
         self._since_s = self._started_s = self._paused_until_s = now_s
         self._stopped_s: float | None = None
+        self._waited_s = 0.0  # for silent nodes, beyond `node_timeout_s`
         self._is_planned = False
         if previous is not None and previous.members:
-            self._take_over(previous)
+            self._take_over(previous, silent_s)
 
     @property
     def job(self) -> JobState:
@@ -83,6 +88,11 @@ class Membership:
         """See `Roster.others_have_left`."""
         return self._roster.others_have_left
 
+    @property
+    def missed(self) -> list[str]:
+        """See `Roster.missed`."""
+        return self._roster.missed
+
     def update(
         self,
         now_s: float,
@@ -90,18 +100,24 @@ class Membership:
         closed: Iterable[str] = (),
         *,
         may_start: bool = True,
+        cut_off: frozenset[str] = frozenset(),
     ) -> JobState:
         """Take in the launchers' states and the ids of those whose connection has just closed, and
         return the job's state.
+
+        Args:
+            may_start: This launcher holds the lease.
+            cut_off: See `Roster`.
         """
         roster = self._roster
         roster.hear(now_s, states, closed)
+        roster.cut_off = cut_off
         waiting = screen_newcomers(roster) if roster.job.phase != "ended" else []
 
         # Each phase may lead into the next, so that one call can take the job from a failure to its
         # next round.
         if roster.job.phase in ("running", "resizing"):
-            self._supervise(waiting)
+            self._supervise(waiting, may_start=may_start)
         if roster.job.phase == "running":
             plan_groups(roster, waiting)
         if roster.job.phase == "replacing":
@@ -112,12 +128,14 @@ class Membership:
         if roster.job.phase == "gathering":
             assign(roster, waiting)
             self._gather(waiting, may_start=may_start and not roster.own.state.is_leaving)
+        if roster.job.silence is not None and roster.job.phase not in ("running", "resizing"):
+            roster.job = replace(roster.job, silence=None)
         lacks_lease = not may_start and roster.job.phase in ("gathering", "replacing")
         if lacks_lease != roster.job.lacks_lease:
             roster.job = replace(roster.job, lacks_lease=lacks_lease)
         return roster.job
 
-    def _take_over(self, previous: JobState) -> None:
+    def _take_over(self, previous: JobState, silent_s: float | None) -> None:
         roster = self._roster
         for index, member in enumerate(previous.members):
             state = NodeState(
@@ -128,19 +146,17 @@ class Membership:
                 round=previous.round,
                 status="running",
             )
-            absent = Node(
-                replace(state, stays=True),
-                roster.now_s,
-                roster.now_s,
-                is_closed=member.id == previous.leader.id,
-            )
+            absent = Node(replace(state, stays=True), roster.now_s, roster.now_s)
+            if member.id == previous.leader.id:
+                absent.is_closed = silent_s is None
+                absent.heard_s -= silent_s or 0
             roster.members[index] = roster.nodes.setdefault(member.id, absent)
         self._is_planned = previous.phase == "resizing"
         previous = replace(previous, test=None, waiting=None)
         roster.job = replace(
             previous, phase="gathering" if previous.phase == "gathering" else "stopping"
         )
-        if previous.phase == "running" and not previous.leader_has_ranks:
+        if previous.phase == "running" and (silent_s is not None or not previous.leader_has_ranks):
             roster.job = previous
         elif previous.phase in ("running", "replacing") and roster.own.state.stays:
             roster.job = replace(
@@ -151,7 +167,7 @@ class Membership:
 
     # While the workers run
 
-    def _supervise(self, waiting: list[Node]) -> None:
+    def _supervise(self, waiting: list[Node], *, may_start: bool) -> None:
         roster = self._roster
         members = list(roster.members.values())
         busy = [node for node in members if roster.status(node) != "finished"]
@@ -169,6 +185,9 @@ class Membership:
         ):
             roster.job = replace(roster.job, phase="resizing", reason=reason, failure=None)
             self._is_planned = True
+        is_overdue = judge_silence(roster, waiting, may_start=may_start)
+        silent_s = roster.job.silence.lasted_s if roster.job.silence else 0
+        self._waited_s = max(0, silent_s - roster.rules.timeouts.node_s)
         asked = roster.asked_to_end()
         if not busy and (asked or not self._is_planned):
             because = (
@@ -182,7 +201,7 @@ class Membership:
             for node in busy
         ):
             roster.job = replace(roster.job, phase="stopping")
-        elif self._has_losses(busy, waiting):
+        elif is_overdue or self._has_losses(busy, waiting):
             roster.job = replace(
                 roster.job,
                 phase="replacing" if roster.job.phase == "running" else "stopping",
@@ -228,6 +247,8 @@ class Membership:
             any(node.state.signal for node in roster.members.values())
             or roster.now_s - self._since_s > roster.rules.join_timeout_s
         )
+        # Without the lease, a successor may be training with the silent nodes.
+        is_able &= may_start or not any(map(roster.is_silent, roster.members.values()))
         is_too_much = len(lost) == job.world_size or len(lost) > MAX_REPLACED_RANKS
         if not is_able or is_ending or is_too_much or not lost.issuperset(job.lost):
             roster.job = replace(job, phase="stopping")
@@ -313,7 +334,7 @@ class Membership:
         elif not self._conclude(self._root_cause(lost), waiting, roster.now_s - self._stopped_s):
             return
         # Survivors may have waited for a node already.
-        self._since_s = self._since_s if roster.job.absent else roster.now_s
+        self._since_s = self._since_s if roster.job.absent else roster.now_s - self._waited_s
         self._since_s = max(self._since_s, self._paused_until_s)
         self._testing.forget()
         if roster.job.phase != "ended":
@@ -361,6 +382,10 @@ class Membership:
             lost,
             is_alone=roster.is_alone,
         )
+        # Only a node that is gone from the storage too has itself failed (I20).
+        if lost and roster.members[min(lost)].state.id in roster.cut_off:
+            link = f"{roster.own.state.host} and {failure.node}"
+            failure = replace(failure, is_cut_off=True, summary=f"the link between {link} was down")
         at_s = roster.now_s if self._stopped_s is None else self._stopped_s
         return replace(
             failure,
@@ -461,10 +486,7 @@ class Membership:
         """
         roster = self._roster
         members = (roster.nodes[member.id] for member in roster.job.members)
-        is_silent = any(
-            roster.is_suspect(node) and not node.is_closed and node.state.status != "left"
-            for node in members
-        )
+        is_silent = any(map(roster.is_silent, members))
         return max(
             roster.rules.join_timeout_s,
             roster.rules.outage_timeout_s if is_silent or not may_start else 0,

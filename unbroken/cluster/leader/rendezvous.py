@@ -11,6 +11,7 @@ import os
 import threading
 from typing import Any
 
+from unbroken.cluster.leader.beacons import Beacons
 from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.endpoint import Endpoint, lease_at
 from unbroken.cluster.leader.job_state import JobState, Leader
@@ -19,6 +20,7 @@ from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import FollowerRole, LeaderRole, Role, serve
 from unbroken.cluster.leader.rules import BEAT_S
+from unbroken.cluster.leader.silent_nodes import should_hold_lease, without_leader
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.hosts import listen, own_addresses
 from unbroken.core.log import logger
@@ -43,7 +45,9 @@ class Rendezvous(Meeting):
             self._timeouts,
         )
         self._role: Role = FollowerRole(self, self._election.leader)
+        self._beacons = Beacons(self.node.id, self._timeouts)
         self._last: JobState | None = None
+        self._last_s = clock.monotonic()
         self._lease = endpoint.lease
         self._lease_job = ""
         self._run_known_s = math.inf
@@ -85,11 +89,17 @@ class Rendezvous(Meeting):
     def job(self) -> JobState | None:
         with contextlib.suppress(BlockingIOError):
             os.read(self._notified, 4096)
-        role = self._role
-        is_lost = isinstance(role, FollowerRole) and (
-            role.is_closed or self.clock.monotonic() - role.heard_s > self._timeouts.node_s
-        )
-        return None if is_lost and not _has_ended(role.job) else role.job
+        role, now_s = self._role, self.clock.monotonic()
+        job, heard_s = (role.job, role.heard_s) if role.job else (self._last, self._last_s)
+        if _has_ended(role.job) or (role.job and isinstance(role, LeaderRole)):
+            return role.job
+        if job is None or role.is_closed:
+            return None
+        if role.job and now_s - heard_s <= self._timeouts.suspect_s:
+            return job
+        alive = self._beacons.alive(now_s)
+        kept = without_leader(job, self.node, self.endpoint.rules, now_s - heard_s, alive)
+        return kept or (role.job if now_s - heard_s <= self._timeouts.node_s else None)
 
     def peek(self) -> JobState | None:
         return self._role.job
@@ -132,12 +142,20 @@ class Rendezvous(Meeting):
         if isinstance(old, LeaderRole):
             old.thread.join(self._timeouts.suspect_s)
         if self._election.is_leader:
-            membership = Membership(
-                self.node, self.endpoint.rules, self._options, self.clock.monotonic(), self._last
-            )
+            now_s = self.clock.monotonic()
             resigned = self._last.leader if self._last and self._last.lacks_lease else None
+            silent_s = None if old.is_closed or resigned else now_s - self._last_s
+            membership = Membership(
+                self.node, self.endpoint.rules, self._options, now_s, self._last, silent_s=silent_s
+            )
             role: Role = LeaderRole(
-                self, leader, self._store, membership, self._may_start, resigned=resigned
+                self,
+                leader,
+                self._store,
+                membership,
+                self._may_start,
+                cut_off=lambda: self._beacons.alive(self.clock.monotonic()),
+                resigned=resigned,
             )
         else:
             role = FollowerRole(self, leader)
@@ -157,9 +175,11 @@ class Rendezvous(Meeting):
             self._news.clear()
             self._elect(self._role, self.clock.monotonic())
             self._news.wait(BEAT_S)
-        if self._lease is not None and self._election.is_leader and _has_ended(self._role.job):
+        if self._lease is not None:
             with contextlib.suppress(UnbrokenError, *ERRORS):
-                self._lease.clear()
+                self._beacons.look(self.clock.monotonic(), self._lease, [])
+                if self._election.is_leader and _has_ended(self._role.job):
+                    self._lease.clear()
 
     def _locate_lease(self, now_s: float) -> None:
         """Use the run's storage once it is known.
@@ -179,16 +199,23 @@ class Rendezvous(Meeting):
             self._lease = lease_at(job.run, job.leader.job, self._timeouts)
             self._lease_job = job.leader.job
 
+    def _missed(self, role: Role, now_s: float) -> list[str]:
+        """A successor that has not heard its predecessor yet still misses it."""
+        if isinstance(role, LeaderRole) and role.job is not None:
+            return role.missed
+        is_silent = now_s - self._last_s > self._timeouts.missed_s and not role.is_closed
+        return [self._last.leader.id] if is_silent and self._last is not None else []
+
     def _elect(self, role: Role, now_s: float) -> None:
         election, is_over = self._election, not role.thread.is_alive()
         election.leader = known = role.leader
-        self._last = role.job or self._last
+        if role.job is not None:
+            self._last, self._last_s = role.job, role.heard_s
         try:
             self._locate_lease(now_s)
             if election.is_leader and self._lease is not None:
-                election.renew(
-                    now_s, self._lease, has_nodes=role.job is None or not role.job.absent
-                )
+                has_nodes = role.job is None or should_hold_lease(role.job, self.endpoint.rules)
+                election.renew(now_s, self._lease, has_nodes=has_nodes)
             elif not election.is_leader and not is_over and not self.node.signal:
                 may_lead = self._last is None or not self._last.is_abridged
                 election.watch(
@@ -199,6 +226,8 @@ class Rendezvous(Meeting):
                     may_lead=may_lead,
                     has_resigned=role.job is not None and role.job.lacks_lease,
                 )
+            if self._lease is not None:
+                self._beacons.look(now_s, self._lease, self._missed(role, now_s))
         except (UnbrokenError, ImportError, *ERRORS) as error:
             if not self._has_warned:
                 logger.warning(

@@ -13,6 +13,7 @@ import errno
 import selectors
 import socket
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
@@ -44,6 +45,10 @@ POLL_S = 0.05
 MAX_POLLS_PER_S = 4000
 """Of all launchers together. Larger jobs poll less often, down to once per heartbeat."""
 
+ROUND_TRIP_S = 0.01
+"""Within a data centre, with room to spare."""
+
+_RESETS = (errno.ECONNRESET, errno.ECONNABORTED)
 _CLAIM = "unbroken/claim"
 
 
@@ -69,6 +74,7 @@ class Role(ABC):
         job: The last state received, at `heard_s`.
         is_closed: The leader has exited.
         error: Why the leader cannot be reached.
+        missed: On the leader, see `Roster.missed`.
     """
 
     def __init__(self, launcher: Launcher, leader: Leader) -> None:
@@ -77,6 +83,7 @@ class Role(ABC):
         self.began_s = self.heard_s = launcher.clock.monotonic()
         self.is_closed = False
         self.error = "no answer"
+        self.missed: list[str] = []
         self.thread = StoreThread(self._run, name="rendezvous")
         self.wake = threading.Event()
         self._launcher = launcher
@@ -114,6 +121,7 @@ class LeaderRole(Role):
     """Runs `Membership` on the states in its own store.
 
     Args:
+        cut_off: Returns the silent launchers that are known to be alive.
         resigned: The previous leader, if it cannot learn of this one from the lease.
     """
 
@@ -125,12 +133,14 @@ class LeaderRole(Role):
         membership: Membership,
         may_start: Callable[[], bool],
         *,
+        cut_off: Callable[[], frozenset[str]] = frozenset,
         resigned: Leader | None = None,
     ) -> None:
         super().__init__(launcher, leader)
         self._store = store
         self._membership = membership
         self._may_start = may_start
+        self._cut_off = cut_off
         self._resigned = resigned
         self._mailbox = LeaderMailbox(store)
 
@@ -149,7 +159,9 @@ class LeaderRole(Role):
                         [self._beating(), *states],
                         closed,
                         may_start=self._may_start(),
+                        cut_off=self._cut_off(),
                     )
+                    self.missed = membership.missed
                     if (job := replace(job, leader=self.leader)) != self.job:
                         announce(self._store, job, self.job)
                     self._heard(job)
@@ -248,7 +260,8 @@ class FollowerRole(Role):
 class _ExitWatch:
     """Holds an idle connection to each launcher's `alive_port`.
 
-    The other host resets it when that launcher exits.
+    The other host resets it when that launcher exits. A firewall may do so too, but then a new
+    connection succeeds.
     """
 
     def __init__(self) -> None:
@@ -261,30 +274,40 @@ class _ExitWatch:
                 self._known.add(state.id)
                 # Without it, the heartbeat decides.
                 with contextlib.suppress(OSError, OverflowError, ValueError):
-                    family, kind, _, _, address = socket.getaddrinfo(
+                    family, _, _, _, address = socket.getaddrinfo(
                         state.address, state.alive_port, type=socket.SOCK_STREAM
                     )[0]
-                    connection = socket.socket(family, kind | socket.SOCK_NONBLOCK)
-                    connection.connect_ex(address)
-                    self._selector.register(
-                        connection, selectors.EVENT_READ, (state.id, connection)
-                    )
+                    self._connect(state.id, family, address)
 
     def closed(self) -> list[str]:
-        names = []
+        again = {}
         for key, _ in self._selector.select(0):
-            name, connection = key.data
+            name, connection, address = key.data
             self._selector.unregister(connection)
             with connection:
                 # Other errors: it never connected.
-                if connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET:
-                    names.append(name)
-        return names
+                if connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in _RESETS:
+                    again[name] = self._connect(name, connection.family, address)
+        if again:
+            time.sleep(ROUND_TRIP_S)
+        return [name for name, connection in again.items() if not _is_connected(connection)]
+
+    def _connect(self, name: str, family: int, address: Any) -> socket.socket:
+        connection = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        connection.connect_ex(address)
+        self._selector.register(connection, selectors.EVENT_READ, (name, connection, address))
+        return connection
 
     def close(self) -> None:
         for key in self._selector.get_map().values():
             key.data[1].close()
         self._selector.close()
+
+
+def _is_connected(connection: socket.socket) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(connection.getpeername())
+    return False
 
 
 def poll_interval_s(rules: Rules) -> float:

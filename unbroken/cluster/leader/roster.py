@@ -38,6 +38,7 @@ class Roster:
         job: The state that the leader publishes next.
         nodes: All launchers by id, including the leader's `own`.
         members: Those that have ranks, by index.
+        cut_off: The ids of the silent launchers that still write to the storage.
     """
 
     def __init__(self, own: NodeState, rules: Rules, now_s: float) -> None:
@@ -48,6 +49,7 @@ class Roster:
         self.own = Node(own, now_s, now_s)
         self.nodes = {own.id: self.own}
         self.members: dict[int, Node] = {}
+        self.cut_off: frozenset[str] = frozenset()
 
     def hear(self, now_s: float, states: Iterable[NodeState], closed: Iterable[str]) -> None:
         """Take in the launchers' states, and the ids of those whose connection has just closed."""
@@ -79,15 +81,37 @@ class Roster:
             or self.now_s - node.heard_s > self.rules.timeouts.suspect_s
         )
 
+    def is_silent(self, node: Node) -> bool:
+        """Return True for a suspect node that is not known to have exited."""
+        return self.is_suspect(node) and not node.is_closed and node.state.status != "left"
+
     def is_lost(self, node: Node, waiting: list[Node]) -> bool:
-        """Return True if the job should go on without this member."""
+        """Return True if this member has exited, or was started again.
+
+        For one that is only silent, see `silent_nodes.py`.
+        """
         if not self.is_suspect(node):
             return False
         is_replaced = not self.rules.has_spares and bool(waiting)
-        limit_s = (
-            _CLOSED_BEATS * self.rules.beat_s if node.is_closed else self.rules.timeouts.node_s
+        has_exited = (
+            node.is_closed and self.now_s - node.heard_s > _CLOSED_BEATS * self.rules.beat_s
         )
-        return is_replaced or node.state.status == "left" or self.now_s - node.heard_s > limit_s
+        return is_replaced or has_exited or node.state.status == "left"
+
+    @property
+    def missed(self) -> list[str]:
+        """The ids of the launchers whose beacons are of interest, the members' first."""
+        since_s = self.now_s - self.rules.timeouts.missed_s
+        members = set(self.members.values())
+        quiet = [
+            node
+            for node in self.nodes.values()
+            if node.heard_s < since_s and not node.is_closed and node.state.status != "left"
+        ]
+        # A node that was replaced long ago may stay silent for good.
+        if members.isdisjoint(quiet):
+            return []
+        return [node.state.id for node in sorted(quiet, key=lambda node: node not in members)]
 
     def status(self, node: Node) -> str:
         """Return what the node does in the current round."""

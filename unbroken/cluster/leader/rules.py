@@ -21,6 +21,7 @@ class Rules:
             `max_nodes`. A job with a broken node waits as long for a spare.
         outage_timeout_s: Replaces a shorter `join_timeout_s` while nodes that had ranks are silent,
             or the lease cannot be read.
+        trains_on: The recovery policy lets the survivors train while ranks are lost.
     """
 
     min_nodes: int
@@ -29,6 +30,7 @@ class Rules:
     join_timeout_s: float = 600
     last_call_s: float = 30
     outage_timeout_s: float = 0
+    trains_on: bool = False
     timeouts: Timeouts = field(default_factory=Timeouts)
 
     @property

@@ -16,6 +16,7 @@ from unbroken.core.os import peer_credentials, short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.platforms import Copy
 from unbroken.core.ports import environment
+from unbroken.core.silence import Transport
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.worker import attached_link, link
 
@@ -45,6 +46,7 @@ class Attempt:
     doubted: link.Doubted | None = None
     corrupt: dict[int, str] = field(default_factory=dict)
     has_stepped: bool = False
+    transport: Transport = field(default_factory=Transport)
     paces: dict[int, Pace] = field(default_factory=dict)
     occupied: dict[int, link.Occupied] = field(default_factory=dict)
     fits: link.Fits | None = None
@@ -201,7 +203,8 @@ class WorkerLinks:
                 self.samples[pid] = evidence
             case link.Preparing():
                 self.attempt.has_trainer = True
-            case link.Stepped():
+            case link.Stepped(transport):
+                self.attempt.transport = transport
                 self.attempt.has_stepped = True
             case link.Paced(rank, pace):
                 self.attempt.paces[rank] = pace

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import copy
 from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlsplit
@@ -62,6 +63,11 @@ class EtcdRegister:
 
     def clear(self) -> None:
         self._call(lambda client: client.delete(self._key))
+
+    def beside(self, name: str) -> EtcdRegister:
+        other = copy.copy(self)
+        other._key = f"{self._key}-{name}"
+        return other
 
     def _call(self, request: Callable[[Any], Any]) -> Any:
         """Send one request. After an error, the next goes to another member."""

@@ -39,6 +39,9 @@ class Register(Protocol):
     def clear(self) -> None:
         """Delete the register."""
 
+    def beside(self, name: str) -> Register:
+        """Return another register of the same service, whose key is this one's and `name`."""
+
 
 class TierRegister:
     """A register in a folder or bucket.
@@ -85,6 +88,9 @@ class TierRegister:
     def clear(self) -> None:
         for version in self._versions():
             self._tier.delete(self._path(version))
+
+    def beside(self, name: str) -> TierRegister:
+        return TierRegister(self._tier, f"{self._prefix}-{name}")
 
     def _versions(self) -> list[int]:
         names = (path.rpartition("/")[2] for path in self._tier.list(self._prefix))

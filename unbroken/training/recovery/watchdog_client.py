@@ -24,6 +24,7 @@ from unbroken.core.os import heed_watchdog, ignore_watchdog
 from unbroken.core.ports import Clock, environment
 from unbroken.diagnosis.evidence import take_sample
 from unbroken.diagnosis.gloo_abort import hold_aborts, release_aborts
+from unbroken.training.collectives.transport import own_transport
 from unbroken.worker import stages
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.link import Staged
@@ -62,8 +63,9 @@ class WatchdogClient:
         if self._hang_timeout is None or hasattr(sys, "ps1") or "IPython" in sys.modules:
             return
         timeout_s = self._hang_timeout if isinstance(self._hang_timeout, float) else None
+        watch = Watch(timeout_s=timeout_s, aloud=not _launcher_reports(), transport=own_transport())
         try:
-            _, fds = link.ask(Watch(timeout_s=timeout_s, aloud=not _launcher_reports()), Watched)
+            _, fds = link.ask(watch, Watched)
         except UnbrokenError as error:  # safe: training needs no watchdog
             logger.warning(f"hang detection is off for this rank: {error}")
             return

@@ -10,6 +10,8 @@ from unbroken.core.hosts import NODE_TIMEOUT_S, Timeouts
 from unbroken.core.restart_policy import Options
 
 SUSPECT_S = Timeouts().suspect_s
+GIVEN = Timeouts(is_given=True)
+"""Without it, a job that has no spare waits longer."""
 
 
 def test_the_root_cause_is_named_and_all_nodes_keep_their_index():
@@ -35,7 +37,7 @@ def test_one_restart_budget_holds_for_all_nodes():
 
 
 def test_a_short_silence_restarts_nothing_and_a_long_one_waits_for_the_node():
-    job = Job()
+    job = Job(timeouts=GIVEN)
     job.frozen = {"b"}
     assert job.run(NODE_TIMEOUT_S - 1).phase == "running"
     state = job.run(3)
@@ -288,6 +290,6 @@ def test_the_nodes_learn_of_a_killed_rank_but_not_of_one_that_could_save_itself(
 
 
 def test_the_nodes_learn_the_ranks_of_a_lost_node():
-    job = Job()
+    job = Job(timeouts=GIVEN)
     job.frozen = {"b"}
     assert job.run(NODE_TIMEOUT_S + 2).gone == (2, 3)

@@ -47,7 +47,7 @@ def test_a_failure_names_its_node():
     job = VirtualJob()
     job.fail("c", 1, "exit code 1: OutOfMemoryError")
     assert job.run(2).failure.node == "host-c"
-    job.frozen = {"b"}
+    job.exited = {"b"}
     assert job.run(NODE_TIMEOUT_S + 2).failure.node == "host-b"
 
 

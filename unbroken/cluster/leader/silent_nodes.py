@@ -1,0 +1,127 @@
+"""Decide how long a running job waits for members that have fallen silent.
+
+| The silent nodes | A spare or a smaller job | The workers are ended |
+|---|---|---|
+| any | is not possible | when their process group times out |
+| are cut off, but alive | is possible | when waiting has cost as much as that restart |
+| show no sign of life | is possible | after `node_timeout_s` |
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from unbroken.cluster.leader.job_state import JobState, NodeState, Silence
+from unbroken.cluster.leader.roster import Node, Roster
+from unbroken.cluster.leader.rules import Rules
+from unbroken.cluster.leader.seating import usable_spares
+from unbroken.core.silence import patience_s
+
+MAX_NAMED = 8
+
+SHOWN_IN_STEPS_OF_S = 5
+"""Each change of the job's state is a message to every node."""
+
+
+def longest_wait_s(rules: Rules, transport_s: float, restart_s: float | None = None) -> float:
+    """Return how long a launcher keeps its workers while another is silent.
+
+    A `node_timeout_s` or `join_timeout` that the user has given keeps its meaning.
+    """
+    timeouts = rules.timeouts
+    if timeouts.is_given:
+        return timeouts.node_s
+    gives_up_s = timeouts.node_s + max(rules.join_timeout_s, rules.outage_timeout_s)
+    return patience_s(timeouts.node_s, min(transport_s, gives_up_s), restart_s)
+
+
+def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bool:
+    """Update the job's `silence` and `restart_s`, and return True if the wait is over."""
+    members = list(roster.members.values())
+    start_s = max(roster.job.start_s, *(round(node.state.start_s) for node in members))
+    roster.job = replace(roster.job, start_s=start_s)
+    spares = len(usable_spares(roster, waiting))
+    silent = [node for node in members if roster.is_silent(node)]
+    heard = len(members) - max(1, len(silent))
+    restart_s = _restart_s(roster, heard, spares) if may_start else None
+    if not silent:
+        if (None, restart_s) != (roster.job.silence, roster.job.restart_s):
+            roster.job = replace(roster.job, silence=None, restart_s=restart_s)
+        return False
+
+    transport_s = min(node.state.transport.timeout_s for node in members)
+    lasted_s = roster.now_s - min(node.heard_s for node in silent)
+    # Without a dead node, the transport cannot recover.
+    is_alive = all(node.state.id in roster.cut_off for node in silent)
+    limit_s = longest_wait_s(
+        roster.rules, transport_s, restart_s if is_alive or restart_s is None else 0
+    )
+    # The other side may be the one that can go on. Its launchers then need the lease.
+    beyond = len(roster.cut_off)
+    theirs_s = _restart_s(roster, min(beyond, len(silent)), max(0, beyond - len(silent)))
+    gives_way = (
+        restart_s is None
+        and theirs_s is not None
+        and lasted_s + roster.rules.timeouts.lease_s
+        > longest_wait_s(roster.rules, transport_s, theirs_s)
+    )
+    silence = Silence(
+        here=roster.own.state.host,
+        nodes=tuple(node.state.host for node in silent[:MAX_NAMED]),
+        is_alive=is_alive,
+        lasted_s=lasted_s - lasted_s % SHOWN_IN_STEPS_OF_S,
+        limit_s=limit_s,
+        gives_way=gives_way,
+    )
+    roster.job = replace(roster.job, silence=silence, restart_s=restart_s)
+    return lasted_s > limit_s
+
+
+def without_leader(
+    job: JobState, node: NodeState, rules: Rules, silent_s: float, alive: frozenset[str]
+) -> JobState | None:
+    """Return the state under which a follower keeps its workers while its leader is silent, or None
+    if it has none to keep. `job` is the last state that it has heard.
+
+    If the job has gone on without this node, those workers have no peers, and train nothing.
+    """
+    limit_s = longest_wait_s(rules, node.transport.timeout_s)
+    is_training = node.status == job.phase == "running" and node.round == job.round
+    if not is_training or silent_s > limit_s:
+        return None
+    if silent_s <= rules.timeouts.suspect_s:
+        return job
+    index = job.index_of(job.leader.id)
+    other = job.leader.host if index is None else job.members[index].host
+    lasted_s = silent_s - silent_s % SHOWN_IN_STEPS_OF_S
+    silence = Silence(
+        here=node.host,
+        # A leader that was replaced still misses the same nodes.
+        nodes=job.silence.nodes if job.leader.id == node.id and job.silence else (other,),
+        is_alive=bool(alive),
+        lasted_s=lasted_s,
+        limit_s=limit_s,
+    )
+    return replace(job, silence=silence)
+
+
+def should_hold_lease(job: JobState, rules: Rules) -> bool:
+    """Return False if the leader should leave the job to launchers that it cannot reach."""
+    if job.phase == "replacing" and rules.trains_on:  # or the other side would train too
+        return True
+    return not job.absent and not (job.silence is not None and job.silence.gives_way)
+
+
+def _restart_s(roster: Roster, members: int, spares: int) -> float | None:
+    """Return the training time that it costs to go on with so many members and spares, or None if
+    the job cannot.
+    """
+    job, size = roster.job, len(roster.members)
+    if members and roster.rules.trains_on:
+        return 0
+    if members + spares >= size:
+        return 0 if any(group.spare for group in job.standby_groups) else job.start_s
+    if (smaller := roster.largest_fit(members + spares)) < roster.min_nodes:
+        return None
+    # It starts again when it grows back, and meanwhile gains only its share of each second.
+    return 2 * job.start_s * size / smaller
