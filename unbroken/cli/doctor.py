@@ -74,9 +74,8 @@ def command(
                 report = examine_place(directory, SystemClock())
             else:
                 folder = local_path(directory) if directory is not None else None
-                report = examine(
-                    folder, preload_in_force(), SystemClock(), [_timeouts(), _patches(), _build()]
-                )
+                more = [_timeouts(), *_link_flaps(), _patches(), _build()]
+                report = examine(folder, preload_in_force(), SystemClock(), more)
         if as_json:
             print_json(report)
         else:
@@ -138,6 +137,14 @@ def _timeouts() -> Finding:
         run["collective_timeout"].value,
         run["hang_timeout"].value,
     )
+
+
+def _link_flaps() -> list[Finding]:
+    from unbroken.core.nccl import rdma
+    from unbroken.health.doctor import checks
+
+    found = rdma()
+    return [] if found is None else [checks.link_flaps(found)]
 
 
 def _patches() -> Finding:

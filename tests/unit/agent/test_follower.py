@@ -6,12 +6,14 @@ import random
 import signal
 import socket
 import struct
+import subprocess
 
 import pytest
 import zmq
 from msgspec.structs import replace
 
 from tests.rigs.fake_trainer import FakeJob, FakeRank, open_run, run_folder, status
+from tests.rigs.hosts import require
 from tests.rigs.waiting import kill, wait_until
 from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket
 from unbroken.agent.secret import read_secret
@@ -409,3 +411,19 @@ def test_I9_without_a_copy_a_lost_follower_fails_the_save_and_the_next_start_rea
     job.ranks[0].ask(m.Dismiss(keeper_pid=os.getpid()), m.Dismiss)
     with pytest.raises(ConnectionError):
         job.ranks[1].expect(m.Committed)
+
+
+def reset_connections_to(port):
+    subprocess.run(["ss", "-K", "dst", f"127.0.0.1:{port}"], check=True, capture_output=True)
+
+
+def test_followers_connect_again_by_themselves_and_keep_their_workers(job):
+    require("ss")
+    for _ in range(3):
+        reset_connections_to(job.invitation.port)
+        job.train(1)
+        job.snapshot()
+        wait_until(lambda: status(job.directory)["last_ready"] == job.step, "the snapshot")
+        wait_until(lambda: status(job.directory)["phase"] == "idle", "its write")
+    job.train(1)
+    assert job.save().step == job.step and status(job.directory)["generation"] == 0

@@ -14,6 +14,7 @@ from unbroken.core.limits import (
     HANG_PATIENCE,
     STEP_TIMEOUT_S,
 )
+from unbroken.core.silence import Transport
 from unbroken.diagnosis.collectives import Call
 from unbroken.diagnosis.evidence import Evidence
 
@@ -282,3 +283,51 @@ def test_an_idle_first_step_has_a_limit_from_the_earlier_starts(state, phase, ea
     stalls = job(rank(1, state, phase, is_warming_up=True))
     stalls[0] = replace(stalls[0], warm_up_s=earlier_s)
     assert judge(stalls, Timer(0, 0, 0)).limit_s == limit_s
+
+
+TCP, RDMA = Transport(timeout_s=1800), Transport(timeout_s=600, retry_s=45)
+CUT = replace(rank(1, "waiting"), unanswering="10.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("stalls", "transport", "restart_s", "limit_s"),
+    [
+        (job(rank(1, "waiting")), TCP, None, 30),
+        (job(CUT), TCP, None, 1800),
+        (job(CUT), TCP, 200, 200),
+        (job(CUT), TCP, 0, 30),
+        (job(CUT, is_given=True), TCP, None, 30),
+        (job(CUT)[:1], TCP, None, 1800),
+        (job(rank(1, "waiting")), RDMA, None, 45),
+        (job(rank(1, "stuck")), RDMA, None, 30),
+        ([node(*(rank(number, "waiting") for number in range(3)))], RDMA, None, 30),
+    ],
+    ids=[
+        "a deadlock",
+        "packets are lost",
+        "a spare waits",
+        "a standby waits",
+        "a given limit",
+        "a node does not report",
+        "RDMA may be retrying",
+        "a rank is stuck",
+        "one node",
+    ],
+)
+def test_I31_ranks_wait_while_the_transport_could_recover(stalls, transport, restart_s, limit_s):
+    stalls = [replace(stall, transport=transport) for stall in stalls]
+    assert judge(stalls, Timer(14, 20, 20), restart_s=restart_s).limit_s == limit_s
+
+
+def test_a_link_is_named_while_it_is_down_and_journalled_once_training_goes_on():
+    judged = Judged([replace(stall, transport=TCP) for stall in job(CUT)])
+    for _ in range(100):
+        judged.clock.now_s += 1
+        judged.judge.look(9)
+        assert judged.judge.alarm is None and not judged.judge.take_events()
+    assert "the link between rank 1 and 10.0.0.1 is down" in judged.judge.facts()["late"]["text"]
+    judged.stalls = [None]
+    judged.judge.look(10)
+    (event,) = judged.judge.take_events()
+    assert (event.name, event.facts["after"], event.facts["seconds"]) == ("link_down", 9, 109)
+    assert not judged.judge.take_events()

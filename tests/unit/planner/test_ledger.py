@@ -218,3 +218,18 @@ def test_launches_without_a_journal_are_accounted_across_requeues(tmp_path: Path
     (tmp_path / "launches/a.json").write_text("{")
     with pytest.raises(Damaged, match=r"a\.json.*move it away"):
         read_launches(str(tmp_path))
+
+
+def test_a_link_that_was_down_is_an_outage_and_no_incident(tmp_path: Path) -> None:
+    run = TimedRun(tmp_path)
+    run.start()
+    run.train(10)
+    for link in ("the link between a and b", "the link between rank 0 and 10.0.0.2"):
+        run.event("link_down", link=link, seconds=45.0, after=10)
+    run.train(1, step_s=52)
+    run.train(10)
+    ledger = read_ledger(run.repository)
+    assert (ledger.lost_s["outage"], ledger.lost_s["stragglers"], ledger.incidents) == (51, 0, [])
+    assert [note for note in ledger.notes if "link" in note] == [
+        "After step 10, the link between a and b was down for 45 s. No worker was restarted."
+    ]

@@ -9,6 +9,7 @@ from unbroken.core.amounts import size
 from unbroken.core.floors import FLOORS, too_old
 from unbroken.core.hosts import Timeouts
 from unbroken.core.limits import HANG_FLOOR_S, PACK_BYTES
+from unbroken.core.nccl import Rdma
 from unbroken.core.os import NETWORK_FILE_SYSTEMS
 from unbroken.health.doctor.findings import Finding, judged
 
@@ -21,6 +22,9 @@ GOOD_PROCESSES = 512
 SLOW_SYNC_S = 0.1
 SLOW_WRITE_BYTES_PER_S = 50 << 20
 SLOW_NAME_S = 1.0
+ENOUGH_RETRY_S = 100
+"""NCCL_IB_TIMEOUT=22 gives 120 s, and the default 30 s."""
+
 SANE_YEARS = range(2025, 2100)
 TORCH_FROM, TORCH_BELOW = FLOORS["torch"], (3, 0)
 MIN_PYTHON = (3, 10)
@@ -442,3 +446,15 @@ def timeouts(nodes: Timeouts, collective_s: float, hang_s: float | str | None) -
         "restart the workers"
     )
     return judged("timeouts", seen, warning=remedy if short else "")
+
+
+def link_flaps(rdma: Rdma) -> Finding:
+    """Check that NCCL outlasts a link that flaps. When it gives up, the workers must restart."""
+    failover = "on" if rdma.has_failover else "off"
+    seen = f"NCCL repeats a transfer for {rdma.retry_s:.0f} s, and port failover is {failover}"
+    remedy = (
+        "a longer flap restarts the workers. Set NCCL_IB_TIMEOUT=22 for 120 s, or, with NCCL "
+        "2.29.7 or later and merged adapters, NCCL_IB_RESILIENCY_PORT_FAILOVER=1"
+    )
+    is_enough = rdma.has_failover or rdma.retry_s >= ENOUGH_RETRY_S
+    return judged("link flaps", seen, warning="" if is_enough else remedy)
