@@ -404,7 +404,9 @@ class NodeAgent(ABC):
         if message.is_final:
             self._await_exit(client, message)
             return
-        if message.keeper_pid not in self._server.keepers or self._server.ranks:
+        # A launcher in another container of this host may have the same pid there.
+        is_own = client.pid > 0 and message.keeper_pid in self._server.keepers
+        if not is_own or self._server.ranks:
             raise Refused("this agent serves another launcher")
         # Its node has no ranks, so no worker will ask for the snapshots.
         if client.role == "launcher":

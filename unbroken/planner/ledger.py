@@ -394,9 +394,10 @@ class _Book:
         regrouping = extra * (np.isin(steps, list(attempt.regroups)) & ~is_first)
         self._add("restart", times_s, regrouping)
         self._note_survived(attempt, times_s, regrouping)
-        # The step in progress may have passed its collectives, so that the next one has waited.
-        delayed = [step + later for step in attempt.links_down for later in (0, 1)]
-        cut_off = (extra - regrouping) * (np.isin(steps, delayed) & ~is_first)
+        is_delayed = np.zeros_like(is_first)
+        for last, down in attempt.links_down.items():
+            is_delayed |= (steps > down.after) & (steps <= last + 1)
+        cut_off = (extra - regrouping) * (is_delayed & ~is_first)
         self._add("outage", times_s, cut_off)
         work, extra = work - regrouping - cut_off, extra - regrouping - cut_off
         parts = {

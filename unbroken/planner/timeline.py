@@ -71,7 +71,8 @@ class Attempt:
         corruption_events: All events about silent data corruption.
         spike_events: Those about spikes.
         rescue_events: Those of the rescue after its failure.
-        links_down: The outages of links that training has outlasted, by the step that they delayed.
+        links_down: The outages of links that training has outlasted, by the last step before each
+            was over.
         skipped: The steps that were left out because of an error or an anomaly.
         differences: What its restore has found changed, such as files and packages.
     """
@@ -122,7 +123,8 @@ class Attempt:
                 self.regroups.setdefault(record.step, []).append(record)
             elif record.name == LINK_DOWN.name and (down := LinkDown.of(record)):
                 # The launcher and the watchdog may both have seen it.
-                self.links_down.setdefault(down.after + 1, down)
+                if down.after > max(self.links_down, default=-1):
+                    self.links_down[record.step] = down
             elif record.name == EVALUATION.name:
                 self.evaluations_s[record.step] += self.number(EVALUATION, "seconds") or 0.0
 
