@@ -37,7 +37,8 @@ SCENARIOS = {
     "cluster/attached/": "e2e/cluster/test_attach.py e2e/launcher/test_below_a_shell.py generator",
     "cluster/health/": "e2e/network/test_health.py e2e/cluster/test_drain.py",
     "cluster/launcher/": "e2e/launcher sim",
-    "cluster/leader/": "e2e/cluster e2e/network/test_network_faults.py e2e/hosts sim",
+    "cluster/leader/": "e2e/cluster e2e/network/test_network_faults.py e2e/hosts sim "
+    "e2e/network/test_link_flaps.py",
     "cluster/pool/": "e2e/launcher/test_launcher.py e2e/cluster/test_standby*.py",
     "cluster/slurm.py": "e2e/network/test_slurm.py",
     "core/codec/": "e2e/storage/test_incremental.py e2e/storage/test_quantised.py fuzz",

@@ -396,7 +396,7 @@ class _Book:
         self._note_survived(attempt, times_s, regrouping)
         is_delayed = np.zeros_like(is_first)
         for last, down in attempt.links_down.items():
-            is_delayed |= (steps > down.after) & (steps <= last + 1)
+            is_delayed |= (steps > down.after) & (steps <= last + 2)
         cut_off = (extra - regrouping) * (is_delayed & ~is_first)
         self._add("outage", times_s, cut_off)
         work, extra = work - regrouping - cut_off, extra - regrouping - cut_off

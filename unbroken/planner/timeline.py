@@ -122,8 +122,8 @@ class Attempt:
             elif record.name == REGROUPED.name:
                 self.regroups.setdefault(record.step, []).append(record)
             elif record.name == LINK_DOWN.name and (down := LinkDown.of(record)):
-                # The launcher and the watchdog may both have seen it.
-                if down.after > max(self.links_down, default=-1):
+                # The launcher and the watchdog may both have seen it, a step apart.
+                if down.after - 1 > max(self.links_down, default=-2):
                     self.links_down[record.step] = down
             elif record.name == EVALUATION.name:
                 self.evaluations_s[record.step] += self.number(EVALUATION, "seconds") or 0.0

@@ -1,13 +1,19 @@
-"""An agent that is stopped reads what its workers have sent before."""
+"""Who may stop an agent, and what it reads before it exits."""
 
+import os
 import threading
+from contextlib import closing, nullcontext
 
+import pytest
 import torch
 
 import unbroken
 from tests.rigs import threaded_agents
+from unbroken.agent.client import AgentClient
 from unbroken.agent.coordinator import Coordinator
-from unbroken.core.messages import Status
+from unbroken.core.errors import Refused
+from unbroken.core.messages import Dismiss, Hello, Status
+from unbroken.core.ports import SystemClock
 from unbroken.training.session.step_journal import StepJournal
 
 
@@ -44,3 +50,14 @@ def test_the_closed_record_is_kept_when_the_stop_comes_between_two_turns(tmp_pat
         path.read_bytes() for path in (tmp_path / "run").rglob("journal*/*") if path.is_file()
     )
     assert b'"closed"' in journals
+
+
+@pytest.mark.parametrize("is_in_other_container", [False, True])
+def test_only_its_own_launcher_dismisses_an_agent(tmp_path, monkeypatch, is_in_other_container):
+    """The kernel gives 0 as the pid of a process in another namespace."""
+    hello = Hello(role="observer", pid=os.getpid(), keeper_pid=os.getpid())
+    if is_in_other_container:
+        monkeypatch.setattr("unbroken.agent.channel.peer_credentials", lambda _: (0, os.getuid()))
+    agent = AgentClient.open(str(tmp_path), hello, SystemClock(), start=True)
+    with closing(agent), pytest.raises(Refused) if is_in_other_container else nullcontext():
+        assert agent.ask(Dismiss(keeper_pid=os.getpid()), Dismiss)

@@ -43,7 +43,7 @@ def test_without_an_adapter_or_with_it_disabled_nccl_uses_tcp(tmp_path, monkeypa
 
 
 @pytest.mark.parametrize("advice", ["NCCL_IB_TIMEOUT=22", "NCCL_IB_RESILIENCY_PORT_FAILOVER=1"])
-def test_I32_each_advice_of_doctor_ends_its_warning(monkeypatch, advice):
+def test_each_advice_of_doctor_ends_its_warning(monkeypatch, advice):
     before = link_flaps(nccl.rdma())
     assert before.status == "warning" and advice in before.remedy
     monkeypatch.setenv(*advice.split("="))

@@ -14,6 +14,9 @@ pure. The manual (docs/failures.md#broken-hardware) has the rules.
 4. The launcher of rank 0 posts the wait and the excluded parts in the run folder
    (`planner/board.py`), where all views read them.
 
+A node that is only silent has not failed yet. `silent_nodes.py` decides how long the job waits for
+it, and `beacons.py` whether it is alive.
+
 `slow_parts.py` makes the same moves from the speeds that `training/pace.py` measures.
 
 In `cluster/launcher`, `lost_paths.py` turns the errors of a lost mount into an outage, and

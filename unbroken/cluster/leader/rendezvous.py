@@ -175,11 +175,16 @@ class Rendezvous(Meeting):
             self._news.clear()
             self._elect(self._role, self.clock.monotonic())
             self._news.wait(BEAT_S)
-        if self._lease is not None:
+        self._look_for([])
+        if self._lease is not None and self._election.is_leader and _has_ended(self._role.job):
             with contextlib.suppress(UnbrokenError, *ERRORS):
-                self._beacons.look(self.clock.monotonic(), self._lease, [])
-                if self._election.is_leader and _has_ended(self._role.job):
-                    self._lease.clear()
+                self._lease.clear()
+
+    def _look_for(self, missed: list[str]) -> None:
+        """Without the storage, a silent launcher shows no sign of life."""
+        if self._lease is not None:
+            with contextlib.suppress(UnbrokenError, ImportError, *ERRORS):
+                self._beacons.look(self.clock.monotonic(), self._lease, missed)
 
     def _locate_lease(self, now_s: float) -> None:
         """Use the run's storage once it is known.
@@ -200,7 +205,7 @@ class Rendezvous(Meeting):
             self._lease_job = job.leader.job
 
     def _missed(self, role: Role, now_s: float) -> list[str]:
-        """A successor that has not heard its predecessor yet still misses it."""
+        """A successor misses its predecessor until it has made its first decision."""
         if isinstance(role, LeaderRole) and role.job is not None:
             return role.missed
         is_silent = now_s - self._last_s > self._timeouts.missed_s and not role.is_closed
@@ -226,8 +231,6 @@ class Rendezvous(Meeting):
                     may_lead=may_lead,
                     has_resigned=role.job is not None and role.job.lacks_lease,
                 )
-            if self._lease is not None:
-                self._beacons.look(now_s, self._lease, self._missed(role, now_s))
         except (UnbrokenError, ImportError, *ERRORS) as error:
             if not self._has_warned:
                 logger.warning(
@@ -235,6 +238,7 @@ class Rendezvous(Meeting):
                     f"back: {describe(error)}"
                 )
             self._has_warned = True
+        self._look_for(self._missed(role, now_s))
         is_stuck = (
             isinstance(role, FollowerRole)
             and now_s - max(role.began_s, role.heard_s) > self._timeouts.node_s
