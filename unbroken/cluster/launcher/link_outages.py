@@ -38,8 +38,8 @@ class LinkOutages:
         if job is None or node.status != "running" or job.phase not in ("running", "resizing"):
             self._silence = None  # the restart has its own record
             return
-        if node.index == 0:
-            self._tell_watchdog(job.restart_s)
+        if node.index == 0:  # the leader decides about a silence that it sees
+            self._tell_watchdog(job.restart_s if job.silence is None else None)
         before, self._silence = self._silence, job.silence
         if job.silence is not None and before is None:
             self._since_s = self._now() - job.silence.lasted_s

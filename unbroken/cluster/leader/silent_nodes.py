@@ -41,7 +41,7 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
     start_s = max(roster.job.start_s, *(round(node.state.start_s) for node in members))
     roster.job = replace(roster.job, start_s=start_s)
     spares = len(usable_spares(roster, waiting))
-    silent = [node for node in members if roster.is_silent(node)]
+    silent = [one for one in members if roster.is_silent(one) and roster.status(one) != "finished"]
     heard = len(members) - max(1, len(silent))
     restart_s = _restart_s(roster, heard, spares) if may_start else None
     if not silent:
