@@ -525,7 +525,7 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if recovery := after.events.get(RECOVERY.name):
         rank = str(recovery.facts.get("rank"))
         if recovery.facts.get("node_lost"):
-            return "failure", f"rank {rank}: its node was lost"
+            return "failure", f"rank {rank}: {recovery.facts.get('cut_off', 'its node was lost')}"
         for name, label in (("signals", ""), ("exit_codes", "exit code ")):
             if isinstance(by_rank := recovery.facts.get(name), dict) and rank in by_rank:
                 return "failure", f"rank {rank}: {label}{by_rank[rank]}"

@@ -173,6 +173,8 @@ def _changes(job: JobState, *, is_alone: bool) -> dict[str, Any]:
             "nodes": len(job.members),
             "node_lost": failure is not None and failure.is_node_lost,
         }
+    if failure is not None and failure.is_cut_off:
+        facts["cut_off"] = failure.summary
     if failure is not None and failure.node:
         facts["node"] = failure.node
     if failure is not None and failure.move is not None and failure.evicted:
