@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.os import yield_to_others
 from unbroken.health.job.reports import read_health
-from unbroken.health.verdicts import DAILY_RISK
+from unbroken.health.verdicts import BASE_RISK
 from unbroken.planner.steering import Decision, Risk, Situation, decide
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -54,11 +54,11 @@ def read_risks(directory: str, lineage: str, now_s: float) -> tuple[Risk, ...]:
     for verdict in health.nodes:
         if verdict.node not in health.links:
             continue
-        daily = max(DAILY_RISK[verdict.state], verdict.model_risk or 0)
+        daily = verdict.daily_risk(now_s)
         is_corrupt = verdict.state == "failing" and any(
             one.severity == "failing" and one.is_ecc for one in verdict.reasons
         )
-        if daily > DAILY_RISK["healthy"]:
+        if daily > BASE_RISK:
             risks.append(Risk(verdict.node, daily, verdict.since_s if is_corrupt else None))
     return tuple(risks)
 

@@ -1,10 +1,11 @@
-"""The lasting verdict on a node.
+"""The lasting verdict on a node, and its risk of a fault.
 
 It outlives monitors and jobs, and a node that recovers is on probation first.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
@@ -20,11 +21,29 @@ State = Literal["healthy", "probation", "suspect", "failing"]
 
 FILE_NAME = "verdict.json"
 PROBATION_S = {"suspect": 3600, "failing": 86400}
-DAILY_RISK = {"healthy": 0.0042, "probation": 0.22, "suspect": 0.4, "failing": 1.0}
-"""The first two are the fault rate and the relapse rate of the InfiniteHBD trace.
+MAX_HISTORY = 8
+DAY_S = 86400
+MODEL_WINDOW_S = 1800
+"""A model from `health train` estimates the probability of a failure in a period this long."""
 
-The others are assumptions.
+RISK_AFTER_REPAIR = {1: 0.28, 7: 0.022, 30: 0.008, math.inf: 0.0028}
+"""The daily risk up to each number of days after the last repair. The last is also that of a node
+without a fault.
+
+`bench/scale/risk.py` fits these to the first half of StepFun's InfiniteHBD trace (SIGCOMM 2025,
+https://github.com/stepfun-ai/InfiniteHBD-Trace), which is licensed under Apache-2.0.
 """
+BASE_RISK = RISK_AFTER_REPAIR[math.inf]
+RISK_OF_STATE = {"healthy": BASE_RISK, "probation": 0.22, "suspect": 0.4, "failing": 1.0}
+"""The lowest daily risk in each state. Those above `BASE_RISK` are assumptions."""
+_LEVELS = sorted({*RISK_AFTER_REPAIR.values(), *RISK_OF_STATE.values()})
+
+
+class Repair(Struct, frozen=True):
+    """A period in which a node was failing or lost, in Unix seconds."""
+
+    failed_s: float
+    repaired_s: float
 
 
 class NodeVerdict(Struct, frozen=True):
@@ -33,7 +52,8 @@ class NodeVerdict(Struct, frozen=True):
     Attributes:
         reasons: The current findings, or on probation the last ones.
         probation_until_s: The node is not healthy before this time.
-        model_risk: A trained model's latest estimate, if one is used.
+        model_risk: A trained model's estimate for `MODEL_WINDOW_S`, if one is used.
+        history: The newest faults that have ended, oldest first.
     """
 
     node: str
@@ -42,6 +62,7 @@ class NodeVerdict(Struct, frozen=True):
     reasons: tuple[Finding, ...] = ()
     probation_until_s: float = 0
     model_risk: float | None = None
+    history: tuple[Repair, ...] = ()
 
     def at(self, now_s: float) -> NodeVerdict:
         """Return the verdict at a later time.
@@ -52,9 +73,23 @@ class NodeVerdict(Struct, frozen=True):
             return replace(self, state="healthy", since_s=self.probation_until_s, reasons=())
         return self
 
+    def daily_risk(self, now_s: float) -> float:
+        """Return the probability of a fault within a day.
+
+        A model's estimate is assumed to hold for the whole day.
+        """
+        survival = math.pow(1 - (self.model_risk or 0), DAY_S / MODEL_WINDOW_S)
+        return max(_LEVELS[self.risk_level(now_s)], 1 - survival)
+
     def risk_level(self, now_s: float) -> int:
-        """Return the node's place in the order of risks. 0 means that nothing speaks against it."""
-        return list(DAILY_RISK).index(self.at(now_s).state)
+        """Return the node's place in the order of risks. 0 means that nothing speaks against it.
+
+        Each change is sent to the leader. A model's estimate therefore counts only through its
+        alarm, which makes the node suspect.
+        """
+        days = (now_s - self.history[-1].repaired_s) / DAY_S if self.history else math.inf
+        risk = next((risk for limit, risk in RISK_AFTER_REPAIR.items() if days < limit), BASE_RISK)
+        return _LEVELS.index(max(risk, RISK_OF_STATE[self.at(now_s).state]))
 
     def updated(
         self, now_s: float, findings: Sequence[Finding], model_risk: float | None = None
@@ -65,11 +100,22 @@ class NodeVerdict(Struct, frozen=True):
             tuple(sorted(findings, key=lambda finding: finding.severity != "failing"))
             or self.reasons
         )
-        verdict = replace(self, reasons=reasons, model_risk=model_risk and round(model_risk, 2))
+        verdict = replace(self, reasons=reasons, model_risk=_steady(self.model_risk, model_risk))
+        if self.state == "failing" and state != "failing":
+            history = (*self.history, Repair(self.since_s, now_s))
+            verdict = replace(verdict, history=history[-MAX_HISTORY:])
         if state != self.state:
             until_s = max(self.probation_until_s, now_s + PROBATION_S.get(self.state, 0))
             verdict = replace(verdict, state=state, since_s=now_s, probation_until_s=until_s)
         return verdict.at(now_s)
+
+
+def _steady(stored: float | None, estimate: float | None) -> float | None:
+    """Ignore a small change of a model's estimate, or each sample would rewrite each verdict."""
+    if stored is None or estimate is None:
+        return estimate
+    unnoticed = BASE_RISK * MODEL_WINDOW_S / DAY_S
+    return stored if math.isclose(stored, estimate, rel_tol=0.25, abs_tol=unnoticed) else estimate
 
 
 def update_verdict(
@@ -106,17 +152,14 @@ def daily_risks(directory: Path, now_s: float) -> dict[str, float]:
         ValueError: The directory has no verdict.
     """
     root = directory / NODES if (directory / NODES).is_dir() else directory
-    verdicts = [
-        verdict.at(now_s)
+    risks = {
+        verdict.node: verdict.daily_risk(now_s)
         for path in root.glob(f"*/{FILE_NAME}")
         if (verdict := read_json(path, NodeVerdict))
-    ]
-    if not verdicts:
+    }
+    if not risks:
         raise ValueError(
             f"{directory} has no verdicts. Give a monitored run's folder, its health_dir, or the "
             "DIR of `health --record`."
         )
-    return {
-        verdict.node: max(DAILY_RISK[verdict.state], verdict.model_risk or 0)
-        for verdict in verdicts
-    }
+    return risks

@@ -32,7 +32,7 @@ _MAX_NODES_NAMED = 3
 
 
 class Risk(Struct, frozen=True):
-    """A node that is not healthy.
+    """A node that is more likely to fail than a healthy one without a recent repair.
 
     Attributes:
         daily: The probability that it fails within a day.

@@ -116,8 +116,8 @@ def test_probation_lasts_a_day_after_a_failure_even_through_a_milder_relapse(tmp
             == state
         )
     assert [daily_risks(tmp_path, hour * 3600) for hour in (73, 74)] == [
-        {"n0": 0.22},
-        {"n0": 0.0042},
+        {"n0": 0.28},
+        {"n0": 0.022},
     ]
     (tmp_path / "n0/verdict.json").write_text("{")
     assert update_verdict(tmp_path, "n0", 0, []).state == "healthy"

@@ -1,0 +1,71 @@
+"""Faults enter a node's history, and the history chooses among nodes."""
+
+import contextlib
+
+import pytest
+
+from tests.rigs.monitors import MonitoredJob, SkippingClock, placement
+from tests.rigs.virtual_job import VirtualJob
+from tests.unit.cluster.leader.test_standby_groups import prepare
+from unbroken.cluster.health.drainer import Drainer
+from unbroken.cluster.health.options import HealthOptions
+from unbroken.cluster.health.reviewer import LOST
+from unbroken.core.failures import NODE_LOST, Failure
+from unbroken.core.ports import unix_time
+from unbroken.health.drains import read_drains
+from unbroken.health.files import NODES
+from unbroken.health.verdicts import daily_risks, update_verdict
+
+DAY_S = 86400
+
+
+def loss_of(rank):
+    return Failure(at_s=1, codes=((rank, -9),), rank=rank, error=NODE_LOST)
+
+
+def publish_histories(job, run, **days_since_repair):
+    """Store a repair of each named node, and let its launcher tell the leader what follows."""
+    clock = SkippingClock()
+    (run / NODES).mkdir(parents=True)
+    (run / "run.json").touch()
+    for name, days in days_since_repair.items():
+        repaired_s = unix_time(clock) - days * DAY_S
+        update_verdict(run / NODES, name, repaired_s - 600, [LOST])
+        update_verdict(run / NODES, name, repaired_s, [])
+        published = []
+        Drainer(HealthOptions(), published.append, clock).tick(placement(run, -1, 3, node=name))
+        for standing in published:
+            job.set(name, **standing._asdict())
+
+
+@pytest.mark.parametrize(
+    ("days", "chosen"), [({"d": 3}, "e"), ({"d": 3, "e": 2, "f": 20}, "f"), ({"d": 40}, "d")]
+)
+def test_the_spare_with_the_oldest_repair_takes_over(tmp_path, days, chosen):
+    job = VirtualJob("abcdef", has_spares=True)
+    publish_histories(job, tmp_path, **days)
+    job.run(1)
+    job.exited.add("b")
+    job.run(10)
+    assert job.order == ["a", chosen, "c"]
+
+
+def test_standbys_cover_the_members_that_were_repaired_last_and_none_is_drained(tmp_path):
+    job = VirtualJob("abcdefghi", min_nodes=7, max_nodes=7, has_spares=True)
+    members = job.order
+    publish_histories(job, tmp_path, a=40, b=20, c=20, d=20, e=20, f=3, g=0, h=3)
+    replaced = [(spare, members[index]) for spare, index in prepare(job) if spare]
+    assert replaced == [("i", "g"), ("i", "f"), ("i", "b"), ("i", "c")]
+    assert job.run(60).round == 0 and job.order == members
+
+
+def test_a_lost_node_that_returns_has_a_risk_for_weeks_and_is_not_drained(tmp_path):
+    with contextlib.closing(MonitoredJob(tmp_path, migrate=True)) as job:
+        job.sample()
+        job.sample(loss_of(2), without=2)
+        job.start(2)
+        assert job.sample() == {"n2": "probation"}
+        job.clock.skipped_s += 10 * DAY_S
+        assert job.sample() == {} and not read_drains(job.run)
+        risks = daily_risks(job.run, unix_time(job.clock))
+        assert risks == {"n0": 0.0028, "n1": 0.0028, "n2": 0.008}
