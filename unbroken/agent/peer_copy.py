@@ -7,9 +7,11 @@ random state, is therefore transferred.
 
 from __future__ import annotations
 
+import functools
+import math
 import weakref
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -34,49 +36,89 @@ HEADROOM = 3
 """A copy is made only if this many times its size is available, which leaves room for the next
 snapshot and its copy.
 """
+MAX_CANDIDATES = 64
+"""The number of nodes among which a risky node looks for one to exchange copies with."""
+_NO_RISKS: Mapping[int, int] = {}
 
 
-def pair_up(parts: Sequence[SnapshotPart]) -> dict[int, int]:
+def pair_up(
+    parts: Sequence[SnapshotPart], risks: Mapping[int, int] = _NO_RISKS
+) -> Mapping[int, int]:
     """Map each node to the node that it copies.
 
     They are in different domains unless one domain has more than half of the nodes.
+
+    Losing a node together with the holder of its copy loses the snapshot. If both are risky, the
+    holder therefore exchanges its source with that of a safer pair. All other pairs stay, because a
+    new holder must fetch the frozen tensors again.
+
+    Args:
+        parts: The part of each node.
+        risks: The `NodeVerdict.risk_level` of each node that has one above 0, by its first rank.
     """
-    ring = sorted(range(len(parts)), key=lambda node: (parts[node].domain, node))
-    return {
-        node: ring[(position + len(ring) // 2) % len(ring)] for position, node in enumerate(ring)
-    }
+    domains = tuple(part.domain for part in parts)
+    return _pair_up(domains, tuple(risks.get(part.ranks[0], 0) for part in parts))
+
+
+@functools.lru_cache(maxsize=1)  # every snapshot asks, and the answer seldom changes
+def _pair_up(domains: tuple[str, ...], risks: tuple[int, ...]) -> Mapping[int, int]:
+    count = len(domains)
+    ring = sorted(range(count), key=domains.__getitem__)
+    source_of = {node: ring[(position + count // 2) % count] for position, node in enumerate(ring)}
+    stride = math.ceil(count / MAX_CANDIDATES)
+    for holder in sorted(ring, key=lambda node: -risks[node]):
+        source = source_of[holder]
+        if not risks[holder] or not risks[source]:
+            continue
+        safer = [
+            other
+            for other in (node % count for node in range(holder + stride, holder + count, stride))
+            if risks[other] < risks[holder]
+            and risks[source_of[other]] < risks[source]
+            and _can_take_over(domains, source, holder, other)
+            and _can_take_over(domains, source_of[other], other, holder)
+        ]
+        if safer:
+            other = min(safer, key=lambda one: risks[one] + risks[source_of[one]])
+            source_of[holder], source_of[other] = source_of[other], source
+    return source_of
+
+
+def _can_take_over(domains: Sequence[str], source: int, holder: int, other: int) -> bool:
+    """Return True unless `other` would bring the copy of `source` back to its node or domain."""
+    domain = domains[source]
+    return other != source and (domains[other] != domain or domains[holder] == domain)
 
 
 def divert(
-    orders: Sequence[tuple[str, CopyPart]], avoided: Collection[int]
+    orders: Sequence[tuple[str, CopyPart]],
+    avoided: Collection[int],
+    risks: Mapping[int, int] = _NO_RISKS,
 ) -> list[tuple[str, CopyPart]]:
-    """Give the copy of each avoided node to the next node that can hold it as its second.
+    """Give the copy of each avoided node to the safest node that can hold it as its second.
 
     An order stays if there is none.
 
     Args:
         orders: One order for each node of a snapshot, with its agent, as `pair_up` assigns them.
         avoided: The first ranks of the nodes that are failing, or whose links are degraded.
+        risks: Those that `pair_up` was given.
     """
     if not orders or not avoided:
         return list(orders)
     parts = orders[0][1].parts
-    target_of = {source: node for node, source in pair_up(parts).items()}
+    domains = [part.domain for part in parts]
+    target_of = {source: node for node, source in pair_up(parts, risks).items()}
     by_node = {target_of[order.source]: (agent, order) for agent, order in orders}
     free = {node for node in by_node if parts[node].ranks[0] not in avoided}
     extra = []
     for node in [node for node in by_node if node not in free]:
         agent, order = by_node[node]
-        # Then another node of that domain is no worse.
-        same_domain = parts[node].domain == parts[order.source].domain
-        others = [
-            one
-            for one in free
-            if one != order.source
-            and (same_domain or parts[one].domain != parts[order.source].domain)
-        ]
-        if others:
-            holder = min(others, key=lambda one: (one - node) % len(parts))
+        if others := [one for one in free if _can_take_over(domains, order.source, node, one)]:
+            holder = min(
+                others,
+                key=lambda one: (risks.get(parts[one].ranks[0], 0), (one - node) % len(parts)),
+            )
             free.remove(holder)
             by_node[node] = agent, replace(order, total=0)
             by_node[holder] = by_node[holder][0], replace(by_node[holder][1], total=2)
