@@ -2,12 +2,14 @@
 
 import pytest
 
+from bench.scale.risk import measure
 from unbroken.cluster.advisor import read_risks
 from unbroken.cluster.health.reviewer import LOST
 from unbroken.health.files import job_directory, write_json
 from unbroken.health.job.reports import SUMMARY_FILE, JobHealth
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import MAX_HISTORY, NodeVerdict, Repair
+from unbroken.planner.faults import Fault, Trace
 
 DAY_S = 86400
 HOT = Finding("gpu0", "suspect", "temperature", "hot", "")
@@ -62,3 +64,14 @@ def test_a_models_noise_changes_neither_the_stored_verdict_nor_the_level():
         assert verdict.updated(30, [], second) == verdict and verdict.risk_level(0) == 0
     assert verdict.updated(30, [], 0.02).model_risk == 0.02
     assert verdict.updated(30, [], None).model_risk is None
+
+
+def test_the_benchmark_fits_on_the_first_half_and_ranks_by_the_past_only():
+    """A synthetic trace of 20 nodes and 200 days, of which one node is chosen."""
+    days = [("a", 10, 11), ("a", 11.5, 12), ("b", 120, 121), ("b", 123, 124), ("b", 124.01, 125)]
+    faults = [Fault(start * DAY_S, end * DAY_S, node=node) for node, start, end in days]
+    result = measure(Trace(faults=faults, nodes=20, span_s=200 * DAY_S, days=200))
+    fitted = [(row["faults"], row["node_days"]) for row in result["fitted"]]
+    assert fitted == [(1, 2), (0, 6), (0, 23), (1, 19 * 100 + 10 + 58)]
+    # By chance, by its repair, and not at all because the node was down 30 minutes before.
+    assert result["ranked"]["30_minutes_before"]["share"] == round((1 / 20 + 1 + 0) / 3, 3)
