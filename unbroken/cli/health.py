@@ -189,6 +189,9 @@ def train(
         Path, typer.Option(metavar="FILE", help="Where to write the model.")
     ] = DEFAULT_MODEL,
     out: Annotated[Path | None, typer.Option(hidden=True, help="The same as --model.")] = None,
+    lead: Annotated[
+        str, typer.Option(metavar="TIME", help="How long before a failure the alarm should come.")
+    ] = "30min",
     alarm_cost: Annotated[
         str | None,
         typer.Option(metavar="TIME", help="Time lost by acting on an alarm. Default: 2min."),
@@ -211,25 +214,25 @@ def train(
     time_unit: TimeUnitOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Fit a 30-minute failure model on the earliest 70 % of the telemetry, and score it on the
-    rest.
-    """
+    """Fit a failure model on the earliest 70 % of the telemetry, and score it on the rest."""
     with errors_as_exit_codes(as_json):
+        lead_s = seconds("--lead", lead, allow_zero=True)
         threshold = _threshold(
             alarm_cost, failure_cost, planning.given_inputs(settings, gpus=gpus), run
         )
         from unbroken.health.learning import model as learning
         from unbroken.health.learning.dataset import load_dataset
+        from unbroken.health.verdicts import MODEL_WINDOW_S
 
         with showing_progress("Reading telemetry", as_json):
             data = load_dataset(telemetry, failures, time_unit.value if time_unit else None)
-            trained = learning.train(data, threshold)
+            trained = learning.train(data, threshold, lead_s + MODEL_WINDOW_S, lead_s)
             score = learning.evaluate(trained, data)
         trained.save(model := out or model)
         if not as_json:
             console().print(
                 f"Wrote {model}. It raises an alarm from a risk of {threshold:.1%}. On the "
-                "held-out period:"
+                f"held-out period, {lead_s / 60:g} to {trained.horizon_s / 60:g} minutes ahead:"
             )
         (print_json if as_json else _print_score)(score)
 
@@ -293,7 +296,7 @@ def _print_report(report: Report) -> None:
         styled(report.verdict, STYLES[report.verdict]),
     )
     if report.risk is not None:
-        out.print(f"Risk of failure within 30 minutes: {report.risk:.1%}")
+        out.print(f"Risk of failure per 30 minutes: {report.risk:.1%}")
     table = Table(box=None, show_header=False)
     for device in report.devices:
         readings = ", ".join(

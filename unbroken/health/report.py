@@ -22,7 +22,8 @@ PARTS = {
 class Report(msgspec.Struct):
     """The health of a node.
 
-    `time` and `node` are None for saved output, and `risk` is None without a trained model.
+    `time` and `node` are None for saved output. `risk` is a trained model's probability of a
+    failure per 30 minutes, or None without a model.
     """
 
     verdict: Verdict

@@ -24,7 +24,7 @@ PROBATION_S = {"suspect": 3600, "failing": 86400}
 MAX_HISTORY = 8
 DAY_S = 86400
 MODEL_WINDOW_S = 1800
-"""A model from `health train` estimates the probability of a failure in a period this long."""
+"""A trained model's estimate is reported and stored as the probability for a period this long."""
 
 RISK_AFTER_REPAIR = {1: 0.28, 7: 0.022, 30: 0.008, math.inf: 0.0028}
 """The daily risk up to each number of days after the last repair. The last is also that of a node

@@ -50,7 +50,7 @@ def test_train_evaluate_and_apply(tmp_path):
     )
     table[table["failed"]].to_csv(tmp_path / "f.csv")
     commands = (
-        ["train", tmp_path / "t.csv"],
+        ["train", tmp_path / "t.csv", "--lead", "0"],
         ["evaluate", tmp_path / "t.parquet", "--failures", tmp_path / "f.csv"],
     )
     for command in commands:
@@ -71,6 +71,32 @@ def test_train_evaluate_and_apply(tmp_path):
     path.write_text(path.read_text().replace("leaf_value=", "leaf_value=1", 1))
     with pytest.raises(ValueError, match="damaged"):
         Model.load(path)
+
+
+@pytest.mark.parametrize(("ramp_s", "recall"), [(5400, 1), (1200, pytest.approx(0, abs=0.2))])
+def test_the_default_model_warns_30_minutes_ahead_if_it_can_and_otherwise_late(
+    tmp_path, ramp_s, recall
+):
+    table, path = fleet(0), tmp_path / "model.json"
+    left_s = 300 * (98 - (table["time"] // 300 + 20 * table["node"]) % 100)
+    table["temp_c"] += 15 * (1 - left_s / ramp_s).clip(lower=0)
+    load(table, tmp_path)
+    result = CliRunner().invoke(app, ["train", str(tmp_path), f"--model={path}", "--json"])
+    assert json.loads(result.stdout)["recall"] == recall
+    model = Model.load(path)
+    assert (model.lead_s, model.horizon_s) == (1800, 3600)
+    assert model.per_window(0.75) == 0.5
+    estimator = RiskEstimator(model)
+    for time_s, temperature in table.loc[:98, ["time", "temp_c"]].tail(26).to_numpy():
+        just_before = estimator.estimate(time_s, gpu(temperature))
+    assert just_before > model.threshold
+
+
+def test_an_alarm_that_is_too_early_does_not_hide_the_next_one():
+    rows = pd.DataFrame({"node": "a", "time": range(0, 3900, 300)})
+    data = Dataset(rows, pd.DataFrame({"node": ["a"], "time": [3900]}))
+    score = score_alarms(data, np.ones(len(rows), bool), 3600, 1800)
+    assert (score.alarms, score.predicted, score.median_lead_time_s) == (2, 1, 2100)
 
 
 @pytest.mark.long

@@ -43,18 +43,16 @@ class Dataset:
             self.rows[self.rows["time"] > time], self.failures[self.failures["time"] > time]
         )
 
-    def labels(self, horizon_s: float, lead_s: float = 0) -> Flags:
-        """Mark the rows whose node fails more than `lead_s` and at most `horizon_s`
-        seconds later.
-        """
-        earliest = self.rows[KEYS].assign(time=self.rows["time"] + lead_s)
+    def labels(self, horizon_s: float) -> Flags:
+        """Mark the rows whose node fails at most `horizon_s` seconds later."""
+        rows = self.rows[KEYS]
         failures = self.failures.assign(onset=self.failures["time"]).astype(
-            {"node": earliest["node"].dtype}
+            {"node": rows["node"].dtype}
         )
         following = pd.merge_asof(
-            earliest, failures, on="time", by="node", direction="forward", allow_exact_matches=False
+            rows, failures, on="time", by="node", direction="forward", allow_exact_matches=False
         )
-        return np.asarray(following["onset"] - following["time"] <= horizon_s - lead_s)
+        return np.asarray(following["onset"] - following["time"] <= horizon_s)
 
 
 def load_dataset(

@@ -1,8 +1,9 @@
-"""Gradient-boosted trees that estimate the probability that a node fails within 30 minutes."""
+"""Gradient-boosted trees that estimate the probability that a node fails soon."""
 
 from __future__ import annotations
 
 import hashlib
+import math
 from functools import cached_property
 from pathlib import Path
 from typing import Literal
@@ -29,8 +30,8 @@ from unbroken.health.learning.dataset import (
 from unbroken.health.learning.scoring import Score, score_alarms
 from unbroken.health.recorder import telemetry_rows
 from unbroken.health.records import MIB, Sample
+from unbroken.health.verdicts import MODEL_WINDOW_S
 
-HORIZON_S = 1800
 TRAIN_SHARE = 0.7
 NUM_FOLDS = 4
 NUM_TREES = 200
@@ -101,13 +102,17 @@ class Model(msgspec.Struct, dict=True):
         )
         return np.asarray(expit(self.slope * margins + self.intercept))
 
+    def per_window(self, probability: float) -> float:
+        """Convert a probability within the horizon to that of the same rate in `MODEL_WINDOW_S`."""
+        return 1 - math.pow(1 - probability, MODEL_WINDOW_S / self.horizon_s)
+
     @cached_property
     def _booster(self) -> lightgbm.Booster:
         return lightgbm.Booster(model_str=self.trees)
 
 
 def train(
-    data: Dataset, threshold: float, horizon_s: float = HORIZON_S, lead_s: float = 0
+    data: Dataset, threshold: float, horizon_s: float = MODEL_WINDOW_S, lead_s: float = 0
 ) -> Model:
     """Fit and calibrate a model on the earliest 70 % of the rows.
 
@@ -115,7 +120,8 @@ def train(
         data: Features and failures.
         threshold: Raise an alarm from this probability on.
         horizon_s: Predict failures up to this far ahead.
-        lead_s: Do not learn from failures that are nearer than this.
+        lead_s: `evaluate` counts only warnings that come this early. The model also learns from
+            nearer failures, or its alarm would end just before them.
 
     Raises:
         ValueError: The training period has too few failures.
@@ -124,7 +130,7 @@ def train(
     # Stop one horizon early, so that no label depends on the held-out period.
     past = Dataset(data.rows[data.rows["time"] <= trained_until - horizon_s], data.failures)
     columns = past.rows.drop(columns=KEYS)
-    features, labels = columns.to_numpy(float), past.labels(horizon_s, lead_s)
+    features, labels = columns.to_numpy(float), past.labels(horizon_s)
     progress.begin("Calibrating")
     slope, intercept = calibrate(
         out_of_fold_margins(features, labels, past.rows["time"].to_numpy(), horizon_s), labels
@@ -156,9 +162,7 @@ def evaluate(model: Model, data: Dataset) -> Score:
         )
     probabilities = model.probabilities(unseen.rows)
     score = score_alarms(unseen, probabilities >= model.threshold, model.horizon_s, model.lead_s)
-    score.brier_score = float(
-        np.mean((probabilities - unseen.labels(model.horizon_s, model.lead_s)) ** 2)
-    )
+    score.brier_score = float(np.mean((probabilities - unseen.labels(model.horizon_s)) ** 2))
     return score
 
 

@@ -33,21 +33,22 @@ def score_alarms(data: Dataset, is_raised: Flags, horizon_s: float, lead_s: floa
         is_raised: One flag for each row.
         horizon_s: An alarm is right if its node fails within this time. The node raises no other
             alarm meanwhile.
-        lead_s: A failure that comes sooner than this after the alarm does not count.
+        lead_s: A failure that comes sooner than this after the alarm does not count. A false
+            alarm may be repeated this much earlier, so that no failure falls between the two.
     """
     failures = {node: times.tolist() for node, times in data.failures.groupby("node")["time"]}
     leads: dict[tuple[str, float], float] = {}
-    last_alarm: dict[str, float] = {}
+    quiet_until: dict[str, float] = {}
     alarms = false_alarms = 0
     for node, time in data.rows.loc[is_raised, ["node", "time"]].itertuples(index=False):
-        if time - last_alarm.get(node, -math.inf) < horizon_s:
+        if time < quiet_until.get(node, -math.inf):
             continue
-        last_alarm[node] = time
         hits = {
             (node, onset): onset - time
             for onset in failures.get(node, ())
             if onset > time and lead_s <= onset - time <= horizon_s
         }
+        quiet_until[node] = time + horizon_s - (0 if hits else lead_s)
         leads |= hits
         alarms += 1
         false_alarms += not hits
