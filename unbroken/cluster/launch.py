@@ -471,7 +471,7 @@ def _pool(command: Command, links: WorkerLinks, around: Surroundings) -> WorkerP
         server = ForkServer(
             command.preload, f"{links.path}.imports" if command.learns_imports else ""
         )
-        # By default there are none, except on a spare that is about to replace a drained node.
+        # By default there are none, except before a planned change of nodes.
         if count := 0 if isinstance(command.standby, str) else command.standby:
             around.say(f"--standby {count}: {STANDBY_COST}")
         fits_job = command.standby == "hot"

@@ -18,6 +18,8 @@ class Pace(Struct, frozen=True, array_like=True):
         units: Its micro-batches per step.
         probe_s: The time that its accelerator needs for a fixed matrix product, or 0 on a CPU.
         left_s: The time until the run's last step, if that is known.
+        step_s: The mean time of its steps.
+        write_s: How long a checkpoint is expected to take, or 0 while that is unknown.
     """
 
     window_s: float
@@ -25,6 +27,8 @@ class Pace(Struct, frozen=True, array_like=True):
     units: int = 1
     probe_s: float = 0.0
     left_s: float | None = None
+    step_s: float = 0.0
+    write_s: float = 0.0
 
     def is_close_to(self, other: Pace) -> bool:
         """Return True if the leader need not hear of the difference."""
@@ -37,6 +41,13 @@ class Pace(Struct, frozen=True, array_like=True):
             abs(self.forward_share - other.forward_share) <= SHARE_TOLERANCE
             and self.units == other.units
         )
-        return is_same_share and all(
-            math.isclose(first, second, rel_tol=TOLERANCE) for first, second in times
+        # Only a preemption needs these two, so a difference of under a second does not matter.
+        stop_s, other_stop_s = self.step_s + self.write_s, other.step_s + other.write_s
+        is_same_stop = bool(self.write_s) == bool(other.write_s) and math.isclose(
+            stop_s, other_stop_s, rel_tol=TOLERANCE, abs_tol=1
+        )
+        return (
+            is_same_share
+            and is_same_stop
+            and all(math.isclose(first, second, rel_tol=TOLERANCE) for first, second in times)
         )

@@ -13,6 +13,12 @@ from unbroken.core.settings import Found, Setting, Table, choice, gather, number
 POLICIES = ("barrier", "async", "shadow")
 COMPENSATIONS = ("replay", "reweight", "extrapolate")
 
+WITHOUT_RUN = (
+    "To let the other nodes of any job go on after a loss, remove --policy, and pass "
+    "--nnodes MIN:MAX --standby hot"
+)
+"""The remedy for a script that asks for a policy, but does not use `Run`."""
+
 SETTINGS = (
     Setting(
         name="policy",

@@ -59,7 +59,7 @@ class PaceMeter:
         self._probes_s: deque[float] = deque(maxlen=3)
 
     def stepped(
-        self, device: torch.device, step: int, total_steps: Callable[[], int | None]
+        self, device: torch.device, step: int, total_steps: Callable[[], int | None], write_s: float
     ) -> None:
         """Report to the launcher once a window is full.
 
@@ -73,7 +73,7 @@ class PaceMeter:
         window_s = self._clock.monotonic() - self._since_s
         if self._num_samples and window_s >= WINDOW_S and self._num_steps >= MIN_STEPS:
             total = total_steps()
-            self._report(window_s, device, None if total is None else max(0, total - step))
+            self._report(window_s, device, None if total is None else max(0, total - step), write_s)
 
     def close(self) -> None:
         """End the thread."""
@@ -101,7 +101,9 @@ class PaceMeter:
                 self._num_own += is_in_model(sys._current_frames().get(thread_id))
                 self._num_samples += 1
 
-    def _report(self, window_s: float, device: torch.device, steps_left: int | None) -> None:
+    def _report(
+        self, window_s: float, device: torch.device, steps_left: int | None, write_s: float
+    ) -> None:
         if device.type != "cpu":
             # No memory, timing or autocast. A broken device fails in the next step.
             with contextlib.suppress(RuntimeError, AssertionError):
@@ -112,6 +114,8 @@ class PaceMeter:
             units=max(1, self._heartbeat.num_units),
             probe_s=median_low(self._probes_s or [0.0]),
             left_s=None if steps_left is None else steps_left * window_s / self._num_steps,
+            step_s=window_s / self._num_steps,
+            write_s=write_s,
         )
         self._since_s = self._clock.monotonic()
         self._num_samples = 0

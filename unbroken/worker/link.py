@@ -181,6 +181,10 @@ class Parked(Struct, frozen=True, tag=True):
     free_device_share: float = 1.0
 
 
+class Unparked(Struct, frozen=True, tag=True):
+    """A hot standby that has waited for its peers goes on with its set-up."""
+
+
 class Joined(Struct, frozen=True, tag=True):
     """A process of an attached command wants the stop signals."""
 
@@ -281,6 +285,7 @@ Request = (
     | Paced
     | Occupied
     | Parked
+    | Unparked
     | Report
     | Joined
     | InPool

@@ -14,6 +14,7 @@ from msgspec import Struct, structs
 
 from unbroken.cluster.dashboard import require_dashboard
 from unbroken.cluster.flags.attach import as_one_job, attach, only_launches, tasks_to_compare
+from unbroken.cluster.flags.own_imports import may_import_unbroken
 from unbroken.cluster.flags.settings import LAUNCH, modules
 from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.launcher.signals import named
@@ -26,7 +27,13 @@ from unbroken.core.devices import VARIABLES, Devices, visible
 from unbroken.core.errors import Refused
 from unbroken.core.hosts import Timeouts
 from unbroken.core.platforms import Copy
-from unbroken.core.policy_options import COMPENSATIONS, POLICIES, PolicyOptions, policy_options
+from unbroken.core.policy_options import (
+    COMPENSATIONS,
+    POLICIES,
+    WITHOUT_RUN,
+    PolicyOptions,
+    policy_options,
+)
 from unbroken.core.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.core.ports import whole_environment
 from unbroken.core.restart_policy import Options
@@ -257,6 +264,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         args.log_dir = log_dir or os.path.join(scratch, "logs")
         program, settings = _program(args), _settings(args, is_command=is_command)
         policy, node_timeout = policy_options(settings), settings["node_timeout_s"]
+        if policy.continues and attachment is not None:
+            _require_run(args, policy, is_command=is_command)
         timeouts = Timeouts(node_timeout.value, is_given=node_timeout.origin != "default")
         step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
         _fill_rendezvous(args)
@@ -404,6 +413,20 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
             "remove launch_record=off"
         )
     return settings
+
+
+def _require_run(args: Namespace, policy: PolicyOptions, *, is_command: bool) -> None:
+    """Refuse a policy before the set-up of an attached job that cannot be using `Run`.
+
+    In doubt, the workers refuse it when they open their run.
+    """
+    if is_command or not (
+        args.no_python or may_import_unbroken(args.training_script, is_module=args.module)
+    ):
+        raise ValueError(
+            f"--policy {policy.name} needs a script that is written for unbroken.Run, and such a "
+            f"script needs no --attach. {WITHOUT_RUN}"
+        )
 
 
 def _has_hot_standbys(settings: Mapping[str, Found]) -> bool:

@@ -30,7 +30,7 @@ from unbroken.health import drains
 from unbroken.health.drains import Drain, Launcher
 from unbroken.health.files import node_directory, read_json, read_new_json, write_json
 from unbroken.health.records import MAX_MESSAGE_CHARS
-from unbroken.health.verdicts import FILE_NAME, NodeVerdict, State
+from unbroken.health.verdicts import FILE_NAME, NodeVerdict
 
 POLL_S = 2.0
 POLLS_PER_S = 1000
@@ -41,9 +41,6 @@ A preemption notice is still read every `POLL_S`.
 
 GLANCES = 4
 """How often in each `health_interval_s` a launcher looks for a new request."""
-
-FAILING_PREPARE_S = 10
-"""A failing node may die at any moment, so its drain waits no longer than this for the spare."""
 
 JOURNALLED_FILE = "health/drains.json"
 """The last action that was journalled for each request.
@@ -58,6 +55,7 @@ class Standing(NamedTuple):
     drain: str
     risk: int
     prepare_s: float | None
+    notice_s: float | None
 
 
 class Drainer:
@@ -77,7 +75,8 @@ class Drainer:
         self._clock = clock
         self._notices = NoticeReader(options.preemption_url) if options.preemption_url else None
         self._notice = ""
-        self._published = self._standing(None, "healthy", 0)
+        self._preempted_s = math.inf
+        self._published = self._standing(None, 0)
         self._entry: tuple[Path, Launcher] | None = None
         self._renewed_s = self._polled_s = -math.inf
         self._glanced_s = -math.inf
@@ -175,30 +174,29 @@ class Drainer:
             if self._journal(base, placement, now_s, requests):
                 self._quiet = placement, base, requests
         finally:  # a full disk must not keep the job on a node that is about to be preempted
-            if (current := self._standing(drain, state, risk)) != self._published:
+            if (current := self._standing(drain, risk)) != self._published:
                 self._publish(current)
                 self._published = current
 
-    def _standing(self, drain: Drain | None, state: State, risk: int) -> Standing:
-        limit_s = self._options.prepare_s
-        wait_s = (
-            0
-            if self._notice
-            else min(limit_s, FAILING_PREPARE_S)
-            if state == "failing"
-            else limit_s
-        )
+    def _standing(self, drain: Drain | None, risk: int) -> Standing:
+        left_s = self._preempted_s - unix_time(self._clock)
         return Standing(
             drain.reason if drain else "",
             risk,
-            wait_s if limit_s else None,
+            self._options.prepare_s or None,
+            max(0, left_s) if self._notice else None,
         )
 
     def _read_notice(self) -> None:
         try:
-            self._notice = self._notices.read()[:MAX_MESSAGE_CHARS] if self._notices else ""
+            notice = self._notices.read() if self._notices else None
         except OSError as error:
             self._warn_once("health_preemption_url cannot be read", error)
+            return
+        text = notice.text[:MAX_MESSAGE_CHARS] if notice else ""
+        if notice is not None and text != self._notice:
+            self._preempted_s = (notice.at_s or unix_time(self._clock)) + notice.lead_s
+        self._notice = text
 
     def _enrol(self, base: Path, entry: Launcher, now_s: float) -> None:
         if self._entry is not None and self._entry[0] != base:

@@ -159,7 +159,11 @@ class HealthOptions:
         choice("problems", "all"),
         "`all` adds recoveries, a stop and the end. Default: `all` only for a chat service.",
     )
-    migrate: bool = option(False, boolean, "Move off a node that is at risk.")
+    migrate: bool | None = option(
+        None,
+        boolean,
+        "Move off a node that is at risk. Default: only off a failing one, if a spare waits.",
+    )
     cordon: str | None = option(
         None, choice("slurm", "kubernetes"), "Keep new jobs off a node that is at risk."
     )
@@ -171,7 +175,7 @@ class HealthOptions:
     prepare_s: int = option(
         120,
         lambda value: whole(value, at_least=0, at_most=86400),
-        "How long a drain waits for the spare to start the script. 0 starts it only at the switch.",
+        "How long a planned change of nodes waits for its standbys. 0 starts none.",
         from_text=number,
     )
 

@@ -6,7 +6,10 @@ Only the address that the user gives is contacted: no default, no proxy and no r
 from __future__ import annotations
 
 import contextlib
+from datetime import datetime
+from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
@@ -22,13 +25,27 @@ Elsewhere, 404 suggests a wrong path.
 """
 
 AZURE_EVENTS = ("Preempt", "Terminate", "Reboot", "Redeploy")
-GOOGLE_NOTICES = {
-    b"TRUE": True,
-    b"TERMINATE_ON_HOST_MAINTENANCE": True,
-    b"FALSE": False,
-    b"NONE": False,
-    b"MIGRATE_ON_HOST_MAINTENANCE": False,
+GOOGLE_LEADS_S = {
+    b"TRUE": 30,
+    b"TERMINATE_ON_HOST_MAINTENANCE": 60,
+    b"FALSE": None,
+    b"NONE": None,
+    b"MIGRATE_ON_HOST_MAINTENANCE": None,
 }
+"""Google's notices name no time. These are the shortest warnings that it gives."""
+
+REBALANCE_LEAD_S = 120
+"""AWS may send its recommendation together with the notice of two minutes."""
+
+
+class Notice(NamedTuple):
+    """The node is taken away `lead_s` after the Unix time `at_s`, or else after the notice
+    has appeared.
+    """
+
+    text: str
+    at_s: float | None = None
+    lead_s: float = 0
 
 
 class _AzureEvent(msgspec.Struct, rename="pascal"):
@@ -54,8 +71,8 @@ class NoticeReader:
         self._headers = {"Metadata-Flavor": "Google", "Metadata": "true"}
         self._expects_404 = self._url.path.endswith(ABSENT_UNTIL_NOTICE)
 
-    def read(self) -> str:
-        """Return the notice, or "" if there is none.
+    def read(self) -> Notice | None:
+        """Return the notice, if there is one.
 
         Raises OSError if the service gives no valid answer.
         """
@@ -72,9 +89,10 @@ class NoticeReader:
                     "Check its path, %s",
                     self._url.path,
                 )
-            return ""
-        if status == 200 and body in GOOGLE_NOTICES:
-            return "the instance is about to be stopped" if GOOGLE_NOTICES[body] else ""
+            return None
+        if status == 200 and body in GOOGLE_LEADS_S:
+            lead_s = GOOGLE_LEADS_S[body]
+            return Notice("the instance is about to be stopped", None, lead_s) if lead_s else None
         with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
             if status == 200 and (answer := msgspec.json.decode(body, type=_Answer)) != _Answer():
                 return self._describe(answer)
@@ -91,24 +109,23 @@ class NoticeReader:
                 "HttpPutResponseHopLimit to 2"
             ) from None
 
-    def _describe(self, answer: _Answer) -> str:
+    def _describe(self, answer: _Answer) -> Notice | None:
+        if answer.events is None and answer.action:
+            return Notice(f"{answer.action} at {answer.time}", _unix_time(answer.time))
         if answer.events is None:
-            return (
-                f"{answer.action} at {answer.time}"
-                if answer.action
-                else f"rebalance recommended at {answer.rebalance_time}"
-            )
+            when = answer.rebalance_time
+            return Notice(f"rebalance recommended at {when}", _unix_time(when), REBALANCE_LEAD_S)
         # They may concern other machines of the set.
         if events := [event for event in answer.events if event.event_type in AZURE_EVENTS]:
             name = self._request(
                 "GET", "/metadata/instance/compute/name?api-version=2021-02-01&format=text"
             )[1].decode()
             events = [event for event in events if name in event.resources]
-        return (
-            f"{events[0].event_type.lower()} at {events[0].not_before or 'any moment'}"
-            if events
-            else ""
-        )
+        if not events:
+            return None
+        first = min(events, key=lambda event: _unix_time(event.not_before) or 0)
+        text = f"{first.event_type.lower()} at {first.not_before or 'any moment'}"
+        return Notice(text, _unix_time(first.not_before))
 
     def _request(
         self, method: str, path: str, headers: dict[str, str] | None = None
@@ -122,3 +139,12 @@ class NoticeReader:
         except (HTTPException, ValueError) as error:
             self._headers.pop("X-aws-ec2-metadata-token", None)
             raise OSError(f"no valid HTTP answer ({type(error).__name__})") from None
+
+
+def _unix_time(text: str) -> float | None:
+    """Parse a time of AWS (ISO 8601) or of Azure (RFC 1123)."""
+    with contextlib.suppress(ValueError, OverflowError):
+        return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp()
+    with contextlib.suppress(ValueError, OverflowError):
+        return parsedate_to_datetime(text).timestamp()
+    return None

@@ -1,7 +1,8 @@
 """Node 0's part: turn all nodes' reports into verdicts, and act on a new risk by warning, notifying
 and requesting a snapshot.
 
-If the user has opted in, it also requests the node's drain, and cordons it in the scheduler.
+It also requests the drain of a failing node if a spare waits. The user may opt in to more drains,
+and to cordons in the scheduler.
 """
 
 from __future__ import annotations
@@ -137,7 +138,7 @@ class Reviewer:
         if alert is not None:
             self._alert(alert)
         self._deliver()
-        if self._options.migrate or self._options.cordon:
+        if self._options.migrate is not False or self._options.cordon:
             self._consider_draining(now_s, reports)
 
         self.baseline = Baseline(good_rates(reports), self._avoided(reports))
@@ -294,27 +295,29 @@ class Reviewer:
 
     def _consider_draining(self, now_s: float, reports: Sequence[NodeReport]) -> None:
         options, base = self._options, self._placement.shared_directory(self._options)
+        states = ("failing", "suspect") if options.migrate else ("failing",)
         verdicts = [self._verdicts[report.node] for report in reports]
-        if base is None or all(verdict.state in ("healthy", "probation") for verdict in verdicts):
+        verdicts = [verdict for verdict in verdicts if verdict.state in states]
+        if base is None or not verdicts:
             return
         requests = drains.read_drains(base)
         drained_s = read_json(self._directory / DRAINED_FILE, dict[str, float]) or {}
         training = {report.node for report in reports}
         spares = (
             drains.spares(drains.read_roster(base, now_s, without=training), requests)
-            if options.migrate
+            if options.migrate is not False
             else []
         )
+        has_spare = any(spare.state in ("healthy", "probation") for spare in spares)
+        moves = options.migrate or has_spare
+        if not (moves or options.cordon):
+            return
         decision = decide_drain(
             now_s,
             drained_s,
-            [
-                verdict
-                for verdict in verdicts
-                if verdict.node not in requests and (options.migrate or verdict.state == "failing")
-            ],
+            [verdict for verdict in verdicts if verdict.node not in requests],
             num_nodes=self._placement.num_nodes,
-            has_spare=any(spare.state in ("healthy", "probation") for spare in spares),
+            has_spare=has_spare,
             confirm_s=CONFIRM_INTERVALS * options.interval_s,
         )
         if decision is None or (decision.node, decision.held_back) == self._held_back:
@@ -331,7 +334,7 @@ class Reviewer:
         write_json(self._directory / DRAINED_FILE, drained_s | {decision.node: now_s})
         # Before the move, which ends this reviewer if it is node 0's.
         scheduler = self._cordon(decision)
-        if options.migrate:
+        if moves:
             drains.write(
                 base,
                 drains.Drain(decision.node, decision.reason, "risk", now_s, scheduler=scheduler),

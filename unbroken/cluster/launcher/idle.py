@@ -31,7 +31,7 @@ class Idle:
 
     Attributes:
         tester: Runs this node's part in node tests, if it takes part.
-        standbys: None unless the user has asked for hot standbys.
+        standbys: Keeps this node's hot standbys.
     """
 
     def __init__(
@@ -53,12 +53,7 @@ class Idle:
         self._around = around
         self._now = around.clock.monotonic
         self.spare = Spare(pool, around.monitor, around.clock)
-        standbys = pool.setup.hot_standbys
-        self.standbys = (
-            StandbyKeeper(standbys, meeting, pool, rounds)
-            if standbys is not None and standbys.count
-            else None
-        )
+        self.standbys = StandbyKeeper(meeting, pool, rounds, announcer)
         self.tester = around.tester and around.tester(pool, around.clock)
         self._idle_since_s = self._now()
 
@@ -69,16 +64,14 @@ class Idle:
         """
         self._idle_since_s = self._now()
         self._leader.reset_silence()
-        if self.standbys is not None:
-            self.standbys.confirm()
+        self.standbys.confirm()
 
     def end(self, job: JobState) -> None:
         """Note that workers have just started, and end the standbys that were meant for
         this round.
         """
         self.spare.started()
-        if self.standbys is not None:
-            self.standbys.started(job)
+        self.standbys.started(job)
 
     def get_ready(self, job: JobState, *, is_skipped: bool) -> None:
         """Do what the next round needs of this node, or wait as a spare.
@@ -111,9 +104,8 @@ class Idle:
             role = "is left out" if is_excluded else "waits as a spare"
             self._say_once("this node is drained" if node.drain else f"this node {role}")
             is_wanted = not (node.drain or is_excluded)
-            meeting.publish(is_prepared=self.spare.wait(node, job, is_wanted=is_wanted))
-            if self.standbys is not None:
-                self.standbys.as_spare(job, is_wanted=is_wanted)
+            self.spare.wait(node, job, is_wanted=is_wanted)
+            self.standbys.as_spare(job, is_wanted=is_wanted)
         if not self.spare.has_released:
             self._around.monitor.look()
 

@@ -210,14 +210,9 @@ class Launcher:
 
     def _keep_standbys(self) -> None:
         keeper, job = self._idle.standbys, self.meeting.peek()
-        if (
-            keeper is None
-            or job is None
-            or self.end_signal is not None
-            or self._replacer.notice is not None
-        ):
+        if job is None or self.end_signal is not None or self._replacer.notice is not None:
             return
-        if job.phase == "running" and job.round == self._rounds.job.round:
+        if job.phase == "running" and job.round == self._rounds.job.round and keeper.has_work(job):
             keeper.beside_workers(
                 job, has_stepped=self._evidence.has_stepped(), can_stay=self._can_stay()
             )

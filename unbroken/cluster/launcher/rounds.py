@@ -53,7 +53,6 @@ class Rounds:
             "lost": (),
             "is_joining": bool(job.lost),
             "store_port": 0,
-            "is_prepared": False,
         }
         fresh |= {"has_looped": False, "idleness": None}
         meeting.publish(
@@ -110,6 +109,10 @@ class Rounds:
         devices = self.devices_in(job)
         if devices != self._pool.devices:
             self._pool.use(devices)
+        self.choose_interface(job)
+
+    def choose_interface(self, job: JobState) -> None:
+        """Choose the network interface of the workers or standbys that start next."""
         if not self._is_alone:
             self._meeting.choose_interface(job)
 

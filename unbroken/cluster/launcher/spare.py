@@ -36,14 +36,10 @@ class Spare:
         self._pool = pool
         self._monitor = monitor
 
-    def wait(self, node: NodeState, job: JobState, *, is_wanted: bool) -> bool:
-        """Keep standby processes if the node `is_wanted`.
-
-        Returns True if the leader has asked for workers, and they are ready.
-        """
+    def wait(self, node: NodeState, job: JobState, *, is_wanted: bool) -> None:
+        """Keep standby processes if the node `is_wanted`."""
         server = self._pool.setup.server
         standbys = self._pool.setup.hot_standbys
-        is_asked = node.id in job.preparing
         if node.round >= 0 and not self.has_released:
             self.has_released = True
             self._monitor.release()
@@ -51,7 +47,7 @@ class Spare:
         if job.run and is_wanted:
             start_warm(AGENT_MODULE, agent_environment())
         if server is None or standbys is None:
-            return is_asked
+            return
         size = job.world_size
         likely = Assignment(
             index=0,
@@ -64,20 +60,13 @@ class Spare:
         if is_wanted and self.imports is not None and self.imports.take(node, job):
             self._pool.prepare_first_start(likely)
         server.stand_by(node.workers, [])
-        if is_asked:
-            server.warm_up()
-        if standbys.fits_job and (job.last_standby_group or not node.stays):
-            return is_asked and standbys.is_ready()
-        standbys.reserve(node.workers if is_asked and self._pool.can_fork else 0)
+        has_groups = standbys.fits_job and (job.keeps_groups or not node.stays)
+        if has_groups or job.standby_groups:
+            return
         # A script that opens no run would train instead of waiting.
         if job.run and is_wanted and standbys.is_short():
             standbys.fill(self._pool.environments(likely), PER_ATTEMPT + PER_NODE)
-        return is_asked and standbys.is_ready()
 
     def started(self) -> None:
-        """End the standbys of a drain that could not become workers, because they hold device
-        memory.
-        """
+        """Note that the node has ranks again."""
         self.has_released = False
-        if self._pool.setup.hot_standbys is not None:
-            self._pool.setup.hot_standbys.reserve(0)

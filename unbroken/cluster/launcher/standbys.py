@@ -10,12 +10,14 @@ from typing import Any
 import psutil
 from msgspec.structs import replace
 
+from unbroken.cluster.launcher.announcer import Announcer
 from unbroken.cluster.launcher.rounds import Rounds, assignment_in
 from unbroken.cluster.leader.job_state import JobState, StandbyGroup, StandbyPart
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.os import available_memory_bytes
+from unbroken.core.settings import early_option
 
 MIN_FREE_SHARE = 0.15
 """Of the host memory that was available at the launch.
@@ -28,24 +30,32 @@ MIN_FREE_DEVICE_SHARE = 0.1
 
 
 class StandbyKeeper:
-    """Publishes the node's `standbys` and `wants_standbys`."""
+    """Publishes the node's `standbys` and `wants_standbys`.
+
+    Without `--standby`, it has work only while the leader prepares a planned change.
+    """
 
     def __init__(
-        self, standbys: HotStandbys, meeting: Meeting, pool: WorkerPool, rounds: Rounds
+        self, meeting: Meeting, pool: WorkerPool, rounds: Rounds, announcer: Announcer
     ) -> None:
-        self._standbys = standbys
+        self._standbys = standbys = pool.setup.hot_standbys
         self._meeting = meeting
         self._pool = pool
         self._rounds = rounds
+        self._say_once = announcer.say_once
         rules = meeting.endpoint.rules
         # A given number of standbys leaves no room for the spare's groups, and single ones still
         # serve after the loss of a node.
         self._can_form_groups = rules.max_nodes == pool.setup.config.max_nodes and (
-            standbys.fits_job or not rules.has_spares
+            (standbys is not None and standbys.fits_job) or not rules.has_spares
         )
         self._min_free_bytes = int(MIN_FREE_SHARE * available_memory_bytes())
         self._parts: dict[int, StandbyPart] = {}
         self._stores: dict[int, Any] = {}
+
+    def has_work(self, job: JobState) -> bool:
+        """Return False if this node neither has standbys nor is to have any."""
+        return bool(job.standby_groups or self._parts or (self._standbys and self._standbys.count))
 
     def beside_workers(self, job: JobState, *, has_stepped: bool, can_stay: bool) -> None:
         """Call periodically while the workers run.
@@ -53,35 +63,30 @@ class StandbyKeeper:
         Their first step is more urgent, and a script that opens no run would never wait.
         """
         pool, standbys = self._pool, self._standbys
-        if not pool.can_stand_by:
-            standbys.clear()
-        is_due = has_stepped and pool.can_stand_by and not pool.links.launch.lacks_memory
+        if standbys is None or not pool.can_stand_by:
+            pool.clear_standbys()
+            self._follow_plan(job, may_start=False, wants_groups=False)
+            return
+        is_due = has_stepped and not pool.links.launch.lacks_memory
         is_due = is_due and self._rounds.devices_in(job) == pool.devices
         # Only if a failure restarts all workers is everything about the next round known.
         uses_groups = (
             not can_stay and self._can_form_groups and standbys.count >= len(pool.processes)
         )
-        self._follow_plan(job, is_due=is_due and uses_groups)
-        if (
-            is_due
-            and not uses_groups
-            and not self._parts
-            and standbys.is_short()
-            and self._has_room()
-        ):
+        self._follow_plan(job, may_start=is_due, wants_groups=uses_groups)
+        is_short = is_due and not uses_groups and not self._parts and standbys.is_short()
+        if is_short and self._has_room(standbys):
             standbys.fill(pool.environments(pool.assignment))
 
     def as_spare(self, job: JobState, *, is_wanted: bool) -> None:
         """Call periodically while the job runs without this node."""
-        is_due = (
-            is_wanted
-            and self._standbys.fits_job
-            and bool(job.last_standby_group)
-            and self._pool.can_fork
-        )
-        if is_due and not self._parts:
+        if not self.has_work(job):
+            return
+        may_start = is_wanted and self._pool.can_fork
+        if may_start and not self._parts:
             self._rounds.place_workers(job)
-        self._follow_plan(job, is_due=is_due)
+        is_hot = self._standbys is not None and self._standbys.fits_job
+        self._follow_plan(job, may_start=may_start, wants_groups=is_hot and job.keeps_groups)
 
     def confirm(self) -> None:
         """Call when the workers have stopped.
@@ -95,63 +100,96 @@ class StandbyKeeper:
 
     def started(self, job: JobState) -> None:
         """Call when a round has begun. Its workers keep their store."""
-        for number in self._parts:
-            self._standbys.end_group(number)
-        self._parts = {}
+        for number in list(self._parts):
+            self._end(number)
         self._stores = {
             number: store for number, store in self._stores.items() if number == job.promotes
         }
         self._meeting.publish(standbys={}, wants_standbys=False)
 
-    def _follow_plan(self, job: JobState, *, is_due: bool) -> None:
+    def _follow_plan(self, job: JobState, *, may_start: bool, wants_groups: bool) -> None:
         standbys, launcher = self._standbys, self._meeting.node.id
-        if standbys.fits_job and standbys.pids and available_memory_bytes() < self._min_free_bytes:
+        if standbys and standbys.must_fit and available_memory_bytes() < self._min_free_bytes:
             standbys.give_way()
-        groups = {
-            group.number: group
-            for group in job.standby_groups
-            if group.index_of(launcher, job) is not None
-        }
-        for number in self._parts.keys() - groups.keys():
-            standbys.end_group(number)
+        indexes = {group.number: group.index_of(launcher, job) for group in job.standby_groups}
+        for number in [number for number in self._parts if indexes.get(number) is None]:
+            self._end(number)
             self._stores.pop(number, None)
-        self._parts = {number: self._advanced(group, job) for number, group in groups.items()}
+        for group in job.standby_groups:
+            if (index := indexes[group.number]) is not None:
+                part = self._parts.get(group.number) or self._new_part(
+                    group, index, may_start=may_start
+                )
+                self._parts[group.number] = self._advanced(part, group, job)
         wants = (
-            is_due and standbys.may_start and (standbys.fits_job or not groups) and self._has_room()
+            may_start
+            and wants_groups
+            and standbys is not None
+            and standbys.may_start
+            and (standbys.fits_job or not self._parts)
+            and self._has_room(standbys)
         )
         self._meeting.publish(standbys=dict(self._parts), wants_standbys=wants)
 
-    def _advanced(self, group: StandbyGroup, job: JobState) -> StandbyPart:
-        """Open the group's store on its first node, and start the standbys once the leader has
-        passed on the address.
+    def _new_part(self, group: StandbyGroup, index: int, *, may_start: bool) -> StandbyPart:
+        """Open the group's store on its first node.
+
+        The leader adds the group of a planned change without asking, so a node may refuse it.
         """
-        part = self._parts.get(group.number)
-        if part is None:
-            index = group.index_of(self._meeting.node.id, job)
-            assert index is not None
-            part = StandbyPart(index=index, devices=self._pool.devices.names)
-            if index == 0:
-                self._stores[group.number] = self._meeting.open_store()
-                part = replace(part, store_port=self._stores[group.number].port)
-        if part.stage == "planned" and group.store is not None:
-            following = replace(job, round=job.round + 1, store=group.store, lost=())
-            self._standbys.start_group(
-                group.number, self._pool.environments(assignment_in(following, part.index))
+        part = StandbyPart(index=index, devices=self._pool.devices.names)
+        standbys = self._standbys
+        # The record keeps them from the job's files (I27).
+        may_start &= early_option("launch", "launch_record") != "off"
+        if standbys is None or standbys.has_given_up:
+            return replace(part, stage="ended")
+        if group.is_planned and not (may_start and self._fits(standbys)):
+            return replace(part, stage="ended")
+        if index != 0:
+            return part
+        self._stores[group.number] = self._meeting.open_store()
+        return replace(part, store_port=self._stores[group.number].port)
+
+    def _advanced(self, part: StandbyPart, group: StandbyGroup, job: JobState) -> StandbyPart:
+        """Start the standbys once the leader has passed on the address of their store."""
+        if self._standbys is not None and part.stage == "planned" and group.store is not None:
+            following = replace(
+                job,
+                round=job.round + 1,
+                members=group.members_in(job),
+                store=group.store,
+                peer=group.peer,
+                lost=(),
             )
+            if group.is_planned:
+                self._say_once(
+                    f"standbys run the set-up for {group.num_nodes} nodes while the job trains"
+                )
+            self._rounds.choose_interface(following)
+            environments = [
+                env | self._pool.devices.sharing_defaults(env)
+                for env in self._pool.environments(assignment_in(following, part.index))
+            ]
+            self._standbys.start_group(group.number, environments, is_planned=group.is_planned)
             part = replace(part, stage="started")
         return self._refreshed(group.number, part)
 
     def _refreshed(self, number: int, part: StandbyPart) -> StandbyPart:
-        return replace(part, stage=self._standbys.stage_of(number)) if part.is_running else part
+        if self._standbys is None or not part.is_running:
+            return part
+        return replace(part, stage=self._standbys.stage_of(number))
 
-    def _has_room(self) -> bool:
-        """A standby is taken to need as much as a worker.
+    def _end(self, number: int) -> None:
+        del self._parts[number]
+        if self._standbys is not None:
+            self._standbys.end_group(number)
 
-        An explicit number of them is the user's decision.
-        """
-        pool, standbys = self._pool, self._standbys
-        if not standbys.fits_job:
-            return True
+    def _has_room(self, standbys: HotStandbys) -> bool:
+        """An explicit number of standbys is the user's decision."""
+        return not standbys.fits_job or self._fits(standbys)
+
+    def _fits(self, standbys: HotStandbys) -> bool:
+        """A standby is taken to need as much as a worker."""
+        pool = self._pool
         for device in list(pool.links.attempt.occupied.values()) if pool.is_started else ():
             if (share := device.free_share) is None:
                 return False

@@ -11,6 +11,7 @@ from itertools import accumulate
 from typing import Literal, NamedTuple
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from unbroken.core.board import Waiting
 from unbroken.core.failures import Failure, Move
@@ -131,27 +132,67 @@ class Silence(Struct, frozen=True, kw_only=True):
         )
 
 
-class StandbyGroup(Struct, frozen=True, kw_only=True):
-    """Hot standbys for all ranks of a likely next round, which meet at `store`.
+class Member(Struct, frozen=True, array_like=True):
+    """A node that has ranks.
 
-    It has the present nodes, except that the launcher `spare`, if any, takes the index `replaced`.
+    `role_rank` is its first, and `role_size` the number of all, counting only the nodes with its
+    role.
+    """
+
+    id: str
+    host: str
+    workers: int
+    role_rank: int = 0
+    role_size: int = 0
+
+
+class StandbyGroup(Struct, frozen=True, kw_only=True):
+    """Hot standbys for all ranks of a next round, which meet at `store`.
+
+    Every launcher receives it, so it lists only how that round differs from the present one.
+
+    Attributes:
+        num_nodes: The size of that round.
+        changed: The indexes that another launcher has in it.
+        spare: One of those launchers that has no ranks now, if there is one.
+        is_planned: The leader is going to switch to that round. Otherwise it may follow a failure.
+        peer: See `JobState`.
     """
 
     number: int
+    num_nodes: int = 0
+    changed: dict[int, Member] = field(default_factory=dict)
     spare: str = ""
-    replaced: int = -1
+    is_planned: bool = False
     store: tuple[str, int] | None = None
+    peer: str = ""
 
     def index_of(self, launcher: str, job: JobState) -> int | None:
         """Return a launcher's node index in that round, or None if it has no part in it."""
-        if launcher == self.spare:
-            return self.replaced
+        for new_index, member in self.changed.items():
+            if member.id == launcher:
+                return new_index
         index = job.index_of(launcher)
-        return None if index == self.replaced else index
+        return None if index is None or index in self.changed or index >= self.num_nodes else index
+
+    def members_in(self, job: JobState) -> tuple[Member, ...]:
+        """Return the members of that round. One of another size has only one role."""
+        members = [self.changed.get(index) or job.members[index] for index in range(self.num_nodes)]
+        sizes = [member.workers for member in members]
+        if sizes == [member.workers for member in job.members]:
+            return tuple(members)
+        *firsts, world_size = accumulate(sizes, initial=0)
+        return tuple(
+            replace(member, role_rank=first, role_size=world_size)
+            for member, first in zip(members, firsts, strict=True)
+        )
 
 
 class StandbyPart(Struct, frozen=True, kw_only=True):
-    """One node's standbys in a group. The node with index 0 hosts the store."""
+    """One node's standbys in a group. The node with index 0 hosts the store.
+
+    A node that cannot have them reports the stage "ended" too.
+    """
 
     index: int
     devices: tuple[str, ...] = ()
@@ -193,9 +234,9 @@ class NodeState(Struct, frozen=True, kw_only=True):
         signal: The signal that asked this launcher to end, or 0.
         is_leaving: The job should continue without this node.
         drain: Why this node should give up its ranks, if the job can do without it.
-        prepare_s: How long its drain may wait for a spare to prepare. None if no spare should start
-            early in its place.
-        is_prepared: It is among the job's `preparing` launchers, and has done so.
+        prepare_s: How long a planned change may wait for its standbys. None if it must not start
+            any.
+        notice_s: The time that was left until its preemption when it last looked, if one is due.
         run: The location of the run that its workers opened.
         holds_run: Its agent is the coordinator, and must exit before another node gets rank 0.
         tested: Its last result. `can_test` is False for a launcher that takes part in no tests.
@@ -234,7 +275,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     is_leaving: bool = False
     drain: str = ""
     prepare_s: float | None = None
-    is_prepared: bool = False
+    notice_s: float | None = None
     run: str = ""
     holds_run: bool = False
     can_test: bool = False
@@ -249,24 +290,15 @@ class NodeState(Struct, frozen=True, kw_only=True):
     wants_standbys: bool = False
     beat: int = 0
 
+    @property
+    def is_prepared(self) -> bool:
+        """True if its standbys in some group have run the script's set-up."""
+        return any(part.stage == "waiting" for part in self.standbys.values())
+
     def __str__(self) -> str:
         return (
             f"the node on {self.host}" if self.index is None else f"node {self.index} ({self.host})"
         )
-
-
-class Member(Struct, frozen=True, array_like=True):
-    """A node that has ranks.
-
-    `role_rank` is its first, and `role_size` the number of all, counting only the nodes with its
-    role.
-    """
-
-    id: str
-    host: str
-    workers: int
-    role_rank: int = 0
-    role_size: int = 0
 
 
 def members_of(states: Sequence[NodeState]) -> tuple[Member, ...]:
@@ -280,6 +312,11 @@ def members_of(states: Sequence[NodeState]) -> tuple[Member, ...]:
         Member(state.id, state.host, state.workers, first, sizes[state.role])
         for state, first in zip(states, firsts, strict=True)
     )
+
+
+def peer_of(states: Sequence[NodeState]) -> str:
+    """Return the address of a node on another host than the first, or ""."""
+    return next((state.address for state in states if state.address != states[0].address), "")
 
 
 class Seat(NamedTuple):
@@ -357,8 +394,6 @@ class JobState(Struct, frozen=True, kw_only=True):
         survivors_store: Where the survivors can meet while ranks are `lost`.
         reason: Why the last round ended, or the job.
         failure: What ended the last round. None if that was planned.
-        preparing: The spares that are about to replace drained nodes, and should start their
-            workers ahead of time.
         moves: Where ranks were moved, and which parts are left out, oldest first.
         test: The test that the next round waits for.
         waiting: What else it waits for. After an outage, this stays set during the round that tries
@@ -377,6 +412,8 @@ class JobState(Struct, frozen=True, kw_only=True):
         fits: The world sizes that keep the global batch.
         standby_groups: Those that prepare the next round. `last_standby_group` is the highest
             number so far.
+        keeps_groups: The job has had groups that wait for a failure, so its spares keep no single
+            standbys.
         promotes: The number of the group that has become the workers of `round`, or 0.
     """
 
@@ -396,7 +433,6 @@ class JobState(Struct, frozen=True, kw_only=True):
     reason: str = ""
     failure: Failure | None = None
     exit_code: int = 0
-    preparing: tuple[str, ...] = ()
     moves: tuple[Move, ...] = ()
     test: NodeTest | None = None
     waiting: Waiting | None = None
@@ -412,6 +448,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     fits: Fits = Fits()
     standby_groups: tuple[StandbyGroup, ...] = ()
     last_standby_group: int = 0
+    keeps_groups: bool = False
     promotes: int = 0
 
     @property

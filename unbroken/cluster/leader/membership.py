@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.admission import screen_newcomers
 from unbroken.cluster.leader.blame import root_cause
-from unbroken.cluster.leader.job_state import JobState, NodeState, members_of
+from unbroken.cluster.leader.job_state import JobState, NodeState, members_of, peer_of
 from unbroken.cluster.leader.node_testing import NodeTesting
 from unbroken.cluster.leader.placement import moved, nearest_first, with_workers
 from unbroken.cluster.leader.resizing import Resizing
@@ -27,7 +27,7 @@ from unbroken.cluster.leader.seating import (
     spares_for,
 )
 from unbroken.cluster.leader.silent_nodes import judge_silence
-from unbroken.cluster.leader.standby_groups import group_for, plan_groups
+from unbroken.cluster.leader.standby_groups import group_for, in_order, plan_groups
 from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.board import Waiting, subject_of
 from unbroken.core.errors import GaveUp
@@ -119,7 +119,7 @@ class Membership:
         if roster.job.phase in ("running", "resizing"):
             self._supervise(waiting, may_start=may_start)
         if roster.job.phase == "running":
-            plan_groups(roster, waiting)
+            plan_groups(roster, waiting, self._resizing.planned)
         if roster.job.phase == "replacing":
             self._replace(waiting, may_start=may_start)
         if roster.job.phase == "stopping":
@@ -439,8 +439,7 @@ class Membership:
         roster = self._roster
         rules, count = roster.rules, len(roster.members)
         named = _named([index for index in range(rules.max_nodes) if index not in roster.members])
-        beyond = [node for index, node in sorted(roster.members.items()) if index >= count]
-        nodes = [roster.members.get(index) or beyond.pop() for index in range(count)]
+        nodes = in_order(roster.members)
         is_known = roster.knows_spares and (roster.job.round >= 0 or roster.is_settled(nodes))
         is_enough = count == rules.max_nodes or (count >= roster.min_nodes and is_known)
         roster.job = replace(
@@ -512,10 +511,7 @@ class Membership:
             store=group.store if group else (states[0].address, states[0].store_port),
             promotes=group.number if group else 0,
             standby_groups=(),
-            peer=next(
-                (state.address for state in states if state.address != states[0].address), ""
-            ),
-            preparing=(),
+            peer=peer_of(states),
             gone=(),
             standstill=None,
         )

@@ -1,31 +1,43 @@
 """Decide when a healthy job restarts on purpose: a node leaves or is drained, the job can grow, or
 a part is slow.
+
+A drain or a growth can wait, so the job trains on while standbys for its next nodes run the set-up.
+It switches when they are ready, when they cannot be had, or when the time is up.
 """
 
 from __future__ import annotations
 
 import math
 
-from msgspec.structs import replace
-
 from unbroken.cluster.leader.job_state import NodeState
 from unbroken.cluster.leader.placement import moved
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.seating import room_of, usable_spares
 from unbroken.cluster.leader.slow_parts import SlowParts
+from unbroken.cluster.leader.standby_groups import next_round, stages_of
+from unbroken.core.limits import GRACE_S
+
+SWITCH_S = 5.0
+"""For the news of a preemption to reach the leader, and its order to reach the workers."""
 
 
 class Resizing:
-    """Watches a running job for a reason to change its nodes."""
+    """Watches a running job for a reason to change its nodes.
+
+    Attributes:
+        planned: The nodes after the change that waits for its standbys, by index, if one does.
+    """
 
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._slow_parts = SlowParts()
-        self._drain_since_s = math.inf
+        self._planned_s = math.inf
+        self._preempted_s: dict[str, float] = {}
+        self.planned: list[NodeState] = []
 
     def restarted(self) -> None:
         """Forget the last round."""
-        self._drain_since_s = math.inf
+        self._cancel()
         self._slow_parts.restarted()
 
     def reason(self, waiting: list[Node], *, is_training: bool) -> str:
@@ -34,32 +46,58 @@ class Resizing:
         states = [node.state for node in roster.members.values()]
         # It may have no ranks, as after a drain.
         leader = [] if roster.own.state.stays else [roster.own.state]
-        spares = usable_spares(roster, waiting)
         if leaving := next((state for state in (*states, *leader) if state.is_leaving), None):
-            # While the workers commit.
-            self._prepare([state for state in states if state.is_leaving], spares)
             return f"{leaving} leaves the job"
+        self._note_notices(states)
         if not is_training or roster.asked_to_end():
+            self._cancel()
             return ""
-        drained = [
-            state for state in states if state.drain and (spares or len(states) > roster.min_nodes)
-        ]
-        is_ready = self._prepare(drained, spares)
-        if drained:
-            late = (
-                ""
-                if is_ready or not roster.job.preparing
-                else " (without waiting for its spare to be ready)"
-            )
-            return (
-                f"{drained[0]} is drained{late}: {drained[0].drain}"
-                if is_ready or self._is_overdue(drained)
-                else ""
-            )
+        spares = usable_spares(roster, waiting)
         size = roster.largest_fit(len(states) + len(spares))
-        if size > len(states) and (size == roster.rules.max_nodes or roster.is_settled(spares)):
-            return f"the job grows from {len(states)} to {size} nodes"
-        return self._replace_slow_part(states, waiting)
+        drained = next((state for state in states if state.drain), None)
+        if drained and (spares or len(states) > roster.min_nodes):
+            change, why = f"{drained} is drained", f": {drained.drain}"
+        elif size > len(states) and (size == roster.rules.max_nodes or roster.is_settled(spares)):
+            change, why = f"the job grows from {len(states)} to {size} nodes", ""
+        else:
+            self._cancel()
+            return self._replace_slow_part(states, waiting)
+        # The workers could not commit, and the next round's nodes are not known.
+        if any(map(roster.is_suspect, roster.members.values())):
+            return ""
+        self._planned_s = min(self._planned_s, roster.now_s)
+        self.planned = next_round(roster, waiting)
+        stages = stages_of(roster.job, self.planned)
+        limit_s = min(state.prepare_s or 0 for state in (*states, *self.planned))
+        if stages == {"waiting"} or "ended" in stages or not (self.planned and limit_s):
+            return change + why
+        if roster.now_s >= min(self._planned_s + limit_s, self._last_switch_s(states)):
+            return f"{change} (without waiting for the standbys to be ready){why}"
+        return ""
+
+    def _cancel(self) -> None:
+        self.planned = []
+        self._planned_s = math.inf
+
+    def _note_notices(self, states: list[NodeState]) -> None:
+        """The nodes' clocks differ, and a state may be old, so the earliest result counts."""
+        known, now_s = self._preempted_s, self._roster.now_s
+        self._preempted_s = {
+            state.id: min(known.get(state.id, math.inf), now_s + state.notice_s)
+            for state in states
+            if state.notice_s is not None
+        }
+
+    def _last_switch_s(self, states: list[NodeState]) -> float:
+        """Return the time that leaves twice a step and a commit before the first preemption."""
+        if not self._preempted_s:
+            return math.inf
+        paces = [pace for state in states for pace in state.paces]
+        if not paces:
+            return -math.inf
+        step_s = max(pace.step_s for pace in paces)
+        commit_s = max(pace.write_s for pace in paces) or GRACE_S
+        return min(self._preempted_s.values()) - 2 * (step_s + commit_s) - SWITCH_S
 
     def _replace_slow_part(self, states: list[NodeState], waiting: list[Node]) -> str:
         """Return the reason for a restart, or "".
@@ -75,23 +113,3 @@ class Resizing:
         if move is not None or undone:
             roster.job = moved(roster.job, move, undone)
         return "" if move is None else f"{move.outcome}, because {move.reason}"
-
-    def _prepare(self, drained: list[NodeState], spares: list[Node]) -> bool:
-        """Ask the spares that will replace the drained nodes to prepare.
-
-        Returns True once all have.
-        """
-        roster = self._roster
-        asked = (
-            [node.state for node in spares[: len(drained)]]
-            if any(state.prepare_s is not None for state in drained)
-            else []
-        )
-        roster.job = replace(roster.job, preparing=tuple(state.id for state in asked))
-        self._drain_since_s = min(self._drain_since_s, roster.now_s) if drained else math.inf
-        return all(state.is_prepared for state in asked)
-
-    def _is_overdue(self, drained: list[NodeState]) -> bool:
-        return any(
-            self._roster.now_s - self._drain_since_s >= (state.prepare_s or 0) for state in drained
-        )

@@ -1,71 +1,119 @@
 """Plan the next round, so that hot standbys can form its process group in advance.
 
-A process group cannot exchange a member, so each likely next round has standbys of its own. The
-first has the present nodes. Each further one has the spare in place of one node: of those at risk,
-and in a small job of every node.
+A process group cannot exchange a member, so each possible next round has standbys of its own.
+
+While the leader plans a change of nodes, there is one group, for the round after that change.
+Otherwise there are groups only if all nodes want them. The first has the present nodes. Each
+further one follows the loss of a node, with a spare in its place or else with one node fewer: for
+the nodes at risk, and in a small job for every node.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from unbroken.cluster.leader.job_state import JobState, NodeState, StandbyGroup
-from unbroken.cluster.leader.placement import devices_of
+from unbroken.cluster.leader.job_state import (
+    JobState,
+    NodeState,
+    StandbyGroup,
+    members_of,
+    peer_of,
+)
+from unbroken.cluster.leader.placement import devices_of, with_workers
 from unbroken.cluster.leader.roster import Node, Roster
-from unbroken.cluster.leader.seating import spares_for
+from unbroken.cluster.leader.seating import assign
 from unbroken.core.failures import OUTAGES
 
-MAX_SPARE_GROUPS = 4
+MAX_LOSS_GROUPS = 4
 """Each takes one more process and device context for every rank."""
+
+MAX_CHANGED_NODES = 256
+"""Every launcher receives a group's list of them. A larger change is not prepared."""
 
 _NEED_NEW_PROCESSES = (*OUTAGES, "host_memory", "device_memory")
 """After these, a standby's files and connections may be stale, or it was part of the cause."""
 
 
-def plan_groups(roster: Roster, waiting: list[Node]) -> None:
-    """Drop the groups that have lost a standby or are no longer likely, and add one if the others
+def in_order(members: dict[int, Node]) -> list[Node]:
+    """Return the nodes of a round by index. The last ones fill the gaps."""
+    count = len(members)
+    beyond = [node for index, node in sorted(members.items()) if index >= count]
+    return [members.get(index) or beyond.pop() for index in range(count)]
+
+
+def next_round(roster: Roster, waiting: list[Node], lost: int = -1) -> list[NodeState]:
+    """Return the nodes that a restart would have now, or after the loss of the node `lost`.
+
+    The list is empty if standbys cannot prepare that round.
+    """
+    trial = copy.copy(roster)
+    trial.members = {index: node for index, node in roster.members.items() if index != lost}
+    assign(trial, waiting)
+    states = with_workers([node.state for node in in_order(trial.members)], roster.job.moves)
+    present = [roster.members[index].state for index in range(len(roster.members))]
+    has_one_role = len({state.role for state in (*states, *present)}) == 1
+    keeps_roles = _ranks_by_role(states) == _ranks_by_role(present)
+    is_small = len(_changed(roster.job, states)) <= MAX_CHANGED_NODES
+    is_possible = len(states) >= roster.min_nodes and (has_one_role or keeps_roles) and is_small
+    return states if is_possible else []
+
+
+def stages_of(job: JobState, states: Sequence[NodeState]) -> set[str]:
+    """Return how far these nodes have got with the group for a round of them."""
+    group = next((group for group in job.standby_groups if _has_nodes(group, job, states)), None)
+    parts = [None if group is None else state.standbys.get(group.number) for state in states]
+    return {"planned" if part is None else part.stage for part in parts}
+
+
+def plan_groups(roster: Roster, waiting: list[Node], planned: list[NodeState]) -> None:
+    """Drop the groups that have lost a standby or are no longer wanted, and add one if the others
     have finished their set-up.
+
+    `planned` are the nodes after the change that the leader is preparing, if there is one.
     """
     job = roster.job
-    members = [roster.members[index].state for index in range(len(roster.members))]
-    if not job.standby_groups and not members[0].wants_standbys:
+    wants_groups = roster.members[0].state.wants_standbys or job.keeps_groups
+    if not (planned or wants_groups or job.standby_groups):
         return
-    likely = _likely_rounds(roster, members, waiting)
+    # The groups serve both if a silent node returns and if it does not.
+    if any(map(roster.is_suspect, roster.members.values())):
+        return
+    rounds = [planned] if planned else _likely_rounds(roster, waiting) if wants_groups else []
     groups = []
     is_settled = True
     for group in job.standby_groups:
-        states = likely.pop((group.spare, group.replaced), [])
-        parts = [state.standbys.get(group.number) for state in states]
-        stages = {part.stage if part is not None else "planned" for part in parts}
-        if not states or "ended" in stages:
+        states = next((states for states in rounds if _has_nodes(group, job, states)), [])
+        rounds = [others for others in rounds if others is not states]
+        if not states or "ended" in (stages := stages_of(job, states)):
             is_settled = False
             continue
         is_settled &= stages == {"waiting"}
-        store = None if parts[0] is None else (states[0].address, parts[0].store_port)
-        groups.append(replace(group, store=store))
+        first = states[0].standbys.get(group.number)
+        store = (states[0].address, first.store_port) if first and first.store_port else None
+        groups.append(replace(group, store=store, is_planned=bool(planned)))
 
-    number = job.last_standby_group
-    for (spare, replaced), states in likely.items():
-        if is_settled and all(state.wants_standbys for state in states):
-            number += 1
-            groups.append(StandbyGroup(number=number, spare=spare, replaced=replaced))
+    for states in rounds:
+        if planned or (is_settled and all(state.wants_standbys for state in states)):
+            job = replace(
+                job,
+                last_standby_group=job.last_standby_group + 1,
+                keeps_groups=job.keeps_groups or not planned,
+            )
+            groups.append(_new_group(job, states, is_planned=bool(planned)))
             break
-    roster.job = replace(job, standby_groups=tuple(groups), last_standby_group=number)
+    roster.job = replace(job, standby_groups=tuple(groups))
 
 
-def group_for(job: JobState, states: Sequence[NodeState], next_round: int) -> StandbyGroup | None:
-    """Return the standbys that can become all workers of a round of these nodes.
+def group_for(job: JobState, states: Sequence[NodeState], number: int) -> StandbyGroup | None:
+    """Return the standbys that can become all workers of the round `number` of these nodes.
 
     They need not have finished their set-up.
     """
     failure = job.failure
-    if (
-        job.lost
-        or next_round != job.round + 1
-        or [one.workers for one in states] != [one.workers for one in job.members]
-    ):
+    if job.lost or number != job.round + 1:
         return None
     if failure is not None and failure.kind in _NEED_NEW_PROCESSES:
         return None
@@ -85,25 +133,59 @@ def group_for(job: JobState, states: Sequence[NodeState], next_round: int) -> St
         )
 
     for group in job.standby_groups:
-        if all(fits(group, index, state) for index, state in enumerate(states)):
+        has_sizes = [one.workers for one in group.members_in(job)] == [
+            one.workers for one in states
+        ]
+        if has_sizes and all(fits(group, index, state) for index, state in enumerate(states)):
             return group
     return None
 
 
-def _likely_rounds(
-    roster: Roster, members: list[NodeState], waiting: list[Node]
-) -> dict[tuple[str, int], list[NodeState]]:
-    """Return the nodes of each, by the spare and the index that it takes.
-
-    The likeliest comes first.
-    """
-    rounds = {("", -1): members}
-    is_small = len(members) <= MAX_SPARE_GROUPS
+def _likely_rounds(roster: Roster, waiting: list[Node]) -> list[list[NodeState]]:
+    """Return the nodes of each round that may follow a failure, the likeliest first."""
+    members = [roster.members[index].state for index in range(len(roster.members))]
+    rounds = [with_workers(members, roster.job.moves)]
+    if not roster.rules.has_spares:
+        return rounds
+    is_small = len(members) <= MAX_LOSS_GROUPS
     indexes = [
         index for index, state in enumerate(members) if is_small or state.drain or state.risk
     ]
     indexes.sort(key=lambda index: (not members[index].drain, -members[index].risk))
-    for index in indexes[:MAX_SPARE_GROUPS]:
-        if spare := spares_for(roster, [index], waiting).get(index):
-            rounds[spare.state.id, index] = [*members[:index], spare.state, *members[index + 1 :]]
+    for index in indexes[:MAX_LOSS_GROUPS]:
+        # A job that shrinks by several nodes may keep the same ones after different losses.
+        if (states := next_round(roster, waiting, index)) and states not in rounds:
+            rounds.append(states)
     return rounds
+
+
+def _new_group(job: JobState, states: Sequence[NodeState], *, is_planned: bool) -> StandbyGroup:
+    members = members_of(states)
+    changed = {index: members[index] for index in _changed(job, states)}
+    known = {member.id for member in job.members}
+    return StandbyGroup(
+        number=job.last_standby_group,
+        num_nodes=len(states),
+        changed=changed,
+        spare=next((member.id for member in changed.values() if member.id not in known), ""),
+        is_planned=is_planned,
+        peer=peer_of(states),
+    )
+
+
+def _changed(job: JobState, states: Sequence[NodeState]) -> dict[int, str]:
+    """Return the launchers that would get another index, by that index."""
+    return {
+        index: state.id
+        for index, state in enumerate(states)
+        if index >= len(job.members) or job.members[index].id != state.id
+    }
+
+
+def _has_nodes(group: StandbyGroup, job: JobState, states: Sequence[NodeState]) -> bool:
+    changed = {index: member.id for index, member in group.changed.items()}
+    return group.num_nodes == len(states) and changed == _changed(job, states)
+
+
+def _ranks_by_role(states: Sequence[NodeState]) -> list[tuple[str, int]]:
+    return [(state.role, state.workers) for state in states]

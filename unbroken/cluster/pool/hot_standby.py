@@ -51,7 +51,7 @@ class _Standby(NamedTuple):
     group: int
     slot: int
     order: Order
-    log: str
+    rules: Rules
 
 
 class HotStandbys:
@@ -81,7 +81,6 @@ class HotStandbys:
         self._command = tuple(command)
         self._links = links
         self._say = say
-        self._permanent = count
         self._waiting: list[_Standby] = []
         self._num_exits = 0
         self._has_waited = False
@@ -89,17 +88,27 @@ class HotStandbys:
         server.promote = self.promote
 
     @property
+    def has_given_up(self) -> bool:
+        """True after too many exits."""
+        return self._num_exits >= MAX_EXITS
+
+    @property
     def may_start(self) -> bool:
         """False after too many exits, and while the fork server lacks the imports, which each
         standby would repeat.
         """
-        return self._num_exits < MAX_EXITS and not self._server.is_learning
+        return not self.has_given_up and not self._server.is_learning
 
     @property
     def is_pending(self) -> bool:
         """True until the first group of `--standby hot` is ready, unless none can start."""
-        is_possible = self._num_exits < MAX_EXITS and not self._has_lacked_room
+        is_possible = not (self.has_given_up or self._has_lacked_room)
         return self.fits_job and is_possible and not (self._has_waited or self._of_group(SINGLE))
+
+    @property
+    def must_fit(self) -> bool:
+        """True if there are standbys that may take only the memory that the job leaves."""
+        return any(one.rules.spares_device for one in self._waiting)
 
     @property
     def pids(self) -> list[int]:
@@ -107,16 +116,6 @@ class HotStandbys:
         return [
             pid for one in self._waiting for pid in (one.process.pid, *descendants(one.process.pid))
         ]
-
-    def reserve(self, count: int) -> None:
-        """Keep at least `count` standbys from now on, and end those that only an earlier call
-        wanted.
-        """
-        if (count := max(count, self._permanent)) > self.count:
-            self._num_exits = 0
-        self.count = count
-        for one in [one for one in self._of_group(SINGLE) if one.slot >= count]:
-            self._end(one)
 
     def is_ready(self) -> bool:
         """Return True if every standby has got as far as it can without being a worker."""
@@ -128,7 +127,7 @@ class HotStandbys:
             if one.process.poll() is not None:
                 self._count_exit(f"a hot standby ended with {_describe_end(one)}")
                 self._end(one)
-        return len(self._of_group(SINGLE)) < self.count and self._num_exits < MAX_EXITS
+        return len(self._of_group(SINGLE)) < self.count and not self.has_given_up
 
     def fill(
         self, environments: Sequence[Mapping[str, str]], unknown: Collection[str] = PER_ATTEMPT
@@ -142,14 +141,23 @@ class HotStandbys:
                 set(range(self.count)) - {one.slot for one in self._of_group(SINGLE)}
             ):
                 local = (-1 - slot) % len(environments)
-                self._start(SINGLE, slot, local, environments[local], unknown)
+                self._start(
+                    SINGLE, slot, local, environments[local], unknown, fits_job=self.fits_job
+                )
 
-    def start_group(self, number: int, environments: Sequence[Mapping[str, str]]) -> None:
-        """Start a standby for each local rank."""
+    def start_group(
+        self, number: int, environments: Sequence[Mapping[str, str]], *, is_planned: bool
+    ) -> None:
+        """Start a standby for each local rank.
+
+        Nobody has asked for those of a change that `is_planned`, so they always fit the job.
+        """
         self.end_group(SINGLE)
         try:
             for local, env in enumerate(environments):
-                self._start(number, local, local, env, PER_START)
+                self._start(
+                    number, local, local, env, PER_START, fits_job=self.fits_job or is_planned
+                )
         except ServerLost:
             self.end_group(number)
 
@@ -209,7 +217,7 @@ class HotStandbys:
 
     def free_devices(self) -> None:
         """End the standbys for good, because the job has run out of device memory beside them."""
-        if self.fits_job and self._waiting:
+        if self.must_fit:
             self._num_exits = MAX_EXITS
             self._count_exit("hot standbys are ended, because the job has run out of device memory")
             self.clear()
@@ -238,6 +246,8 @@ class HotStandbys:
         local: int,
         environment: Mapping[str, str],
         unknown: Collection[str],
+        *,
+        fits_job: bool,
     ) -> None:
         env = {
             name: value
@@ -253,11 +263,11 @@ class HotStandbys:
         )
         logs = (f"{self._links.path}.standby-{number}" for number in itertools.count())
         rules = Rules(
-            log=next(log for log in logs if all(log != one.log for one in self._waiting)),
+            log=next(log for log in logs if all(log != one.rules.log for one in self._waiting)),
             unknown=tuple(unknown),
             is_in_group=group != SINGLE,
-            is_guarded=self.fits_job or ATTACHMENT in env,
-            spares_device=self.fits_job,
+            is_guarded=fits_job or ATTACHMENT in env,
+            spares_device=fits_job,
             is_quiet=self.fits_job and self._has_waited,
         )
         try:
@@ -265,11 +275,11 @@ class HotStandbys:
         except ServerLost:  # the next start of a worker reports it
             self._num_exits = MAX_EXITS
             raise
-        self._waiting.append(_Standby(ForkedProcess(pid), orders, group, slot, order, rules.log))
+        self._waiting.append(_Standby(ForkedProcess(pid), orders, group, slot, order, rules))
 
     def _count_exit(self, text: str) -> None:
         self._num_exits += 1
-        self._say(f"{text}; no more are started" if self._num_exits >= MAX_EXITS else text)
+        self._say(f"{text}; no more are started" if self.has_given_up else text)
 
     def _release(self, one: _Standby) -> None:
         self._waiting.remove(one)
@@ -289,7 +299,7 @@ def _describe_end(one: _Standby) -> str:
     how = describe(one.process.returncode or 0)
     with (
         contextlib.suppress(OSError, IndexError),
-        open(f"{one.log}.2", encoding="utf-8", errors="replace") as file,
+        open(f"{one.rules.log}.2", encoding="utf-8", errors="replace") as file,
     ):
         return f"{how} ({file.read().splitlines()[-1][:MAX_LOG_CHARS]})"
     return how

@@ -214,6 +214,8 @@ class WorkerLinks:
                 self.attempt.fits = request
             case link.Parked():
                 self.parked[pid] = request
+            case link.Unparked():
+                self.parked.pop(pid, None)
             case link.Joined(role, placeholder, is_managed):
                 self.attempt.has_driver |= is_managed
                 self.placeholders[pid] = placeholder

@@ -28,6 +28,7 @@ from unbroken.core.limits import EXIT_TIMEOUT_S, LEAVE_WAIT_S, PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.policy_options import WITHOUT_RUN
 from unbroken.core.ports import environment, position
 from unbroken.core.scheduler_job import with_stop_cause
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
@@ -229,7 +230,7 @@ class Session:
             ):
                 raise Refused(
                     f"--policy {policy.name} moves micro-batches between ranks, which needs "
-                    "unbroken.Run: use --policy barrier"
+                    f"unbroken.Run. {WITHOUT_RUN}"
                 )
             if join is None:
                 self.recover(Start())
@@ -291,7 +292,9 @@ class Session:
             self._compiled.store_if_due()
         if self.exchange.world_size > 1:
             num_steps = partial(total_steps, context.settings, context.live.source)
-            self._pace.stepped(context.settings.device, step, num_steps)
+            self._pace.stepped(
+                context.settings.device, step, num_steps, self.checkpointer.tuner.write_s
+            )
         # Another job owns the run now, so nothing that this one computes can be saved.
         if self.context.connections.link.fenced:
             raise Fenced(self.context.connections.link.fenced)

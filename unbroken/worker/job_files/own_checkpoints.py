@@ -206,7 +206,8 @@ def watch_restart() -> None:
     path = _list_path()
     if _files is not None or path is None:
         return
-    is_restart = environment(ATTEMPT_VARIABLE, "0") != "0" and path.exists()
+    # In this order, because a single standby waits at the lookup.
+    is_restart = path.exists() and environment(ATTEMPT_VARIABLE, "0") != "0"
     if not is_restart and not environment(OWN_CHECKPOINT):
         return
     launch = tell(Ask())

@@ -120,3 +120,5 @@ class CollectiveGate:
             if waited_s > REPORT_AFTER_S:
                 self._parking.settle("for the other standbys")
             count = self._store.add(key, 0)
+        if waited_s > REPORT_AFTER_S:
+            self._parking.go_on()

@@ -27,7 +27,7 @@ from unbroken.core.devices import VARIABLES
 from unbroken.core.os import set_oom_score
 from unbroken.core.patches import Patch
 from unbroken.diagnosis.stacks import current_stack, own_stack, script_line
-from unbroken.worker.link import LAUNCH_FILE, Parked, tell
+from unbroken.worker.link import LAUNCH_FILE, Parked, Unparked, tell
 from unbroken.worker.standby.native_writes import KnownWriters, Trace
 from unbroken.worker.standby.tracer import has_data
 
@@ -138,6 +138,13 @@ class Parking:
             if not self.is_promoted.is_set():
                 setproctitle(f"{TITLE} {where}")
                 tell(parked, self._given.get(LAUNCH_FILE, ""))
+
+    def go_on(self) -> None:
+        """Take back `settle`, so that a planned change waits for the rest of the set-up."""
+        with self._lock:
+            if not self.is_promoted.is_set():
+                setproctitle(TITLE)
+                tell(Unparked(), self._given.get(LAUNCH_FILE, ""))
 
     def report(self, where: str, more: str = "") -> None:
         """Like `settle`.

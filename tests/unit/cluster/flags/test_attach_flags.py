@@ -142,3 +142,31 @@ def test_a_flag_of_torchrun_is_left_to_its_parser(parsed, flags):
 def test_a_variable_of_torchrun_is_left_to_its_parser(parsed):
     os.environ["PET_ROLE"] = "trainer"
     assert parsed("--attach run -- job.sh").config.role == "trainer"
+
+
+@pytest.mark.parametrize("policy", ["async", "shadow"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--nproc-per-node 2 train.py",
+        "--nproc-per-node 2 -m train",
+        "-- torchrun --nproc-per-node 2 train.py",
+        "-- job.sh",
+    ],
+)
+def test_a_policy_that_needs_run_is_refused_at_once_with_the_way_to_go_on(
+    parsed, tmp_path, policy, line
+):
+    (tmp_path / "train.py").write_text("import os, torch, helper")
+    (tmp_path / "helper.py").write_text("import train")
+    with pytest.raises(UsageError, match="--nnodes MIN:MAX --standby hot"):
+        parsed(f"--attach run --policy {policy} {line}")
+
+
+@pytest.mark.parametrize("program", ["train.py", "-m train", "-m project.loop", "-m pip"])
+def test_an_attached_script_that_uses_run_keeps_its_policy(parsed, tmp_path, program):
+    (tmp_path / "train.py").write_text("def main():\n    from project import loop")
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project/loop.py").write_text("from .engine import Run")
+    (tmp_path / "project/engine.py").write_text("from unbroken import Run")
+    assert parsed(f"--attach run --policy async --nproc-per-node 2 {program}").policy.continues

@@ -8,6 +8,7 @@ import json
 import os
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from unittest import mock
 
 import msgspec
 import pytest
@@ -101,7 +102,7 @@ def test_a_request_reaches_its_launcher_is_journalled_once_and_can_be_undone(
     result = job.drain("1", "--reason", "fan\n$(noise)", "--cordon", "slurm", "--wait", "0")
     assert result.exit_code == 1 and "n1 still has its ranks" in result.stdout
     job.tick()
-    assert job.published == {1: ("fan $(noise)", 0, 120)}
+    assert job.published == {1: ("fan $(noise)", 0, 120, None)}
     job.swap(1, 3)
     job.start(0)  # as if node 0 had been replaced
     job.tick()
@@ -119,7 +120,7 @@ def test_a_request_reaches_its_launcher_is_journalled_once_and_can_be_undone(
     assert "no spare and is at its minimum size of 3" in job.drain("n2").stdout
     assert job.drain("n2", "--undo").exit_code == job.drain("n1", "--undo").exit_code == 0
     job.tick()
-    assert job.published == {1: ("", 0, 120)}
+    assert job.published == {1: ("", 0, 120, None)}
     assert [(one["action"], one["snapshot"]) for one in journal] == [
         ("drain", True),
         ("drained", False),
@@ -143,7 +144,7 @@ def test_an_unknown_node_is_refused(tmp_path, node):
 
 def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
     assert Launchers(tmp_path / "run", count=0).drain("n2").exit_code == 0
-    assert Launchers(tmp_path / "run").published == {2: ("requested by the user", 0, 120)}
+    assert Launchers(tmp_path / "run").published == {2: ("requested by the user", 0, 120, None)}
     assert Launchers(tmp_path / "run", HealthOptions(prepare_s=0)).published[2].prepare_s is None
     assert (
         "is not a run folder"
@@ -153,19 +154,22 @@ def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(
-    ("options", "actions"),
+    ("options", "num_spares", "actions"),
     [
-        ({}, [None]),
-        ({"migrate": True}, [None, "drain"]),
-        ({"cordon": "slurm"}, [None, "cordon"]),
-        ({"migrate": True, "cordon": "slurm"}, [None, "cordon_failed", "drain"]),
+        ({}, 1, [None, "drain"]),
+        ({}, 0, [None]),
+        ({"migrate": False}, 1, [None]),
+        ({"migrate": True}, 0, [None, "drain"]),
+        ({"cordon": "slurm"}, 0, [None, "cordon"]),
+        ({"migrate": False, "cordon": "slurm"}, 1, [None, "cordon"]),
+        ({"migrate": True, "cordon": "slurm"}, 1, [None, "cordon_failed", "drain"]),
     ],
 )
-def test_I17_a_risk_moves_or_cordons_a_node_only_on_request(
-    tmp_path, journal, scontrol, options, actions
+def test_I17_a_failing_node_moves_to_a_spare_and_anything_more_needs_a_setting(
+    tmp_path, journal, scontrol, options, num_spares, actions
 ):
     job = MonitoredJob(tmp_path, **options)
-    launchers = Launchers(job.run, clock=job.clock)
+    launchers = Launchers(job.run, clock=job.clock, count=3 + num_spares)
     if "cordon_failed" in actions:
         (tmp_path / "deny").touch()
     job.set_memory_errors(1, 1)
@@ -175,10 +179,7 @@ def test_I17_a_risk_moves_or_cordons_a_node_only_on_request(
     assert [one.get("action") for one in journal] == actions and all(
         "uncorrected" in one["text"] for one in (journal[0], journal[-1])
     )
-    assert (
-        bool(launchers.published[1].drain) == ("drain" in actions)
-        and launchers.published[1].prepare_s == 10
-    )
+    assert bool(launchers.published[1].drain) == ("drain" in actions)
     launchers.drain("n1", "--undo")
     job.sample()
     assert not read_drains(job.run), "the user's undo stands"
@@ -194,7 +195,7 @@ def test_a_reported_fault_counts_at_once_and_a_spare_keeps_its_own_verdict(tmp_p
     assert tell(Fault(Finding("cuda:3", "failing", "corruption", "wrong sums", "")))
     monitor.tick(job.places[3])
     job.tick()
-    assert job.published == {3: ("", 3, 10)}
+    assert job.published == {3: ("", 3, 120, None)}
 
 
 def decide(states, drained_s=None, has_spare=True, size=20):
@@ -258,11 +259,11 @@ def metadata_service(answers):
         server.shutdown()
 
 
-def azure(kind, machine):
+def azure(kind, machine, when="noon"):
     return json.dumps(
         {
             "DocumentIncarnation": 1,
-            "Events": [{"EventType": kind, "Resources": [machine], "NotBefore": "noon"}],
+            "Events": [{"EventType": kind, "Resources": [machine], "NotBefore": when}],
         }
     )
 
@@ -295,14 +296,40 @@ def test_the_notices_of_three_clouds_are_told_from_other_answers(answer, notice)
         ) as url,
         outcome,
     ):
-        assert NoticeReader(f"{url}/latest/notice").read() == notice
+        found = NoticeReader(f"{url}/latest/notice").read()
+        assert (found.text if found else "") == notice
+
+
+@pytest.mark.parametrize(
+    ("answer", "left_s"),
+    [
+        ('{"action": "stop", "time": "2001-09-09T01:48:40Z"}', 120),
+        ('{"action": "stop", "time": "2001-09-09T01:00:00Z"}', 0),
+        ('{"action": "stop", "time": "noon"}', 0),
+        ('{"noticeTime": "2001-09-09T01:46:30Z"}', 110),
+        (azure("Reboot", "vm1", "Sun, 09 Sep 2001 02:01:40 GMT"), 900),
+        (azure("Preempt", "vm1", ""), 0),
+        ("TRUE", 30),
+    ],
+)
+def test_the_leader_learns_how_much_time_a_notice_leaves(tmp_path, journal, answer, left_s):
+    clock = mock.Mock(monotonic=lambda: 0, utc=lambda: "2001-09-09T01:46:40+00:00")
+    job = Launchers(tmp_path / "run", clock=clock)
+    answers = {"/notice": (200, answer), "/metadata/instance/compute/name": (200, "vm1")}
+    with metadata_service(answers) as url:
+        job.start(2, HealthOptions(preemption_url=f"{url}/notice"))
+        job.tick()
+        assert job.published[2].notice_s == left_s
+        clock.utc = lambda: "2001-09-09T01:46:50+00:00"
+        job.tick()
+        assert job.published[2].notice_s == max(0, left_s - 10)
 
 
 @pytest.mark.parametrize(("name", "warnings"), [("instance-action", 0), ("instance_action", 1)])
 def test_a_mistyped_path_is_reported_once(capsys, name, warnings):
     with metadata_service({}) as url:
         reader = NoticeReader(f"{url}/latest/meta-data/spot/{name}")
-        assert reader.read() == reader.read() == ""
+        assert reader.read() is reader.read() is None
     assert capsys.readouterr().err.count("Check its path") == warnings
 
 
@@ -329,7 +356,6 @@ def test_a_notice_drains_its_launcher_but_not_a_successor_of_the_same_name(tmp_p
     assert job.published[2][0].startswith("preemption notice") and [
         (one["cause"], one["snapshot"]) for one in journal
     ] == [("preemption", True)]
-    assert job.published[2].prepare_s == 0, "a preemption does not wait for the spare"
     job.published.clear()
     job.start(2)
     job.tick()

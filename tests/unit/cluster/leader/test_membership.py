@@ -223,42 +223,6 @@ def test_a_drained_node_is_replaced_but_never_takes_the_job_below_its_minimum():
     assert job.run(60).round == 1
 
 
-def test_a_drain_waits_for_the_spare_that_will_take_over():
-    job = Job("abcde", has_spares=True)
-    job.set("d", risk=1)
-    job.set("b", drain="ECC errors", prepare_s=120)
-    assert (job.run(30).phase, job.state.preparing) == ("running", ("e",))
-    job.exited.add("e")
-    assert (job.run(30).round, job.state.preparing) == (0, ("d",))
-    job.set("d", is_prepared=True)
-    assert (job.run(3).preparing, job.order) == (
-        (),
-        ["a", "d", "c"],
-    ) and "without waiting" not in job.state.reason
-
-
-@pytest.mark.parametrize(
-    ("change", "within_s"),
-    [({}, 23), ({"prepare_s": 0}, 3), ({"signal": 15, "is_leaving": True}, 3)],
-)
-def test_a_drain_does_not_wait_beyond_its_limit_or_a_preemption(change, within_s):
-    job = Job("abcd", has_spares=True)
-    job.set("b", drain="ECC errors", prepare_s=120)
-    job.run(100)
-    job.set("b", drain="", prepare_s=None)
-    assert job.run(1).preparing == ()
-    job.set("b", drain="too hot", prepare_s=120)
-    assert job.run(100).round == 0, "the undone drain does not count"
-    job.set("b", **change)
-    assert job.run(within_s).failure is None and job.order == ["a", "d", "c"]
-
-
-def test_a_spare_prepares_while_a_signalled_node_commits():
-    job = Job("abcd", has_spares=True)
-    job.set("b", prepare_s=120, signal=15, is_leaving=True)
-    assert (job.run(0.5).phase, job.state.preparing) == ("resizing", ("d",))
-
-
 def test_a_healthy_spare_goes_first_and_a_drained_leader_leaves_at_a_step_boundary():
     job = Job("abcde", has_spares=True)
     job.set("d", risk=1)

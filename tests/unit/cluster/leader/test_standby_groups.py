@@ -3,25 +3,19 @@
 import pytest
 from msgspec.structs import replace
 
+from tests.rigs.standing_by import answer_groups
 from tests.rigs.virtual_job import VirtualJob
-from unbroken.cluster.leader.job_state import StandbyPart
 
 
 def prepare(job):
-    """Let every node start the standbys that the leader plans."""
-    for _ in range(8):
-        state = job.run(1)
-        for launcher in job.active:
-            indexes = {
-                group.number: group.index_of(launcher.name, state) for group in state.standby_groups
-            }
-            parts = {
-                n: StandbyPart(index=index, store_port=1000 + n, stage="waiting")
-                for n, index in indexes.items()
-                if index is not None
-            }
-            launcher.set(standbys=parts, wants_standbys=True)
-    return {(group.spare, group.replaced): group for group in job.run(1).standby_groups}
+    """Let every node start the standbys that the leader plans, and return them by nodes."""
+    for launcher in job.active:
+        launcher.set(wants_standbys=True)
+    state = answer_groups(job, "waiting")
+    return {
+        "".join(member.id for member in group.members_in(state)): group
+        for group in state.standby_groups
+    }
 
 
 def test_a_killed_worker_is_followed_by_the_standbys_of_the_same_nodes():
@@ -42,15 +36,42 @@ def test_a_lost_node_is_followed_by_the_group_with_the_spare_in_its_place(lost):
     groups, index = prepare(job), job.order.index(lost)
     job.exited.add(lost)
     state = job.run(10)
-    assert (state.round, job.order[index], state.promotes) == (1, "d", groups["d", index].number)
+    assert (state.round, job.order[index], state.promotes) == (
+        1,
+        "d",
+        groups["abc".replace(lost, "d")].number,
+    )
     assert state.store[0] == job.order[0]
+
+
+@pytest.mark.parametrize(("lost", "following"), [("a", "cb"), ("b", "ac"), ("c", "ab")])
+def test_without_a_spare_a_lost_node_is_followed_by_the_group_of_the_others(lost, following):
+    job = VirtualJob(min_nodes=2, has_spares=True)
+    groups = prepare(job)
+    job.exited.add(lost)
+    state = job.run(10)
+    assert (state.round, job.order) == (1, list(following))
+    assert (state.promotes, state.store) == (groups[following].number, groups[following].store)
+
+
+def test_a_job_at_its_minimum_size_prepares_no_smaller_one():
+    assert list(prepare(VirtualJob(has_spares=True))) == ["abc"]
+
+
+def test_a_drain_takes_the_group_that_is_ready():
+    job = VirtualJob("abcd", has_spares=True)
+    for name in "abcd":
+        job.set(name, prepare_s=120)
+    groups = prepare(job)
+    job.set("b", drain="ECC errors")
+    assert job.run(3).promotes == groups["adc"].number
 
 
 def test_a_large_job_prepares_the_spare_only_for_a_node_at_risk():
     job = VirtualJob("abcdefg", min_nodes=6, max_nodes=6, has_spares=True)
-    assert list(prepare(job)) == [("", -1)]
+    assert list(prepare(job)) == ["abcdef"]
     job.set("c", risk=2)
-    assert list(prepare(job)) == [("", -1), ("g", 2)]
+    assert list(prepare(job)) == ["abcdef", "abgdef"]
 
 
 @pytest.mark.parametrize(
