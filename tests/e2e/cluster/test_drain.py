@@ -54,8 +54,8 @@ def test_I13_a_degrading_node_and_then_node_0_are_replaced_and_no_step_is_lost(
         job.exporter.degrading = "n1"
         job.wait_for("health: n1 is drained")
         job.exporter.degrading = None
-        assert "with the state of step" in job.nodes[3].stderr.partition(": ranks ")[0], (
-            "the spare was fed before the switch"
+        assert "with its model built" in job.nodes[3].stderr.partition(": ranks ")[0], (
+            "the spare has run the set-up before the switch"
         )
         job.until(lambda: not job.nodes[1].agents(), "the drained node has freed its snapshots")
         assert "drain of n1" in CliRunner().invoke(app, ["status", str(job.run)]).stdout

@@ -166,8 +166,9 @@ def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
     ],
 )
 def test_I17_a_failing_node_moves_to_a_spare_and_anything_more_needs_a_setting(
-    tmp_path, journal, scontrol, options, num_spares, actions
+    tmp_path, journal, scontrol, monkeypatch, options, num_spares, actions
 ):
+    monkeypatch.setattr("unbroken.health.drains.EXPIRY_S", 1000)  # a sample skips 300 s
     job = MonitoredJob(tmp_path, **options)
     launchers = Launchers(job.run, clock=job.clock, count=3 + num_spares)
     if "cordon_failed" in actions:

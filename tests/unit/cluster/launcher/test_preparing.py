@@ -28,3 +28,68 @@ def test_what_hot_standbys_wait_for_comes_first(tmp_path, monkeypatch, num_hot):
         node.launcher._wait()
         assert node.links.launch.standbys == ("ready" if num_hot else "none")
         assert server.stand_by.called
+
+
+def give_standbys(job):
+    """Give all nodes of a simulated job stand-ins for their hot standbys, and return those."""
+    found = {}
+    for name, node in job.launchers.items():
+        found[name] = mock.Mock(
+            HotStandbys, count=0, fits_job=False, must_fit=False, has_given_up=False, pids=[]
+        )
+        found[name].is_short.return_value = False
+        found[name].stage_of.return_value = "started"
+        node.launcher._idle.standbys._standbys = found[name]
+        node.launcher._evidence.has_stepped = lambda: True
+    return found
+
+
+def keep_standbys(job, seconds):
+    for _ in range(seconds):
+        job.run(1)
+        for node in job.active:
+            if node.pool.is_started:
+                node.launcher._keep_standbys()
+
+
+@pytest.fixture
+def job(tmp_path, runtime):
+    flags = "--nnodes 2:3 --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint a:1"
+    with simulated(tmp_path, lambda worker: ticks(), flags, "abc") as job:
+        for name in "abc":
+            job.set(name, prepare_s=120)
+        job.run(5)
+        yield job
+
+
+def test_only_a_plan_starts_standbys_and_they_get_the_ranks_of_the_smaller_job(job):
+    standbys = give_standbys(job)
+    keep_standbys(job, 5)
+    assert not any(one.mock_calls for one in standbys.values())
+    job.set("a", drain="too hot")
+    keep_standbys(job, 5)
+    names = ("RANK", "ROLE_RANK", "GROUP_RANK", "WORLD_SIZE", "ROLE_WORLD_SIZE", "MASTER_ADDR")
+    places = {
+        name: ["".join(env[key] for key in names) for env in call.args[1]]
+        for name, one in standbys.items()
+        for call in one.start_group.mock_calls
+    }
+    assert places == {"c": ["00044c", "11044c"], "b": ["22144c", "33144c"]}
+    job.set("a", drain="")
+    keep_standbys(job, 2)
+    assert standbys["b"].end_group.called and job.state.round == 0
+
+
+@pytest.mark.parametrize("lack", ["fork server", "memory", "step", "launch record"])
+def test_a_node_that_cannot_have_standbys_lets_the_job_move_at_once(job, monkeypatch, lack):
+    standbys = {} if lack == "fork server" else give_standbys(job)
+    if lack == "memory":
+        monkeypatch.setattr("unbroken.cluster.launcher.standbys.available_memory_bytes", lambda: 0)
+    elif lack == "step":
+        job.launchers["c"].launcher._evidence.has_stepped = lambda: False
+    elif lack == "launch record":
+        monkeypatch.setenv("UNBROKEN_LAUNCH_RECORD", "off")
+    job.set("a", drain="too hot")
+    keep_standbys(job, 5)
+    assert (job.order, job.state.promotes, job.state.failure) == (["c", "b"], 0, None)
+    assert not any(one.start_group.called for one in standbys.values())

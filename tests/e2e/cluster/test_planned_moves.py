@@ -1,0 +1,93 @@
+"""An attached job with default settings runs the set-up of its next nodes while it trains."""
+
+from functools import partial
+
+import pytest
+
+from tests.e2e.cluster.test_nodes import starts
+from tests.rigs.journals import events
+from tests.rigs.moving_job import moving_job, plain_bits, steps_in
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+
+STEP = "--step=0.5"
+
+
+def standbys(job):
+    processes = (process for node in job.nodes.values() for process in node.processes())
+    return [one for one in processes if "hot standby" in " ".join(one.as_dict()["cmdline"] or ())]
+
+
+def world_sizes(job):
+    return [size for _, size in starts(job.run.parent)]
+
+
+def assert_prepared(move):
+    assert move.is_hidden and not move.repeated_steps, move
+
+
+def assert_plain_bits(job, folder, stack):
+    steps = steps_in(job.said)
+    plain = plain_bits(folder, stack, max(step.number for step in steps))
+    assert [step for step in steps if step.bits != plain[step.number, step.rank]] == []
+
+
+@pytest.mark.parametrize(("stack", "below"), [("loop", "shell"), ("trainer", "torchrun")])
+def test_I19_a_drain_and_three_notices_lose_no_step(tmp_path, stack, below):
+    with moving_job(tmp_path, stack, "--set-up=30", STEP, below=below) as job:
+        job.add()
+        job.wait_for_spare()
+        assert not standbys(job), "a healthy job has none"
+        drained = job.name_of(1)
+        assert_prepared(job.measure(partial(job.drain, drained)))
+        job.drain(drained, "--undo")
+        for rank, notice_s in enumerate((120, 900, 30)):
+            job.wait_for_spare()
+            job.train(30)  # the leader learns the time of a step
+            move = job.measure(partial(job.preempt, job.name_of(rank), notice_s))
+            assert not move.repeated_steps and (move.is_hidden or notice_s == 30), (notice_s, move)
+            if notice_s != 30:
+                job.add()
+        assert not standbys(job)
+    assert_plain_bits(job, tmp_path, stack)
+
+
+@pytest.mark.parametrize("stack", ["loop", "trainer"])
+def test_a_job_prepares_to_shrink_and_to_grow(tmp_path, stack):
+    with moving_job(tmp_path, stack, "--set-up=5", STEP, nodes="2:3") as job:
+        drained = job.name_of(0)
+        assert_prepared(job.measure(partial(job.drain, drained)))
+        assert_prepared(job.measure(partial(job.drain, drained, "--undo")))
+    assert world_sizes(job) == [3, 2, 3]
+
+
+def test_a_cancelled_drain_ends_its_standbys_and_one_that_dies_stops_no_move(tmp_path):
+    with moving_job(tmp_path, "loop", "--set-up=30", STEP) as job:
+        job.add()
+        job.wait_for_spare()
+        drained = job.name_of(2)
+
+        def begin():
+            job.drain(drained)
+            job.until(lambda: len(standbys(job)) == 3, "the standbys start")
+
+        begin()
+        job.drain(drained, "--undo")
+        job.until(lambda: not standbys(job), "the standbys end")
+        assert len(events(job.run, "start")) == 1
+        move = job.measure(lambda: (begin(), standbys(job)[0].kill()))
+        assert not move.is_hidden and not move.repeated_steps
+    assert_plain_bits(job, tmp_path, "loop")
+
+
+@pytest.mark.parametrize("stack", ["loop", "trainer"])
+def test_with_hot_standbys_the_others_go_on_without_a_set_up_after_the_loss_of_a_node(
+    tmp_path, stack
+):
+    def count_waiting():
+        return sum("with its model built" in " ".join(one.cmdline()) for one in standbys(job))
+
+    with moving_job(tmp_path, stack, STEP, nodes="2:3", flags=["--standby=hot"]) as job:
+        job.until(lambda: count_waiting() == 3 + 3 * 2, "the standbys of four rounds wait")
+        assert job.measure(job.nodes[job.name_of(0)].kill).is_hidden
+    assert world_sizes(job) == [3, 2]
