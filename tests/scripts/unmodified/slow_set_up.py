@@ -68,10 +68,12 @@ def with_loop():
     model = torch.nn.parallel.DistributedDataParallel(model.to(given.device))
     optimizer = torch.optim.AdamW(model.module.layers.parameters())
     loader = DataLoader(data, 2, sampler=DistributedSampler(data))
-    for step, batch in enumerate(loader, 1):
+    step = 0
+    for batch in loader:
         model(batch["x"].to(given.device), batch["labels"].to(given.device))["loss"].backward()
         optimizer.step()
         optimizer.zero_grad()
+        step += 1
         stepped(step, model.module)
         if step == given.steps:
             break

@@ -10,6 +10,8 @@ from typing import Any
 import psutil
 from msgspec.structs import replace
 
+from unbroken.agent.channel import AGENT_MODULE, agent_environment
+from unbroken.agent.warm import start_warm
 from unbroken.cluster.launcher.announcer import Announcer
 from unbroken.cluster.launcher.rounds import Rounds, assignment_in
 from unbroken.cluster.leader.job_state import JobState, StandbyGroup, StandbyPart
@@ -164,6 +166,8 @@ class StandbyKeeper:
                 self._say_once(
                     f"standbys run the set-up for {group.num_nodes} nodes while the job trains"
                 )
+            if part.index != job.index_of(self._meeting.node.id):  # other ranks need a new agent
+                start_warm(AGENT_MODULE, agent_environment())
             self._rounds.choose_interface(following)
             environments = [
                 env | self._pool.devices.sharing_defaults(env)

@@ -53,7 +53,8 @@ def keep_standbys(job, seconds):
 
 
 @pytest.fixture
-def job(tmp_path, runtime):
+def job(tmp_path, runtime, monkeypatch):
+    monkeypatch.setattr("unbroken.cluster.launcher.standbys.start_warm", mock.Mock())
     flags = "--nnodes 2:3 --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint a:1"
     with simulated(tmp_path, lambda worker: ticks(), flags, "abc") as job:
         for name in "abc":

@@ -8,6 +8,7 @@ from unittest import mock
 
 import torch.distributed as dist
 
+from tests.rigs.standing_by import standing_by
 from unbroken.worker.standby.collectives import CollectiveGate
 
 
@@ -47,3 +48,19 @@ def test_a_high_ranks_file_is_shown_on_its_own_node_only():
     writer, near, far = Standby(store, 80, ["/local"]), Standby(store, 81), Standby(store, 88)
     meet("world", writer, near, far)
     assert (near.shown, far.shown) == ({"/local"}, set())
+
+
+def test_a_standby_counts_as_waiting_only_until_its_peers_arrive(links, monkeypatch):
+    monkeypatch.setattr("unbroken.worker.standby.collectives.REPORT_AFTER_S", 0)
+    monkeypatch.setattr("unbroken.worker.standby.parking.setproctitle", lambda title: None)
+    store = dist.HashStore()
+    gate, were_parked = Standby(store, 0).gate, []
+
+    def pause(_):
+        were_parked.append(bool(links.parked))
+        store.add("meeting", len(were_parked) - 1)
+
+    with standing_by() as gate._parking:
+        gate._parking.is_promoted.wait = pause
+        gate._wait_for_peers("meeting", 2)
+    assert were_parked == [False, True] and not links.parked
