@@ -73,7 +73,7 @@ def with_loop():
         model(batch["x"].to(given.device), batch["labels"].to(given.device))["loss"].backward()
         optimizer.step()
         optimizer.zero_grad()
-        step += 1
+        step += 1  # noqa: SIM113 - on another number of ranks, `enumerate` would jump
         stepped(step, model.module)
         if step == given.steps:
             break

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import os
 import sys
 from collections.abc import Iterator
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 _LIBRARY_FOLDERS = {"site-packages", "dist-packages"}
+_LOADERS = {"importlib", "runpy", "hydra"}
+"""With these, a script can import a module that its source does not name."""
 
 
 def may_import_unbroken(program: str, *, is_module: bool) -> bool:
@@ -18,7 +22,6 @@ def may_import_unbroken(program: str, *, is_module: bool) -> bool:
     Returns True also if that cannot be told. An installed library counts if it requires unbroken.
     """
     roots = [Path(os.path.realpath(program)).parent] * (not is_module) + [Path.cwd()]
-    roots += [Path(one) for one in sys.path if _LIBRARY_FOLDERS.isdisjoint(Path(one).parts)]
     unread = list(_files_of(f"{program}.__main__", roots)) if is_module else [Path(program)]
     seen = set(unread)
     if not unread:
@@ -31,15 +34,25 @@ def may_import_unbroken(program: str, *, is_module: bool) -> bool:
             return True
         for name, level in imports:
             package = "" if level else name.partition(".")[0]
-            if package == "unbroken":
+            if package == "unbroken" or package in _LOADERS:
                 return True
             if package not in sys.stdlib_module_names:
-                folders = list(path.resolve().parents)[level - 1 : level] if level else roots
+                parents = list(path.resolve().parents)
+                folders = parents[level - 1 : level] if level else roots + _installed_in(package)
                 new = set(_files_of(name, folders)) - seen
                 seen |= new
                 unread += new
     requirements = (line for one in metadata.distributions() for line in one.requires or ())
     return any(line.startswith("unbroken") and "extra" not in line for line in requirements)
+
+
+def _installed_in(package: str) -> list[Path]:
+    """Return the folder from which Python would import a package, unless that is a library's."""
+    with contextlib.suppress(ImportError, ValueError):
+        if (spec := find_spec(package)) is not None:
+            paths = map(Path, spec.submodule_search_locations or [spec.origin or ""])
+            return [path.parent for path in paths if _LIBRARY_FOLDERS.isdisjoint(path.parts)]
+    return []
 
 
 def _imports_in(tree: ast.AST) -> Iterator[tuple[str, int]]:

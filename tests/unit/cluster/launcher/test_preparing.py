@@ -94,3 +94,10 @@ def test_a_node_that_cannot_have_standbys_lets_the_job_move_at_once(job, monkeyp
     keep_standbys(job, 5)
     assert (job.order, job.state.promotes, job.state.failure) == (["c", "b"], 0, None)
     assert not any(one.start_group.called for one in standbys.values())
+
+
+def test_I27_the_standbys_of_a_planned_change_are_guarded_also_without_attach(links):
+    server = mock.Mock(ForkServer, has_forked=True, **{"park.return_value": (0, None)})
+    HotStandbys(server, 0, ("train.py",), links, print).start_group(1, [{}], is_planned=True)
+    rules = server.park.call_args.args[0].rules
+    assert rules.is_guarded and rules.spares_device
