@@ -394,9 +394,10 @@ class _Book:
         regrouping = extra * (np.isin(steps, list(attempt.regroups)) & ~is_first)
         self._add("restart", times_s, regrouping)
         self._note_survived(attempt, times_s, regrouping)
-        # The step in progress may have passed its collectives, so that the next one has waited.
-        delayed = [step + later for step in attempt.links_down for later in (0, 1)]
-        cut_off = (extra - regrouping) * (np.isin(steps, delayed) & ~is_first)
+        is_delayed = np.zeros_like(is_first)
+        for last, down in attempt.links_down.items():
+            is_delayed |= (steps > down.after) & (steps <= last + 2)
+        cut_off = (extra - regrouping) * (is_delayed & ~is_first)
         self._add("outage", times_s, cut_off)
         work, extra = work - regrouping - cut_off, extra - regrouping - cut_off
         parts = {
@@ -524,7 +525,7 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if recovery := after.events.get(RECOVERY.name):
         rank = str(recovery.facts.get("rank"))
         if recovery.facts.get("node_lost"):
-            return "failure", f"rank {rank}: its node was lost"
+            return "failure", f"rank {rank}: {recovery.facts.get('cut_off', 'its node was lost')}"
         for name, label in (("signals", ""), ("exit_codes", "exit code ")):
             if isinstance(by_rank := recovery.facts.get(name), dict) and rank in by_rank:
                 return "failure", f"rank {rank}: {label}{by_rank[rank]}"
