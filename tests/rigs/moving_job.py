@@ -7,7 +7,6 @@ import json
 import re
 import shlex
 import statistics
-import subprocess
 import sys
 import threading
 import time
@@ -18,8 +17,11 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from typer.testing import CliRunner
+
 from tests.rigs.nodes import Cluster, Node
 from tests.rigs.paths import SCRIPTS
+from unbroken.cli.app import app
 from unbroken.health.drains import read_roster
 
 SCRIPT = SCRIPTS / "unmodified/slow_set_up.py"
@@ -115,8 +117,8 @@ class MovingJob:
         self.until(has_spare, "a spare")
 
     def drain(self, name: str, *flags: str) -> None:
-        command = [sys.executable, "-m", "unbroken", "drain", self.run, name, "--wait=0", *flags]
-        assert subprocess.run(command, capture_output=True, check=False).returncode in (0, 1)
+        result = CliRunner().invoke(app, ["drain", str(self.run), name, "--wait=0", *flags])
+        assert "still has its ranks" in result.output or not result.exit_code, result.output
 
     def preempt(self, name: str, notice_s: float) -> None:
         """Give a notice, and kill the node when it has left the job or its time is up."""

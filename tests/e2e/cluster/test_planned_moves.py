@@ -62,7 +62,8 @@ def test_a_job_prepares_to_shrink_and_to_grow(tmp_path, stack):
 
 
 def test_a_cancelled_drain_ends_its_standbys_and_one_that_dies_stops_no_move(tmp_path):
-    with moving_job(tmp_path, "loop", "--set-up=30", STEP) as job:
+    with moving_job(tmp_path, "loop", STEP) as job:
+        (hold := tmp_path / "out.hold").touch()
         job.add()
         job.wait_for_spare()
         drained = job.name_of(2)
@@ -71,11 +72,18 @@ def test_a_cancelled_drain_ends_its_standbys_and_one_that_dies_stops_no_move(tmp
             job.drain(drained)
             job.until(lambda: len(standbys(job)) == 3, "the standbys start")
 
+        def kill_a_standby():
+            begin()
+            standbys(job)[0].kill()
+            job.until(lambda: "workers finish their step" in job.said, "the switch")
+            job.until(lambda: not standbys(job), "the other standbys end")
+            hold.unlink()
+
         begin()
         job.drain(drained, "--undo")
         job.until(lambda: not standbys(job), "the standbys end")
         assert len(events(job.run, "start")) == 1
-        move = job.measure(lambda: (begin(), standbys(job)[0].kill()))
+        move = job.measure(kill_a_standby)
         assert not move.is_hidden and not move.repeated_steps
     assert_plain_bits(job, tmp_path, "loop")
 

@@ -1,7 +1,8 @@
 """A job with a slow set-up that knows nothing of unbroken: a DDP loop, or the Trainer with FSDP2.
 
 Sleeps stand for the loading of a model, and for the device's part of a step. Each rank prints when
-its set-up has ended, and a digest of its weights after each step.
+its set-up has ended, and a digest of its weights after each step. The set-up also waits while
+the file OUTPUT_DIR.hold exists.
 """
 
 import argparse
@@ -53,6 +54,8 @@ def stepped(step, model):
 
 def load():
     time.sleep(given.set_up)
+    while os.access(f"{given.output_dir}.hold", os.F_OK):
+        time.sleep(0.1)
     torch.manual_seed(0)
     data = [{"x": x, "labels": x[:1].sin()} for x in torch.randn(18000, 16)]
     model = Model()
