@@ -67,6 +67,23 @@ def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
 
 
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+def test_the_log_entry_of_a_checkpoint_passes_through_the_devices(kind, monkeypatch):
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    store = dist.HashStore()
+
+    def received(rank):
+        exchange = Exchange.among(torch.device(kind, rank), 60, store, rank, 3)
+        exchange.connect("restore")
+        exchange.broadcast_bytes(memoryview(data := bytearray([rank + 1] * 5)), 0)
+        exchange.share(None, None)
+        exchange.abandon()
+        return set(data)
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(received, range(3))) == [{1}] * 3
+
+
+@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
 def test_the_parts_and_routes_of_a_light_exchange_of_18_ranks_add_no_communicator(
     kind, monkeypatch
 ):

@@ -509,11 +509,11 @@ class Exchange:
     def broadcast_bytes(self, data: memoryview, source: int) -> None:
         """Overwrite a host buffer with that of the rank `source`, whose own may be read-only.
 
-        For an exchange on the hosts.
+        An exchange on devices passes it through their memory. For a large one, use `host_part`.
         """
         host = torch.from_numpy(np.frombuffer(bytearray(data) if data.readonly else data, np.uint8))
         for part in torch.split(host, BROADCAST_BYTES):
-            self.broadcast(part, source)
+            part.copy_(self.broadcast(part.to(self.device), source))
 
     @property
     def _is_direct(self) -> bool:
