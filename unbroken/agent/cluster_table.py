@@ -13,6 +13,7 @@ from unbroken.agent.peer_messages import CopyPart
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.vector_clock import ClockEntry, newest_positions
+from unbroken.health.network.routes import Routes
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 
 LOCAL = ""
@@ -102,7 +103,7 @@ class ClusterTable(SlotTable):
         return sorted(found, key=SnapshotId.of, reverse=True)
 
     def copy_orders(
-        self, cut: MemoryCut, bytes_per_s: float, avoided: Callable[[], Collection[int]]
+        self, cut: MemoryCut, bytes_per_s: float, routes: Callable[[], Routes]
     ) -> list[tuple[str, CopyPart]]:
         """Return the orders, each with its agent, that give every part of a cut a copy.
 
@@ -112,8 +113,9 @@ class ClusterTable(SlotTable):
         if snapshot == self._copied or not self.needs_copies(cut):
             return []
         self._copied, agents = snapshot, self.parts(cut)
+        advice = routes()
         return Directory(tuple(agents)).copy_orders(
-            snapshot, tuple(agents.values()), bytes_per_s, avoided()
+            snapshot, tuple(agents.values()), bytes_per_s, advice.avoided, advice.risks
         )
 
     def needs_copies(self, cut: MemoryCut) -> bool:

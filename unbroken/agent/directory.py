@@ -9,7 +9,7 @@ share, it needs the nodes that store shards of the same tensors.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -71,16 +71,17 @@ class Directory:
         agents: Sequence[str],
         bytes_per_s: float,
         avoided: Collection[int],
+        risks: Mapping[int, int],
     ) -> list[tuple[str, CopyPart]]:
         """Return orders, each with its agent, that give every part a copy.
 
-        `agents` hold the parts. For `avoided`, see `divert`.
+        `agents` hold the parts. For `avoided` and `risks`, see `divert`.
         """
         orders = [
             (agents[node], CopyPart(snapshot, self._parts, source, bytes_per_s))
-            for node, source in pair_up(self._parts).items()
+            for node, source in pair_up(self._parts, risks).items()
         ]
-        orders = divert(orders, avoided)
+        orders = divert(orders, avoided, risks)
         if self._is_whole:
             return orders
         node_of = {agent: node for node, agent in enumerate(agents)}

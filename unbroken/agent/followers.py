@@ -190,7 +190,7 @@ class Followers:
         registry = self._registry
         for agent, request in registry.receipts.take_requests():
             self._send(agent, request)
-        for agent, order in registry.copy_orders(lambda: self._routes().avoided):
+        for agent, order in registry.copy_orders(self._routes):
             if agent == LOCAL:
                 registry.table.memory.start_copy(order, self._routes())
             else:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from msgspec import structs
@@ -32,6 +32,7 @@ from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.records import EventRecord, Record
 from unbroken.core.step_point import StepPoint
 from unbroken.core.unprotected import Unprotected
+from unbroken.health.network.routes import Routes
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.tiers.choose import is_object
 
@@ -400,15 +401,15 @@ class SnapshotRegistry:
         ):
             self.table.memory.gate.cancelled = SnapshotId.of(self._draining)
 
-    def copy_orders(self, avoided: Callable[[], Collection[int]]) -> list[tuple[str, CopyPart]]:
+    def copy_orders(self, routes: Callable[[], Routes]) -> list[tuple[str, CopyPart]]:
         """Return the new orders for peer copies of the newest cut, each with its agent.
 
-        `avoided` names the nodes that should hold none.
+        `routes` name the nodes that should hold none, and those at risk.
         """
         rate = self._folder.rules.peer_bytes_per_s
         if self._newest is None or not rate:
             return []
-        orders = self.table.copy_orders(self._newest, rate, avoided)
+        orders = self.table.copy_orders(self._newest, rate, routes)
         if not orders:
             return []
         oldest = self._oldest_needed_copy(self._newest.point)

@@ -50,7 +50,7 @@ class Monitor:
         return report
 
     def assess(self, sample: Sample) -> tuple[list[Finding], float | None]:
-        """Return the findings for the newest sample, and the model's estimate if there is one."""
+        """Return the findings for the newest sample, and any model's risk per 30 minutes."""
         now, risk = self._clock.monotonic(), None
         findings = self._predictor.assess(now, sample)
         if self._estimator is not None:
@@ -72,4 +72,5 @@ class Monitor:
                         "Take a checkpoint and move the job to another node.",
                     )
                 )
+            risk = risk and self._estimator.model.per_window(risk)
         return findings, risk

@@ -169,7 +169,9 @@ def test_a_placement_and_holdings_travel_only_when_they_change():
 @pytest.mark.parametrize("nodes_per_domain", [1, 9, 11, 12])
 def test_a_narrowed_order_copies_what_the_list_of_all_parts_would(nodes_per_domain):
     parts, pieces = hsdp(12, 4, nodes_per_domain)
-    orders = Directory(parts).copy_orders(SNAPSHOT, list(map(str, range(12))), 1.0, {3})
+    orders = Directory(parts).copy_orders(
+        SNAPSHOT, list(map(str, range(12))), 1.0, {3}, {0: 1, 6: 1}
+    )
     assert sorted(order.ends[0].ranks[0] for _, order in orders if order.total) == list(range(12))
     for agent, order in orders:
         listed = (*order.parts, *order.ends)

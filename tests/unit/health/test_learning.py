@@ -11,10 +11,13 @@ import pytest
 from typer.testing import CliRunner
 
 from unbroken.cli.health import app
+from unbroken.core.ports import SystemClock
 from unbroken.health.learning.dataset import Dataset, load_dataset
 from unbroken.health.learning.model import Model, RiskEstimator, calibrate, evaluate, train
 from unbroken.health.learning.scoring import score_alarms
 from unbroken.health.learning.tables import read_table
+from unbroken.health.monitor import Monitor
+from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import Device, Sample
 
@@ -90,6 +93,8 @@ def test_the_default_model_warns_30_minutes_ahead_if_it_can_and_otherwise_late(
     for time_s, temperature in table.loc[:98, ["time", "temp_c"]].tail(26).to_numpy():
         just_before = estimator.estimate(time_s, gpu(temperature))
     assert just_before > model.threshold
+    monitor = Monitor(SystemClock(), Predictor(), model_path=path)
+    assert monitor.assess(gpu(60))[1] == model.per_window(RiskEstimator(model).estimate(0, gpu(60)))
 
 
 def test_an_alarm_that_is_too_early_does_not_hide_the_next_one():

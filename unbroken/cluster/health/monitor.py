@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 
 from unbroken.agent.client import ask_agent
 from unbroken.cluster.health.options import HealthOptions, Placement
-from unbroken.cluster.health.reviewer import Reviewer
+from unbroken.cluster.health.reviewer import LOST, Reviewer
 from unbroken.core import unprotected
 from unbroken.core.errors import MissingExtra
 from unbroken.core.failures import Failure
@@ -104,6 +104,8 @@ class NodeMonitor:
 
         Raises OSError if a result cannot be stored.
         """
+        for failure in failures:
+            self._store_loss(failure)
         known = self._faults
         if (launch := tell(Ask(), placement.link)) is not None:
             self._faults = list(launch.faults.values())
@@ -131,7 +133,8 @@ class NodeMonitor:
             if self._reviewer is not None:
                 self._review(self._reviewer, is_due)
         if self._prober is not None:
-            self._write_routes(self._prober.routes(self._baseline.avoided))
+            risks = self._reviewer.risks if self._reviewer is not None else {}
+            self._write_routes(replace(self._prober.routes(self._baseline.avoided), risks=risks))
 
     def close(self) -> None:
         """Stop listening, and withdraw this node's report and routes."""
@@ -260,6 +263,17 @@ class NodeMonitor:
     def _create(self, directory: Path) -> None:
         if not directory.is_dir() and not _lacks_run(self._placement):
             directory.mkdir(parents=True, exist_ok=True)
+
+    def _store_loss(self, failure: Failure) -> None:
+        """Let the first survivor of the old placement store a lost node's fault.
+
+        The reviewer misses it if it was on that node, or if the job has already shrunk.
+        """
+        is_first = self._placement.index == (1 if failure.index == 0 else 0)
+        was_member = is_first and self._sampled_s > -math.inf
+        is_dead = failure.is_node_lost and not failure.is_cut_off
+        if was_member and is_dead and failure.node and not failure.asked_to_end:
+            update_verdict(self._nodes, failure.node, unix_time(self._clock), [LOST])
 
     def _record_failure(self, failure: Failure) -> None:
         """Keep the telemetry of the node that caused a failure.

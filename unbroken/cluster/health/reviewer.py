@@ -87,7 +87,10 @@ class Reviewer:
         self._history = read_json(directory / HISTORY_FILE, AlertHistory) or AlertHistory()
         earlier = read_json(directory / SUMMARY_FILE, JobHealth) or JobHealth(0)
         self._verdicts = {verdict.node: verdict for verdict in earlier.nodes}
+        # Another node has stored the fault if this one was lost.
+        self._verdicts.pop(placement.node, None)
         self.baseline = Baseline()
+        self.risks: dict[int, int] = {}
         self._avoided_until_s: dict[str, float] = {}
         self._members: dict[int, NodeReport] = {}
         self._lost: dict[int, NodeReport] = {}
@@ -142,6 +145,11 @@ class Reviewer:
             self._consider_draining(now_s, reports)
 
         self.baseline = Baseline(good_rates(reports), self._avoided(reports))
+        self.risks = {
+            report.ranks[0]: level
+            for report in reports
+            if report.ranks and (level := self._verdicts[report.node].risk_level(now_s))
+        }
         silent = sorted(
             set(range(self._placement.num_nodes)) - {report.index for report in reports}
         )

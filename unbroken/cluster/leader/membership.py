@@ -130,7 +130,10 @@ class Membership:
             self._gather(waiting, may_start=may_start and not roster.own.state.is_leaving)
         if roster.job.silence is not None and roster.job.phase not in ("running", "resizing"):
             roster.job = replace(roster.job, silence=None)
-        lacks_lease = not may_start and roster.job.phase in ("gathering", "replacing")
+        gives_way = roster.job.silence is not None and roster.job.silence.gives_way
+        lacks_lease = not may_start and (
+            gives_way or roster.job.phase in ("gathering", "replacing")
+        )
         if lacks_lease != roster.job.lacks_lease:
             roster.job = replace(roster.job, lacks_lease=lacks_lease)
         return roster.job

@@ -67,11 +67,6 @@ class NodeTesting:
                 for node in nodes
                 if node.state.id not in known and node.state.can_test and not node.state.is_prepared
             ]
-            new = [
-                node
-                for node in new
-                if not any(part.stage == "waiting" for part in node.state.standbys.values())
-            ]
             if new := [node for node in new if not node.is_tested]:
                 self._tests = self._new_tests([node.state.id for node in new])
             for node in new:

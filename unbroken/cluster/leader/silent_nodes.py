@@ -43,7 +43,8 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
     spares = len(usable_spares(roster, waiting))
     silent = [one for one in members if roster.is_silent(one) and roster.status(one) != "finished"]
     heard = len(members) - max(1, len(silent))
-    restart_s = _restart_s(roster, heard, spares) if may_start else None
+    ours_s = _restart_s(roster, heard, spares)
+    restart_s = ours_s if may_start else None
     if not silent:
         if (None, restart_s) != (roster.job.silence, roster.job.restart_s):
             roster.job = replace(roster.job, silence=None, restart_s=restart_s)
@@ -65,6 +66,8 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
         and lasted_s + roster.rules.timeouts.lease_s
         > longest_wait_s(roster.rules, transport_s, theirs_s)
     )
+    # Or a launcher on this side that still reaches the lease.
+    gives_way |= restart_s != ours_s and lasted_s > roster.rules.timeouts.lease_s
     silence = Silence(
         here=roster.own.state.host,
         nodes=tuple(node.state.host for node in silent[:MAX_NAMED]),
@@ -120,7 +123,8 @@ def _restart_s(roster: Roster, members: int, spares: int) -> float | None:
     if members and roster.rules.trains_on:
         return 0
     if members + spares >= size:
-        return 0 if any(group.spare for group in job.standby_groups) else job.start_s
+        has_standbys = any(group.spare and not group.is_planned for group in job.standby_groups)
+        return 0 if has_standbys else job.start_s
     if (smaller := roster.largest_fit(members + spares)) < roster.min_nodes:
         return None
     # It starts again when it grows back, and meanwhile gains only its share of each second.

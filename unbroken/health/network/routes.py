@@ -26,11 +26,13 @@ class Routes(Struct, frozen=True):
         addresses: The best address of each probed peer.
         degraded: The peers that this node should read from last.
         avoided: The nodes that should hold no copy of another node's snapshot.
+        risks: The nodes' levels of risk above 0. Only node 0 has them, to pair the peer copies.
     """
 
     addresses: dict[int, str] = {}
     degraded: frozenset[int] = frozenset()
     avoided: frozenset[int] = frozenset()
+    risks: dict[int, int] = {}
 
     @classmethod
     def load(cls, run: str, lineage: str, first_rank: int) -> Routes:

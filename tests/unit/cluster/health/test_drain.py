@@ -196,7 +196,7 @@ def test_a_reported_fault_counts_at_once_and_a_spare_keeps_its_own_verdict(tmp_p
     assert tell(Fault(Finding("cuda:3", "failing", "corruption", "wrong sums", "")))
     monitor.tick(job.places[3])
     job.tick()
-    assert job.published == {3: ("", 3, 120, None)}
+    assert job.published == {3: ("", 6, 120, None)}
 
 
 def decide(states, drained_s=None, has_spare=True, size=20):

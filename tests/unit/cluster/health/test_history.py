@@ -7,20 +7,23 @@ import pytest
 from tests.rigs.monitors import MonitoredJob, SkippingClock, placement
 from tests.rigs.virtual_job import VirtualJob
 from tests.unit.cluster.leader.test_standby_groups import prepare
+from unbroken.agent.directory import Directory
 from unbroken.cluster.health.drainer import Drainer
 from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.reviewer import LOST
 from unbroken.core.failures import NODE_LOST, Failure
+from unbroken.core.messages import SnapshotPart
 from unbroken.core.ports import unix_time
 from unbroken.health.drains import read_drains
 from unbroken.health.files import NODES
+from unbroken.health.network.routes import Routes
 from unbroken.health.verdicts import daily_risks, update_verdict
 
 DAY_S = 86400
 
 
 def loss_of(rank):
-    return Failure(at_s=1, codes=((rank, -9),), rank=rank, error=NODE_LOST)
+    return Failure(at_s=1, codes=(), rank=rank, error=NODE_LOST, index=rank, node=f"n{rank}")
 
 
 def publish_histories(job, run, **days_since_repair):
@@ -69,3 +72,37 @@ def test_a_lost_node_that_returns_has_a_risk_for_weeks_and_is_not_drained(tmp_pa
         assert job.sample() == {} and not read_drains(job.run)
         risks = daily_risks(job.run, unix_time(job.clock))
         assert risks == {"n0": 0.0028, "n1": 0.0028, "n2": 0.008}
+
+
+@pytest.mark.parametrize("lost", [0, 2])
+def test_a_node_gets_its_fault_although_the_job_shrinks_at_once(tmp_path, lost):
+    with contextlib.closing(MonitoredJob(tmp_path)) as job:
+        job.sample()
+        job.monitors.pop(lost).close()
+        for index, old in enumerate(sorted(job.monitors)):
+            job.places[old] = placement(job.run, index, 2, node=f"n{old}")
+        job.sample(loss_of(lost))
+        assert daily_risks(job.run, unix_time(job.clock))[f"n{lost}"] == 1
+
+
+def test_node_0_gets_its_fault_and_its_repair(tmp_path):
+    with contextlib.closing(MonitoredJob(tmp_path)) as job:
+        job.sample()
+        job.sample(loss_of(0), without=0)
+        job.start(0)
+        assert job.sample() == {"n0": "probation"}
+
+
+def test_only_the_coordinator_learns_the_risks_and_it_pairs_the_copies_by_them(tmp_path):
+    with contextlib.closing(MonitoredJob(tmp_path)) as job:
+        job.sample()
+        job.sample(loss_of(2), without=2)
+        job.start(2)
+        job.sample()
+        job.clock.skipped_s += 10 * DAY_S
+        job.sample()
+        routes = [Routes.load(str(job.run), "main", rank) for rank in range(3)]
+    assert [one.risks for one in routes] == [{2: 1}, {}, {}]
+    parts = [SnapshotPart(ranks=(rank,), domain=str(rank)) for rank in range(4)]
+    orders = Directory(parts).copy_orders(None, "0123", 1.0, (), routes[0].risks | {0: 1})
+    assert {agent for agent, order in orders if order.source in (0, 2)} == {"1", "3"}

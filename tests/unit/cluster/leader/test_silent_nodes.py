@@ -88,6 +88,15 @@ def test_a_dead_node_is_replaced_after_the_node_timeout_however_slow_the_start(v
     assert state.failure.is_node_lost and not state.failure.is_cut_off
 
 
+def test_a_leader_without_the_storage_does_not_delay_the_replacement_of_a_dead_node():
+    job = training("abcd", has_spares=True)
+    job.isolate({"a"}, [STORAGE])
+    job.run(20)
+    job.frozen = {"b"}
+    state = job.run(NODE_TIMEOUT_S + 10)
+    assert state.round == 1 and "b" not in job.order and state.leader.id != "a"
+
+
 def test_a_node_that_dies_behind_a_cut_is_not_awaited():
     job = training("abcd", has_spares=True)
     job.isolate({"b"}, "abcd")
