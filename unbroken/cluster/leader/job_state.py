@@ -107,7 +107,7 @@ class Silence(Struct, frozen=True, kw_only=True):
 
     Attributes:
         is_alive: They still write to the storage, so it is the network that has failed.
-        gives_way: Another leader could restart the job without the silent side, and this one cannot.
+        gives_way: This leader cannot restart the job, but another one could.
     """
 
     here: str
