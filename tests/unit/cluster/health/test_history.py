@@ -57,7 +57,8 @@ def test_standbys_cover_the_members_that_were_repaired_last_and_none_is_drained(
     job = VirtualJob("abcdefghi", min_nodes=7, max_nodes=7, has_spares=True)
     members = job.order
     publish_histories(job, tmp_path, a=40, b=20, c=20, d=20, e=20, f=3, g=0, h=3)
-    replaced = [(spare, members[index]) for spare, index in prepare(job) if spare]
+    groups = prepare(job).values()
+    replaced = [(group.spare, members[index]) for group in groups for index in group.changed]
     assert replaced == [("i", "g"), ("i", "f"), ("i", "b"), ("i", "c")]
     assert job.run(60).round == 0 and job.order == members
 

@@ -89,7 +89,7 @@ def test_a_dead_node_is_replaced_after_the_node_timeout_however_slow_the_start(v
 
 
 def test_a_leader_without_the_storage_does_not_delay_the_replacement_of_a_dead_node():
-    job = training("abcd", has_spares=True)
+    job = training("abcde", has_spares=True)
     job.isolate({"a"}, [STORAGE])
     job.run(20)
     job.frozen = {"b"}
