@@ -98,8 +98,8 @@ bench-verl: $(STAMP) ## What attaching and a kill cost verl. Needs root and `mak
 bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a real set-up, with and without hot standbys. Downloads a 270 MB model.
 	$(call record,real_restart,real_restart --arms hot default early_wait --kills 3)
 
-bench-planned-moves: $(STAMP) ## Drains and mock preemption notices of a job with a set-up of 30 s. Half an hour.
-	$(call record,planned_moves,planned_moves --notices)
+bench-planned-moves: $(STAMP) ## Three drains each of four jobs with a set-up of 30 s. 15 minutes on an idle machine.
+	$(call record,planned_moves)
 
 bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
 	$(call record,snapshot_stall,snapshot_cost stall)

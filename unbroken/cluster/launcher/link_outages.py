@@ -35,7 +35,10 @@ class LinkOutages:
 
     def follow(self, job: JobState | None, node: NodeState) -> None:
         """Call with each state of the job that this launcher hears."""
-        if job is None or node.status != "running" or job.phase not in ("running", "resizing"):
+        is_kept = (
+            job is not None and job.phase in ("running", "resizing") and job.round == node.round
+        )
+        if job is None or not is_kept or node.status != "running":
             self._silence = None  # the restart has its own record
             return
         if node.index == 0:  # the leader decides about a silence that it sees
