@@ -12,7 +12,7 @@ campaign-exact: $(STAMP) ## The long form of the exactness tests.
 campaign-all: campaign-exact $(ENGINES) servers hosts schedulers ## Every test marked `slow`: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
 	$(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 -m slow
 
-campaign-links: $(ENGINES) hosts ## 20 cuts of up to two minutes in an attached loop and in a ZeRO 3 Trainer job, on three hosts. 40 minutes, as root.
+campaign-links: $(ENGINES) hosts ## 20 cuts of up to two minutes in an attached loop and in a ZeRO 3 Trainer job, on three hosts. 50 minutes, as root.
 	$(BIN)/python -m pytest -n 2 $(PYTEST_ARGS) -rP -m slow tests/e2e/network/test_link_flaps.py
 
 SEEDS ?= 1000:1300
