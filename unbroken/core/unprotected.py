@@ -13,7 +13,7 @@ from msgspec import Struct
 STATUS_KEY = "unprotected"
 """Names the entry in the agent's status."""
 
-STORAGE = "Check that all nodes are up, and that the run folder is writable on each and has space"
+STORAGE = "Check that all nodes are up, and can write to the run folder, which needs free space"
 """The remedy for a checkpoint that could not be written."""
 
 

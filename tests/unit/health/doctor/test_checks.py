@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from unbroken.core.hosts import Timeouts
+from unbroken.core.nccl import Rdma
 from unbroken.health.doctor import checks
 from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk, judge_memory
@@ -71,6 +72,8 @@ CASES: list[tuple[str, tuple[Any, ...], str, str]] = [
     ("clock", (2026, 0.2), "ok", "2026"),
     ("clock", (1970, 0.0), "warning", "set the clock"),
     ("clock", (2026, -300.0), "warning", "-300 s"),
+    ("link_flaps", (Rdma(120, has_failover=False),), "ok", "120 s"),
+    ("link_flaps", (Rdma(30, has_failover=False),), "warning", "NCCL_IB_TIMEOUT=22"),
     ("timeouts", (Timeouts(), 600.0, "auto"), "ok", "node 30 s"),
     ("timeouts", (Timeouts(), 600.0, 8.0), "warning", "raise hang_timeout"),
     ("fork_safety", ({}, ""), "ok", "can be forked"),
