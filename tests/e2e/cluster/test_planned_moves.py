@@ -1,7 +1,9 @@
 """An attached job with default settings runs the set-up of its next nodes while it trains."""
 
+import contextlib
 from functools import partial
 
+import psutil
 import pytest
 
 from tests.e2e.cluster.test_nodes import starts
@@ -13,9 +15,16 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 STEP = "--step=0.5"
 
 
+def title_of(process):
+    """Empty for a process that has exited since it was listed."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return " ".join(process.cmdline())
+    return ""
+
+
 def standbys(job):
     processes = (process for node in job.nodes.values() for process in node.processes())
-    return [one for one in processes if "hot standby" in " ".join(one.as_dict()["cmdline"] or ())]
+    return [one for one in processes if "hot standby" in title_of(one)]
 
 
 def world_sizes(job):
@@ -93,7 +102,7 @@ def test_with_hot_standbys_the_others_go_on_without_a_set_up_after_the_loss_of_a
     tmp_path, stack
 ):
     def count_waiting():
-        return sum("with its model built" in " ".join(one.cmdline()) for one in standbys(job))
+        return sum("with its model built" in title_of(one) for one in standbys(job))
 
     with moving_job(tmp_path, stack, STEP, nodes="2:3", flags=["--standby=hot"]) as job:
         job.until(lambda: count_waiting() == 3 + 3 * 2, "the standbys of four rounds wait")
