@@ -74,6 +74,8 @@ $(PLUGINS): $(wildcard examples/unbroken-mmengine/*.py examples/unbroken-mmengin
 $(ENGINES) $(QUANTISERS) $(OLDEST) $(PLUGINS): $(VENV)/%: $(STAMP) tests/%.txt
 	rm -rf $@
 	$(INSTALL) --no-deps --target $@ -r tests/$*.txt
+# At its first import, yapf writes a cache that ranks which start together can read half-written.
+	test ! -d $@/yapf || PYTHONPATH=$@ $(BIN)/python -c 'import yapf'
 	touch $@
 
 $(RAY): $(STAMP)
