@@ -53,3 +53,14 @@ def answer_groups(job, stage, seconds=8, **stages):
             one.set(standbys=parts)
         job.run(job.tick_s)
     return job.state
+
+
+def prepare(job):
+    """Let every node start the standbys that the leader plans, and return them by nodes."""
+    for launcher in job.active:
+        launcher.set(wants_standbys=True)
+    state = answer_groups(job, "waiting")
+    return {
+        "".join(member.id for member in group.members_in(state)): group
+        for group in state.standby_groups
+    }

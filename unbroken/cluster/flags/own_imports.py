@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import os
+import re
 import sys
 from collections.abc import Iterator
 from importlib import metadata
@@ -12,6 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 _LIBRARY_FOLDERS = {"site-packages", "dist-packages"}
+_IMPORT = re.compile(rb"\b(from|import) unbroken\b")
 _LOADERS = {"importlib", "runpy", "hydra"}
 """With these, a script can import a module that its source does not name."""
 
@@ -19,11 +21,13 @@ _LOADERS = {"importlib", "runpy", "hydra"}
 def may_import_unbroken(program: str, *, is_module: bool) -> bool:
     """Follow the imports of a script or module through the project's files.
 
-    Returns True also if that cannot be told. An installed library counts if it requires unbroken.
+    Returns True also if that cannot be told. An installed library counts if it requires unbroken,
+    or if the project imports it and one of its files imports unbroken.
     """
     roots = [Path(os.path.realpath(program)).parent] * (not is_module) + [Path.cwd()]
     unread = list(_files_of(f"{program}.__main__", roots)) if is_module else [Path(program)]
     seen = set(unread)
+    libraries: set[Path] = set()
     if not unread:
         return True
     while unread:
@@ -38,20 +42,31 @@ def may_import_unbroken(program: str, *, is_module: bool) -> bool:
                 return True
             if package not in sys.stdlib_module_names:
                 parents = list(path.resolve().parents)
-                folders = parents[level - 1 : level] if level else roots + _installed_in(package)
+                places = [] if level else _places_of(package)
+                own = [path for path in places if _LIBRARY_FOLDERS.isdisjoint(path.parts)]
+                libraries |= {*places} - {*own}
+                folders = parents[level - 1 : level] or [*roots, *(path.parent for path in own)]
                 new = set(_files_of(name, folders)) - seen
                 seen |= new
                 unread += new
     requirements = (line for one in metadata.distributions() for line in one.requires or ())
-    return any(line.startswith("unbroken") and "extra" not in line for line in requirements)
+    is_required = any(line.startswith("unbroken") and "extra" not in line for line in requirements)
+    return is_required or any(map(_imports_unbroken, libraries))
 
 
-def _installed_in(package: str) -> list[Path]:
-    """Return the folder from which Python would import a package, unless that is a library's."""
+def _imports_unbroken(library: Path) -> bool:
+    for path in library.rglob("*.py") if library.is_dir() else [library]:
+        with contextlib.suppress(OSError):
+            if b"unbroken" in (text := path.read_bytes()) and _IMPORT.search(text):
+                return True
+    return False
+
+
+def _places_of(package: str) -> list[Path]:
+    """Return the folders or the file that Python would import for a name."""
     with contextlib.suppress(ImportError, ValueError):
         if (spec := find_spec(package)) is not None:
-            paths = map(Path, spec.submodule_search_locations or [spec.origin or ""])
-            return [path.parent for path in paths if _LIBRARY_FOLDERS.isdisjoint(path.parts)]
+            return list(map(Path, spec.submodule_search_locations or [spec.origin or ""]))
     return []
 
 

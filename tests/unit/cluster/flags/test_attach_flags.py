@@ -164,13 +164,18 @@ def test_a_policy_that_needs_run_is_refused_at_once_with_the_way_to_go_on(
 
 
 @pytest.mark.parametrize(
-    "program", ["train.py", "-m train", "-m project.loop", "-m pip", "by_name.py", "on_path.py"]
+    "program",
+    ["train.py", "-m train", "-m project.loop", "-m pip", "by_name.py", "on_path.py", "thin.py"],
 )
 def test_an_attached_script_that_may_use_run_keeps_its_policy(
     parsed, tmp_path, monkeypatch, program
 ):
     (tmp_path / "by_name.py").write_text("import importlib")
     (tmp_path / "on_path.py").write_text("import engine")
+    (tmp_path / "thin.py").write_text("import installed")
+    (tmp_path / "site-packages/installed").mkdir(parents=True)
+    (tmp_path / "site-packages/installed/loop.py").write_text("import unbroken")
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
     monkeypatch.syspath_prepend(tmp_path / "project")
     (tmp_path / "train.py").write_text("def main():\n    from project import loop")
     (tmp_path / "project").mkdir()

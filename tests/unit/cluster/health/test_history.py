@@ -5,8 +5,8 @@ import contextlib
 import pytest
 
 from tests.rigs.monitors import MonitoredJob, SkippingClock, placement
+from tests.rigs.standing_by import prepare
 from tests.rigs.virtual_job import VirtualJob
-from tests.unit.cluster.leader.test_standby_groups import prepare
 from unbroken.agent.directory import Directory
 from unbroken.cluster.health.drainer import Drainer
 from unbroken.cluster.health.options import HealthOptions

@@ -3,19 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from tests.rigs.standing_by import answer_groups
+from tests.rigs.standing_by import prepare
 from tests.rigs.virtual_job import VirtualJob
-
-
-def prepare(job):
-    """Let every node start the standbys that the leader plans, and return them by nodes."""
-    for launcher in job.active:
-        launcher.set(wants_standbys=True)
-    state = answer_groups(job, "waiting")
-    return {
-        "".join(member.id for member in group.members_in(state)): group
-        for group in state.standby_groups
-    }
 
 
 def test_a_killed_worker_is_followed_by_the_standbys_of_the_same_nodes():
