@@ -539,6 +539,16 @@ def yield_to_others() -> None:
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 19)
 
 
+def look_up_again(path: str) -> None:
+    """Drop this host's cached entry of a path that another host has removed.
+
+    A FUSE client would otherwise go on using the old folder, even after a new one has got its name.
+    Only a call that creates a name always asks the server. This one fails, and so changes nothing.
+    """
+    with contextlib.suppress(OSError):
+        os.link(os.path.dirname(path), path)
+
+
 def sync_directory(path: str) -> None:
     """Make a directory's entries durable with fsync."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

@@ -15,6 +15,7 @@ from bench.scale.folder_calls import count_calls
 from tests.e2e.cluster.test_elastic import start_in_order
 from tests.e2e.hosts.test_given_ranks import STEPS, plain  # noqa: F401
 from tests.rigs.deployed import ENV, LOOP, TORCHRUN, files_in, kill_worker, train
+from tests.rigs.file_server import shared_folder
 from tests.rigs.nodes import Cluster, signal_all
 from tests.rigs.warm import search_path
 
@@ -51,6 +52,33 @@ def test_I13_a_spare_replaces_a_leader_that_has_lost_its(tmp_path, plain, lost):
     assert Counter(found["log-0"].splitlines()) <= Counter(plain["log-0"].splitlines())
     assert found | {"log-0": ""} == plain | {"log-0": ""}
     assert steps_in_metrics(tmp_path / "run") == list(range(1, STEPS + 1))
+
+
+FIND_REPLACED_FOLDER = """
+import os, sys, time
+from unbroken.core.os import look_up_again
+
+folder, looks_again = sys.argv[1:]
+while not os.path.isdir(folder):
+    time.sleep(0.01)
+os.mkdir(f"{folder}.seen")
+while not os.path.exists(f"{folder}.replaced"):
+    time.sleep(0.01)
+if looks_again:
+    look_up_again(folder)
+os.makedirs(f"{folder}/shard", exist_ok=True)
+"""
+
+
+def test_a_host_can_save_into_a_folder_that_a_restart_on_another_has_replaced(tmp_path):
+    folder = tmp_path / "checkpoint-10"
+    replace = f"mkdir {folder}; until test -e {folder}.seen; do sleep 0.01; done; "
+    replace += f"rmdir {folder}; mkdir {folder}; touch {folder}.replaced"
+    with shared_folder(tmp_path, {"PYTHONPATH": search_path()}) as server:
+        first, second = server.add_host("host0"), server.add_host("host1")
+        first.start("sh", "-c", replace)
+        second.run(sys.executable, "-c", FIND_REPLACED_FOLDER, folder, "yes")
+        assert (folder / "shard").is_dir()
 
 
 def test_short_steps_cause_few_calls_on_the_shared_folder(tmp_path):

@@ -6,10 +6,12 @@ Without a record, nothing happens.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 
 import msgspec
 
 from unbroken.core.messages import Plan
+from unbroken.core.os import look_up_again
 from unbroken.core.trial import trial_in_force
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.worker.attach.placeholder import expect_training
@@ -174,8 +176,20 @@ class JobLogs:
         if needs_barriers:  # the launcher would put back a log that is cut too early
             self._exchange.share(True, bool)
         self._cut(self._lengths)
-        if needs_barriers:  # no rank may write before all have cut
-            self._exchange.share(True, bool)
+        if needs_barriers:
+            self._await_cuts()
+
+    def _await_cuts(self) -> None:
+        """No rank may write before all have cut, and all hosts know which folders are gone."""
+        files = self._files
+        own = [] if files is None else sorted(files.undo.removed_folders)
+        removed = set(chain.from_iterable(self._exchange.share(own, list[str])))
+        if not removed:
+            return
+        if files is not None:
+            for folder in removed:
+                files.record.call(look_up_again, folder)
+        self._exchange.share(True, bool)
 
     def _before_cut(self) -> None:
         files = self._files

@@ -85,6 +85,7 @@ class Undo:
     Attributes:
         reads: The base names of the files that the job has read lately.
         unavailable: The paths whose content at the snapshot is gone, each with its state then.
+        removed_folders: The outermost folders that `undo` has removed.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class Undo:
         self._rewritten: set[str] = set()
         """Those in `_changed` whose content no snapshot needs any more."""
         self.unavailable: dict[str, FileState] = {}
+        self.removed_folders: set[str] = set()
         self._displaced: Displaced | None = None
         self._pending: dict[str, FileState | None] = {}
         """The undone paths that no repeated step has changed yet, with their wanted states."""
@@ -295,8 +297,11 @@ class Undo:
             if wanted[path] is None:
                 with contextlib.suppress(OSError):
                     os.rmdir(path)
+                    self.removed_folders.add(path)
                 if not os.path.lexists(path):
                     self._pending[path] = None
+        removed = self.removed_folders
+        self.removed_folders = {path for path in removed if os.path.dirname(path) not in removed}
 
     def _restore(
         self,
