@@ -161,5 +161,10 @@ def reservation(device: torch.device) -> tuple[str, int]:
     """Return the device's UUID and the bytes that torch's allocator has on it, if known."""
     with contextlib.suppress(AttributeError, RuntimeError):
         module = torch.get_device_module(device)
-        return str(module.get_device_properties(device).uuid), module.memory_reserved(device)
+        reserved_bytes = module.memory_reserved(device)
+        if hasattr(module, "mem_get_info"):
+            # torch still counts what a sleeping vLLM has released, even beyond the device's size.
+            free_bytes, total_bytes = module.mem_get_info(device)
+            reserved_bytes = min(reserved_bytes, total_bytes - free_bytes)
+        return str(module.get_device_properties(device).uuid), reserved_bytes
     return "", 0

@@ -2,12 +2,13 @@
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from tests.rigs.standing_by import standing_by
-from unbroken.worker.standby.allocations import BUDGET_BYTES, AllocationLimit
+from unbroken.worker.standby.allocations import BUDGET_BYTES, AllocationLimit, reservation
 
 
 def as_default_device():
@@ -57,3 +58,21 @@ def test_a_standby_whose_first_allocation_is_large_does_not_report_an_empty_devi
         AllocationLimit(standby, "meta")
         ALLOCATIONS["factory"]()
     assert shares == [0.0]
+
+
+@pytest.mark.parametrize(
+    ("reserved", "free_and_total", "expected"),
+    [(130, (5, 140), 130), (199, (5, 140), 135), (130, None, 130)],
+    ids=["plain", "sleeping vLLM", "no mem_get_info"],
+)
+def test_a_restart_waits_for_no_more_memory_than_was_in_use(
+    monkeypatch, reserved, free_and_total, expected
+):
+    module = SimpleNamespace(
+        get_device_properties=lambda _: SimpleNamespace(uuid="a1"),
+        memory_reserved=lambda _: reserved,
+    )
+    if free_and_total:
+        module.mem_get_info = lambda _: free_and_total
+    monkeypatch.setattr(torch, "get_device_module", lambda _: module)
+    assert reservation(torch.device("meta")) == ("a1", expected)
