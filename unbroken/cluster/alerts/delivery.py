@@ -110,12 +110,12 @@ def _send_to_chat(
         content = answer.text.strip()
     if answer.status < 300 and service.is_accepted(content):
         return None
-    is_busy = answer.status in (408, 429) or service.code_of(content) in service.busy_codes
+    is_busy = answer.status in (408, 429) or service.is_busy(content)
     quoted = " ".join(_without_secrets(answer.text, post.url, secret).split())[:MAX_QUOTED_CHARS]
     return Undelivered(
         f"{service.name} refused the message with HTTP status {answer.status}: {quoted}",
         is_busy or answer.status >= 500,
-        answer.retry_after_s,
+        service.retry_after_s(content, answer.retry_after_s),
     )
 
 

@@ -56,6 +56,14 @@ class Service:
         """Return True if the body of an answer with HTTP status 200 confirms the message."""
         return bool(self.code_of(answer) == 0)
 
+    def is_busy(self, answer: Any) -> bool:
+        """Return True if the body of a refusal asks for a later try."""
+        return self.code_of(answer) in self.busy_codes
+
+    def retry_after_s(self, answer: Any, header_s: float) -> float:
+        """Return the wait that a refusal asks for, given its body and its `Retry-After`."""
+        return header_s
+
     def code_of(self, answer: Any) -> Any:
         """Return the service's own code in the body of an answer, or None."""
         return answer.get("errcode", answer.get("code")) if isinstance(answer, dict) else None
@@ -86,7 +94,12 @@ class Discord(Service):
     def post(self, url: str, text: str, secret: str | None, now_s: float) -> Post:
         """Use a code block, since Discord would read `__init__.py` as Markdown."""
         parts = urlsplit(url)
-        native = parts._replace(path=parts.path.removesuffix("/slack")).geturl()
+        path = parts.path.removesuffix("/slack")
+        # A copied URL names no version, and those before 8 count a wait in milliseconds. A relay
+        # may serve only the path that it has given out.
+        if re.match(self.address, f"{parts.hostname}{path}"):
+            path = re.sub(r"^/api/(v\d+/)?", "/api/v10/", path)
+        native = parts._replace(path=path).geturl()
         content = "```\n" + text.replace("`", "'") + "\n```"
         # Without `wait`, Discord does not report a message that it has failed to save.
         return Post(
@@ -97,6 +110,11 @@ class Discord(Service):
     def is_accepted(self, answer: Any) -> bool:
         """Discord returns the message that it has saved."""
         return isinstance(answer, dict) and "id" in answer
+
+    def retry_after_s(self, answer: Any, header_s: float) -> float:
+        """Through a relay, the header may be in milliseconds while the body is in seconds."""
+        body_s = answer.get("retry_after") if isinstance(answer, dict) else None
+        return min(header_s, body_s) if isinstance(body_s, int | float) else header_s
 
 
 class Feishu(Service):
@@ -115,13 +133,17 @@ class Feishu(Service):
             body |= {"timestamp": timestamp, "sign": _sign(f"{timestamp}\n{secret}", "")}
         return Post(url, body)
 
+    def is_busy(self, answer: Any) -> bool:
+        """Code 9499 stands for a bad request too, so only its text shows throttling."""
+        return super().is_busy(answer) or "too many request" in str(answer).lower()
+
 
 class DingTalk(Service):
     """A group's custom robot."""
 
     name = "DingTalk"
     address = r"oapi\.dingtalk\.(com|io)/robot/send$"
-    busy_codes = (-1, 410100)
+    busy_codes = (-1, 130101, 410100, 660026)
     remedy = _CHECK_SECURITY
 
     def post(self, url: str, text: str, secret: str | None, now_s: float) -> Post:

@@ -125,6 +125,45 @@ def test_an_alert_outlasts_throttling_and_an_outage(name, capsys):
     assert "tries again" in line
 
 
+@pytest.mark.parametrize(
+    ("name", "status", "body", "may_pass"),
+    [
+        ("feishu", 400, {"code": 9499, "msg": "too many request"}, True),
+        ("feishu", 400, {"code": 9499, "msg": "Bad Request"}, False),
+        ("dingtalk", 200, {"errcode": 130101, "errmsg": "send too fast"}, True),
+        ("dingtalk", 200, {"errcode": 660026, "errmsg": "sending too many messages"}, True),
+    ],
+)
+def test_throttling_is_told_from_a_refusal(name, status, body, may_pass):
+    with MockService(name) as mock:
+        mock.answers.append((status, body))
+        assert deliver(Destination(mock.url), [alert()]).may_pass == may_pass
+
+
+@pytest.mark.parametrize(
+    ("body", "header"),
+    [({"retry_after": 2.0}, "2000"), ({"retry_after": "soon"}, "2"), ("error code: 1015", "2")],
+)
+def test_a_relay_of_discord_may_give_its_header_in_milliseconds(body, header):
+    with MockService("discord") as mock:
+        mock.answers.append((429, body, {"Retry-After": header}))
+        assert deliver(Destination(mock.url), [alert()]).retry_after_s == 2
+
+
+@pytest.mark.parametrize(
+    ("given", "used"),
+    [
+        ("discord.com/api", "discord.com/api/v10"),
+        ("canary.discordapp.com/api/v6", "canary.discordapp.com/api/v10"),
+        ("relay.example.com/api", "relay.example.com/api"),
+    ],
+)
+def test_discord_is_asked_in_a_version_that_counts_in_seconds(given, used):
+    """Nothing is sent."""
+    post = SERVICES["discord"].post(f"https://{given}/webhooks/1/x", "x", None, 0)
+    assert post.url == f"https://{used}/webhooks/1/x?wait=true"
+
+
 def test_a_retry_waits_as_long_as_the_service_asks():
     with MockService("slack") as mock:
         mock.answers.append((429, "rate_limited", {"Retry-After": "0.2"}))
