@@ -4,11 +4,13 @@ the checkpoint.
 
 from __future__ import annotations
 
+import os
 import warnings
+from pathlib import Path
 
 from unbroken.core.amounts import counted, size
 from unbroken.core.errors import EnvironmentChanged
-from unbroken.core.hosts import interface_towards, is_loopback, own_node_name
+from unbroken.core.hosts import LOCAL_DISK_VARIABLE, interface_towards, is_loopback, own_node_name
 from unbroken.core.interfaces import named_interface, requested_interfaces
 from unbroken.core.intervals import Interval
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
@@ -19,7 +21,8 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.core.wear import Wear
 from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk
-from unbroken.planner.tuning import AutoInterval
+from unbroken.planner.quantities import duration
+from unbroken.planner.tuning import DEFAULT_INTERVALS_S, AutoInterval
 from unbroken.snapshot.allocator import slot_directory
 from unbroken.store.tiers.choose import local_folder
 from unbroken.training.config import RunConfig, told_strange_variables
@@ -139,6 +142,8 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         logger.info(f"local files, such as metrics.jsonl, are in {local}")
     if disk is not None and disk.remedy:
         logger.warning(f"{disk.name}: {disk.remedy}")
+    if folder := environment(LOCAL_DISK_VARIABLE):
+        _warn_of_small_local_disk(Path(folder).absolute(), memory, config.interval)
     is_usual = context.live.source.grade == "exact" or (
         context.settings.is_followed and context.live.source.grade == "equal-world-size"
     )
@@ -146,6 +151,22 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         logger.warning(
             "exact resume is limited: "
             f"{getattr(context.live.source, 'limit', '') or GRADES[context.live.source.grade]}"
+        )
+
+
+def _warn_of_small_local_disk(folder: Path, memory: MemoryPlan, interval: Interval) -> None:
+    """Warn if the limit on its wear makes the local disk's snapshots rarer than checkpoints."""
+    written_bytes = memory.changing_bytes + memory.keeps_copies * memory.peer_bytes
+    # The agent creates the folder at its first write.
+    existing = next(filter(os.path.exists, (folder, *folder.parents)))
+    wear = Wear.of(str(existing), written_bytes, 1.0)
+    pause_s = wear.gentle_interval_s(1.0)
+    if pause_s > max(interval.seconds or 0.0, DEFAULT_INTERVALS_S[-1]):
+        logger.warning(
+            f"{LOCAL_DISK_VARIABLE}={folder}: to limit its wear, this disk of "
+            f"{size(wear.disk_bytes)} gets a snapshot of {size(written_bytes)} only every "
+            f"{duration(pause_s)}, and when the job stops. After a crash, the last checkpoint "
+            "will usually be newer. To keep snapshots more often, use a larger disk"
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import warnings
 from collections.abc import Iterator
 from dataclasses import replace
@@ -281,6 +282,29 @@ def test_peer_copies_are_part_of_the_memory_that_is_reported(
     )
     announce(startup(), Generation(plan), plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=1 << 30))
     assert "snapshots need 1.0 GiB of host memory, which do not fit" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("needs", "peer_bytes", "lose_at_most", "pause"),
+    [
+        (RankMemory(slot_bytes=112 * 10**9), 0, None, "84.0 min"),
+        (RankMemory(slot_bytes=28 * 10**9), 28 * 10**9, None, "42.0 min"),
+        (RankMemory(slot_bytes=28 * 10**9, frozen_bytes=112 * 10**9), 0, None, None),
+        (RankMemory(slot_bytes=112 * 10**9), 0, "2h", None),
+    ],
+    ids=["large state", "peer copy", "frozen weights", "rare checkpoints"],
+)
+def test_a_local_disk_that_is_written_less_often_than_checkpoints_gets_a_warning(
+    tmp_path, monkeypatch, capsys, needs, peer_bytes, lose_at_most, pause
+):
+    usage = shutil.disk_usage
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage(path)._replace(total=3840 * 10**9))
+    monkeypatch.setenv("UNBROKEN_LOCAL_DISK", str(tmp_path / "not/created/yet"))
+    made, plan = startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1})
+    made.change_settings(config=configure(lose_at_most, None, {}))
+    announce(made, Generation(plan), plan_memory([needs], 1 << 50, peer_bytes))
+    said = capsys.readouterr().err
+    assert f"only every {pause}" in said if pause else "UNBROKEN_LOCAL_DISK" not in said
 
 
 def test_what_the_script_does_not_show_is_told(capsys: pytest.CaptureFixture[str]) -> None:
