@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.integrations.adapter import TrainingSetup
 from unbroken.integrations.loops import project
@@ -31,6 +32,13 @@ from unbroken.integrations.megatron.parts import (
 from unbroken.state.megatron.engine import EXTRAS_KEY
 from unbroken.state.megatron.records import FLOPS, plain_values
 from unbroken.training.optimizer_hooks import after_each_step
+from unbroken.worker.attach.wrapping import process_rank
+
+GRAPHS_LOST = (
+    "WARNING: the job has resumed after the iteration in which its loop captures the graphs for "
+    "cuda_graph_impl=transformer_engine. It continues without CUDA graphs, and may be slower. With "
+    "cuda_graph_impl=local, each process captures its own"
+)
 
 _OPTIMIZER = "megatron.core.optimizer.optimizer", "MegatronOptimizer"
 _SCHEDULER = "megatron.core.optimizer_param_scheduler", "OptimizerParamScheduler"
@@ -147,6 +155,7 @@ class CoreTraining:
         return self._parts.rank_state() | {
             "rates": [float(group["lr"]) for group in self._groups_without_schedule()],
             "has_hooks": self._has_hooks,
+            "gathered_chunks": self._gathered_chunks(),
         }
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool) -> None:
@@ -157,6 +166,12 @@ class CoreTraining:
         if saved["has_hooks"] and not self._has_hooks:
             for chunk in self.chunks:
                 chunk.enable_forward_pre_hook()
+            # With the hooks, they put back the functions that start a virtual stage's gather early.
+            order = saved.get("gathered_chunks", ())
+            if len(order) == len(self.chunks):
+                self._config.param_sync_func = [self.chunks[i].start_param_sync for i in order]
+        if self._has_missed_graph_capture() and process_rank() == 0:
+            logger.warning(GRAPHS_LOST)
         for group, rate in zip(self._groups_without_schedule(), saved["rates"], strict=False):
             group["lr"] = rate
         if not is_resplit:  # else this may be another rank's state
@@ -165,6 +180,29 @@ class CoreTraining:
     @property
     def _has_hooks(self) -> bool:
         return bool(self.chunks[0].remove_forward_pre_hook_handles)
+
+    @property
+    def _config(self) -> Any:
+        return self.chunks[0].config
+
+    def _gathered_chunks(self) -> list[int]:
+        """Return the chunk of each function in `param_sync_func`, or [] if one is not a chunk's.
+
+        Only the schedule of a virtual pipeline calls them, and it makes them a list.
+        """
+        functions = self._config.param_sync_func
+        known = [chunk.start_param_sync for chunk in self.chunks]
+        if isinstance(functions, list) and all(one in known for one in functions):
+            return [known.index(one) for one in functions]
+        return []
+
+    def _has_missed_graph_capture(self) -> bool:
+        """The loop captures Transformer Engine's graphs. Megatron-Core captures the other kind."""
+        if getattr(self._config, "cuda_graph_impl", None) != "transformer_engine":
+            return False
+        modules = (module for chunk in self.chunks for module in chunk.modules())
+        has_graphs = any(getattr(module, "cuda_graphs", None) for module in modules)
+        return not has_graphs and self.engine.updates > self._config.cuda_graph_warmup_steps
 
     def _groups_without_schedule(self) -> list[dict[str, Any]]:
         optimizers = self.engine.optimizers if self._scheduler is None else []
