@@ -12,6 +12,9 @@ import torch
 _GROUP_PREFIX = "__grp__"
 """Triton writes this file of a kernel last. It lists the others by their absolute paths."""
 
+_TIMINGS_SUFFIX = ".autotune.json"
+"""Triton's autotuner keeps its timings in such a file, which has a folder of its own."""
+
 
 def add_start_callback(callback: Callable[..., None]) -> None:
     """Have `torch.compile` call this before it compiles. Each optimizer has imported Dynamo."""
@@ -53,17 +56,29 @@ def inductor_folder() -> str:
     return os.environ.get("TORCHINDUCTOR_CACHE_DIR") or default_cache_dir()
 
 
-def new_triton_kernels(known: Container[str], since_s: float) -> tuple[str, dict[str, list[Path]]]:
-    """Return Triton's cache folder, and by key the files of the kernels compiled since then."""
+def triton_folders(*, with_shared: bool) -> list[str]:
+    """Return the folders of Triton's cache that this process may have written to.
+
+    The processes of a host share one. Unless TRITON_CACHE_DIR is set, Inductor's first kernel sets
+    it to a folder for the process's device.
+    """
     folder = _triton_folder()
-    kernels = {
-        f"triton {group.parent.name}": group.parent
-        for group in Path(folder).glob(f"*/{_GROUP_PREFIX}*")
-        if group.stat().st_mtime >= since_s
+    if Path(folder).parent == Path(inductor_folder(), "triton"):
+        return [folder, _default_triton_folder()] if with_shared else [folder]
+    return [folder] if with_shared else []
+
+
+def new_triton_entries(folder: str, known: Container[str], since_s: float) -> dict[str, list[Path]]:
+    """Return by key the files of the kernels that were compiled or autotuned since then."""
+    entries = {
+        f"triton {path.parent.name}": path.parent
+        for path in Path(folder).glob("*/*")
+        if path.name.startswith(_GROUP_PREFIX) or path.name.endswith(_TIMINGS_SUFFIX)
+        if path.stat().st_mtime >= since_s
     }
-    return folder, {
-        key: [path for path in kernel.iterdir() if path.is_file()]
-        for key, kernel in kernels.items()
+    return {
+        key: [path for path in entry.iterdir() if path.is_file()]
+        for key, entry in entries.items()
         if key not in known
     }
 
@@ -86,5 +101,9 @@ def put_triton_files(files: Mapping[str, bytes], old_folder: str) -> None:
 
 
 def _triton_folder() -> str:
+    return os.environ.get("TRITON_CACHE_DIR") or _default_triton_folder()
+
+
+def _default_triton_folder() -> str:
     home = os.environ.get("TRITON_HOME") or os.path.expanduser("~")
-    return os.environ.get("TRITON_CACHE_DIR") or os.path.join(home, ".triton", "cache")
+    return os.path.join(home, ".triton", "cache")

@@ -113,34 +113,41 @@ class CompileCaches:
 
     def _store(self) -> None:
         keys, inductor = compilers.new_artifacts(self._known)
-        has_triton = "triton" in sys.modules and self._local_rank == "0"  # one cache for each host
-        if keys or has_triton:
+        folders = []
+        if "triton" in sys.modules:
+            folders = compilers.triton_folders(with_shared=self._local_rank == "0")
+        if keys or folders:
             self._writer = threading.Thread(
-                target=self._write,
-                args=(keys, inductor, has_triton),
+                target=self._write_all,
+                args=(Entries(keys, inductor), folders),
                 name="compile-caches",
                 daemon=True,
             )
             self._writer.start()
 
-    def _write(self, keys: list[str], inductor: bytes, has_triton: bool) -> None:
+    def _write_all(self, artifacts: Entries, folders: list[str]) -> None:
+        """Write a file for each of Triton's folders. The first also has Inductor's artifacts."""
         with self._part.guard(), self._costing_time("written"):
-            folder, kernels = "", dict[str, list[Path]]()
-            if has_triton:  # its cache may be large, and on a file server
-                folder, kernels = compilers.new_triton_kernels(self._known, self._began_at)
-            entries = Entries(sorted([*keys, *kernels]), inductor, {}, folder)
-            if not entries.keys:
-                return
-            self._known.update(entries.keys)
-            name = self._prefix + text_digest(*entries.keys)[:32]
-            stored = self._stored()
-            if name not in stored and len(stored) < MAX_FILES:
-                for path in chain(*kernels.values()):
-                    entries.triton[os.path.relpath(path, folder)] = path.read_bytes()
-                data = msgspec.msgpack.encode(entries)
-                if len(data) <= MAX_BYTES:
-                    self._create(name, [xxh3_128_digest(data), data])
-            _mark(name, entries)
+            for folder in folders or [""]:
+                self._write(artifacts, folder)
+                artifacts = Entries([])
+
+    def _write(self, artifacts: Entries, folder: str) -> None:
+        # Triton's cache may be large, and on a file server.
+        files = compilers.new_triton_entries(folder, self._known, self._began_at) if folder else {}
+        entries = Entries(sorted([*artifacts.keys, *files]), artifacts.inductor, {}, folder)
+        if not entries.keys:
+            return
+        self._known.update(entries.keys)
+        name = self._prefix + text_digest(*entries.keys)[:32]
+        stored = self._stored()
+        if name not in stored and len(stored) < MAX_FILES:
+            for path in chain(*files.values()):
+                entries.triton[os.path.relpath(path, folder)] = path.read_bytes()
+            data = msgspec.msgpack.encode(entries)
+            if len(data) <= MAX_BYTES:
+                self._create(name, [xxh3_128_digest(data), data])
+        _mark(name, entries)
 
     def _tier(self) -> Tier:
         return tier_at(self._directory, retry_s=_PATIENCE_S)
