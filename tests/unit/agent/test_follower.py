@@ -423,7 +423,7 @@ def test_followers_connect_again_by_themselves_and_keep_their_workers(job):
         reset_connections_to(job.invitation.port)
         job.train(1)
         job.snapshot()
-        wait_until(lambda: status(job.directory)["last_ready"] == job.step, "the snapshot")
-        wait_until(lambda: status(job.directory)["phase"] == "idle", "its write")
+        wait_until(lambda: status(job.directory).facts["last_ready"] == job.step, "the snapshot")
+        wait_until(lambda: status(job.directory).phase == "idle", "its write")
     job.train(1)
-    assert job.save().step == job.step and status(job.directory)["generation"] == 0
+    assert job.save().step == job.step and status(job.directory).facts["generation"] == 0
