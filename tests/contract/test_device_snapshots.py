@@ -17,14 +17,16 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import TensorDataset
 
 import unbroken
+from bench.overhead.snapshot_counts import Counter
 from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs import trailed_job
 from tests.rigs.agent_end import WAIT_S, AgentEnd
 from tests.rigs.snapshotters import snapshotter
 from unbroken.core.errors import SaveWarning
 from unbroken.core.ports import SystemClock
-from unbroken.snapshot.capture import device_copy, staging
-from unbroken.snapshot.capture.copying import Capture, Replicas, fingerprints
+from unbroken.snapshot.capture import device_copy, row_sums, staging, streams
+from unbroken.snapshot.capture.copying import Capture, Replicas, checksums, fingerprints, layout_of
+from unbroken.snapshot.capture.reserve import reserve_of
 from unbroken.snapshot.capture.sampling import Sampler
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.state.tree import flatten, rebuild
@@ -34,7 +36,7 @@ pytestmark = pytest.mark.usefixtures("runtime")
 
 @pytest.fixture(params=ACCELERATORS)
 def device(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> torch.device:
-    monkeypatch.setattr(device_copy, "BLOCK_BYTES", 128 << 10)
+    monkeypatch.setattr(row_sums, "BLOCK_BYTES", 128 << 10)
     return torch.device(request.param, torch.accelerator.device_count() - 1)
 
 
@@ -121,7 +123,8 @@ def test_only_this_ranks_share_leaves_the_device_and_into_pinned_memory(
 def test_pinned_memory_does_not_grow_with_the_state(device, overlap, monkeypatch):
     if device.type != "standin":
         pytest.skip("only the stand-in counts bytes")
-    monkeypatch.setattr(staging, "BUFFER_BYTES", 10_001)
+    monkeypatch.setattr(staging, "BUFFER_BYTES", 70_001)
+    monkeypatch.setattr(staging, "ring_threads", lambda: 1)
     empty, before_bytes, locked = staging._Buffer.empty, torch.ops.standin.locked_bytes(), []
 
     def watched(buffer):
@@ -136,7 +139,7 @@ def test_pinned_memory_does_not_grow_with_the_state(device, overlap, monkeypatch
             worker.take(step, overlap=overlap)
             assert worker.snapshots.settle()
             assert worker.newest() == (step, [values.tolist(), [1.0]])
-    assert 2 * staging.BUFFER_BYTES <= max(locked) < 2.01 * staging.BUFFER_BYTES
+    assert staging.BUFFER_BYTES <= max(locked) < 1.01 * staging.BUFFER_BYTES
 
 
 def test_a_failure_to_pin_is_reported_once_and_snapshots_go_on(device, capsys, monkeypatch):
@@ -234,14 +237,15 @@ def test_I18_samples_that_are_gathered_by_address_equal_those_of_views(
     assert sampler.read() == sampler.read_again() == Sampler(weights).read() not in before
 
 
-def capture_of(tensors):
-    items = [
-        item
-        for item in flatten(tensors, "/weights", kind="parameter")
-        if torch.is_tensor(item.data)
-    ]
+def items_of(tensors):
+    items = flatten(tensors, "/weights", kind="parameter")
+    return [item for item in items if torch.is_tensor(item.data)]
+
+
+def capture_of(tensors, **options):
+    items = items_of(tensors)
     targets = {item.piece: memoryview(bytearray(item.nbytes)) for item in items}
-    return Capture(items, targets), list(targets.values())
+    return Capture(items, targets, **options), list(targets.values())
 
 
 def test_all_kernels_are_queued_before_the_first_copy(device):
@@ -261,16 +265,83 @@ def test_all_kernels_are_queued_before_the_first_copy(device):
 def test_I18_weights_that_are_swapped_between_their_fingerprint_and_their_copy_are_noticed(
     device, size, monkeypatch
 ):
-    weight, submit = (
-        torch.ones(size, dtype=torch.bfloat16, device=device),
-        device_copy.DeviceCopy.submit,
-    )
+    weight, queue = torch.ones(size, dtype=torch.bfloat16, device=device), staging.Ring.queue_all
     capture_of([weight])[0].finish()
     monkeypatch.setattr(
-        device_copy.DeviceCopy, "submit", lambda self: (weight.neg_(), submit(self), weight.neg_())
+        staging.Ring, "queue_all", lambda self: (weight.neg_(), queue(self), weight.neg_())[1]
     )
     with pytest.raises(device_copy.ChangedDuringCopy):
         capture_of([weight])[0].finish()
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("threads", [1, 3])
+def test_each_thread_of_the_ring_pins_one_buffer_and_all_give_the_hosts_bytes(
+    device, threads, overlap, monkeypatch
+):
+    monkeypatch.setattr(staging, "BUFFER_BYTES", 70_001)
+    monkeypatch.setattr(staging, "ring_threads", lambda: threads)
+    empty, buffers = staging._Buffer.empty, set()
+    monkeypatch.setattr(staging._Buffer, "empty", lambda one: (buffers.add(one), empty(one)))
+    torch.manual_seed(0)
+    values = [torch.randn(size) for size in (1, 5000, 17_500, 17_501, 40_000, 99_999, 300_000)]
+    on_host, expected = capture_of(values)
+    capture, targets = capture_of([one.to(device) for one in values], overlap=overlap)
+    assert capture.listed()[0] == on_host.listed()[0] and targets == expected
+    assert len(buffers) == threads + overlap  # the smallest tensor cannot wait
+    moved = items_of([one.to(device) for one in values])
+    assert checksums(moved) == on_host.listed()[0]
+
+
+def test_joined_tensors_have_the_fingerprints_that_they_have_alone(device, monkeypatch):
+    monkeypatch.setattr(row_sums, "BLOCK_BYTES", 1 << 20)
+    torch.manual_seed(0)
+    sizes = [16_384, 65_536, 65_537, 300_001, 20_003, 1 << 20, (2 << 20) + 5, *[40_000] * 20]
+    values = [torch.randint(256, (size + 1,), dtype=torch.uint8).to(device) for size in sizes]
+    items = items_of([one[number % 2 :] for number, one in enumerate(values)])
+    with reserve_of(device).use():
+        alone = fingerprints(items)
+    with Counter() as counter:
+        assert fingerprints(items) == alone
+    assert counter.counts["kernels"] < 2 * len(items)
+
+
+@pytest.mark.parametrize("is_audited", [False, True])
+def test_weights_without_a_replica_are_listed_by_their_checksums(device, is_audited):
+    values = [torch.arange(70_000.0), torch.ones(300, 300).t()]
+    items = items_of([one.to(device) for one in values])
+    unique = Replicas.in_job(0, [layout_of(items)], [0]).unique(items)
+    targets = {item.piece: memoryview(bytearray(item.nbytes)) for item in items}
+    capture = Capture(items, targets, unique=unique, is_audited=is_audited)
+    assert capture.finish() == capture_of(values)[0].finish()
+    assert list(capture.unchecked) == [items[0].piece] * (not is_audited)
+    assert (capture.wait() == fingerprints(items)) == is_audited
+
+
+def test_I18_a_trailing_copy_of_weights_that_were_swapped_and_swapped_back_is_not_used(
+    device, directory, monkeypatch
+):
+    def finish(ring, stream):
+        if not swapped or not ring.size_bytes:
+            return plain_finish(ring, stream)
+        weight = swapped.pop().data
+        with stream.use(wait=True):
+            weight.neg_()
+        found = plain_finish(ring, stream)
+        with stream.use(wait=True):
+            weight.neg_()
+        return found
+
+    def before(job, step):
+        torch.accelerator.current_stream(device).synchronize()
+        swapped.extend([job.weight] * (step == 5))
+
+    swapped, plain_finish = [], staging.Ring.finish
+    monkeypatch.setattr(staging.Ring, "finish", finish)
+    assert trailed_job.train(directory, before=before, device=device)[1] == trailed_job.plain(
+        device
+    )
+    assert {4, 5} & set(trailed_job.captured(directory)) == {5}
 
 
 def test_a_tensor_that_is_not_contiguous_is_read_block_by_block(device):
@@ -282,14 +353,14 @@ def test_a_tensor_that_is_not_contiguous_is_read_block_by_block(device):
     capture, (target,) = capture_of([tensor])
     assert capture.finish() == capture_of([tensor.contiguous()])[0].finish()
     assert target == expected.numpy().tobytes()
-    assert torch.equal(device_copy.host_range(tensor, 1001, 300_003), expected[1001:300_003])
+    assert torch.equal(row_sums.host_range(tensor, 1001, 300_003), expected[1001:300_003])
 
 
 def test_a_stream_that_is_no_context_manager_as_in_torch_2_6_can_be_entered(device, monkeypatch):
     old, entered = SimpleNamespace(device=device), []
-    monkeypatch.setattr(device_copy, "_side_stream", lambda device: old)
+    monkeypatch.setattr(torch, "Stream", lambda device: old)
     monkeypatch.setattr(torch.accelerator, "set_stream", entered.append)
-    with device_copy.beside_training(device):
+    with streams.SharedStream(device).use():
         assert entered == [old]
 
 
@@ -298,7 +369,7 @@ def test_a_trailing_copy_leaves_the_copy_engine_to_training_in_between(
 ):
     if device.type != "standin":
         pytest.skip("only the stand-in shows its copy engine")
-    monkeypatch.setattr(staging, "BUFFER_BYTES", 32 << 10)
+    monkeypatch.setattr(staging, "BUFFER_BYTES", 64 << 10)
     bursts = {}
 
     def after(job, step):

@@ -34,6 +34,9 @@ MAX_OPEN_FILES = 1 << 18
 A hard limit can be a billion, and some child processes close every possible descriptor.
 """
 
+_MADV_POPULATE_READ = 22
+_MAPPED_AT_ONCE_BYTES = 8 << 20
+
 NETWORK_FILE_SYSTEMS = (
     "nfs",
     "cifs",
@@ -411,6 +414,21 @@ def fill_memory(fd: int, offset: int, size_bytes: int) -> None:
     Raises OSError if memory is exhausted.
     """
     os.posix_fallocate(fd, offset, size_bytes)
+
+
+def map_pages(memory: memoryview) -> None:
+    """Map the allocated pages of a writable mapping's start. Before Linux 5.14 it does nothing.
+
+    Other threads run meanwhile. `mmap.madvise` would hold the GIL, and one long call would block
+    their allocations in the kernel.
+    """
+    madvise = ctypes.CDLL(None).madvise
+    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+    for start in range(0, len(memory), _MAPPED_AT_ONCE_BYTES):
+        size_bytes = min(_MAPPED_AT_ONCE_BYTES, len(memory) - start)
+        if madvise(address + start, size_bytes, _MADV_POPULATE_READ):
+            return
 
 
 def available_memory_bytes() -> int:

@@ -27,7 +27,7 @@ from xxhash import xxh3_128, xxh3_128_digest
 from unbroken.core.alignment import ALIGN_BYTES
 from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES
-from unbroken.core.os import available_memory_bytes, fill_memory
+from unbroken.core.os import available_memory_bytes, fill_memory, map_pages
 from unbroken.core.ports import Buffer
 from unbroken.core.records import SlotIndex
 from unbroken.core.step_point import StepPoint
@@ -48,7 +48,6 @@ activations and loader workers.
 
 _FILL_BYTES = 32 << 20
 _LONG_HASH_BYTES = 1 << 20
-_MADV_POPULATE_READ = 22
 _FREE = 0
 _WRITING = 1
 _READY = 2
@@ -235,6 +234,11 @@ class Slot:
         return self._words[_ON_DISK_WORD] != 0
 
     @property
+    def is_mapped(self) -> bool:
+        """True if `populate` has nothing to do."""
+        return self.is_on_disk or self._file in self._mapped_ahead
+
+    @property
     def agent_cpu_ms(self) -> int:
         """The CPU time that the agent has spent on memory snapshots, as of its last `report_cpu`.
 
@@ -278,9 +282,8 @@ class Slot:
         """Map those pages at once, which is several times faster than taking a fault on the first
         write to each.
         """
-        if not self.is_on_disk and self._file not in self._mapped_ahead:
-            with contextlib.suppress(OSError):  # needs Linux 5.14
-                self._map.madvise(_MADV_POPULATE_READ, 0, size_bytes or self.size_bytes)
+        if not self.is_mapped:
+            map_pages(self._view[: size_bytes or self.size_bytes])
 
     def label(self, *, frozen_id: int, is_on_disk: bool) -> None:
         """Agent: set the properties that never change."""

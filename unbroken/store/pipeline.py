@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import math
 import os
 import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
-from functools import partial
 from typing import Any, TypeVar
 
 from unbroken.compat.python import finished
+from unbroken.core import cgroups
 from unbroken.core.ports import environment
 
 A = TypeVar("A")
@@ -31,16 +34,31 @@ def cpu_threads() -> int:
     return min(MAX_CPU_THREADS, len(os.sched_getaffinity(0)))
 
 
+def rank_cores() -> float:
+    """Return one rank's share of its node's cores.
+
+    A rank may be bound to its share already, so the cores that are divided are those of the
+    machine's or the container's first process.
+    """
+    given = environment("LOCAL_WORLD_SIZE")
+    num_ranks = int(given) if given.isdecimal() and int(given) else 1
+    own = shared = os.sched_getaffinity(0)
+    with contextlib.suppress(OSError):
+        shared = own | os.sched_getaffinity(1)
+    return min(len(own), min(len(shared), _cpu_quota()) / num_ranks)
+
+
+@functools.cache
+def _cpu_quota() -> float:
+    return cgroups.limits().processors or math.inf
+
+
 def rank_threads() -> int:
     """Return the number of threads for work that all ranks of a node do at once.
 
     Training on accelerators leaves most cores idle.
     """
-    num_ranks = environment("LOCAL_WORLD_SIZE")
-    cores = len(os.sched_getaffinity(0)) // (
-        int(num_ranks) if num_ranks.isdecimal() and int(num_ranks) else 1
-    )
-    return max(1, min(MAX_CPU_THREADS, cores))
+    return max(1, min(MAX_CPU_THREADS, int(rank_cores())))
 
 
 class Workers:
@@ -104,7 +122,7 @@ def side_by_side(items: Iterable[A], act: Callable[[A], T], num: int) -> Generat
             for item in items:
                 if len(waiting) == num:
                     yield finished(waiting.popleft(), ONE_S).result()
-                waiting.append(workers.submit(partial(act, item)))
+                waiting.append(workers.submit(functools.partial(act, item)))
             while waiting:
                 yield finished(waiting.popleft(), ONE_S).result()
         finally:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import torch
 
 from unbroken.compat.pytorch import current_accelerator
-from unbroken.snapshot.capture.device_copy import enter_side_thread
+from unbroken.snapshot.capture.streams import enter_side_thread
 
 
 def stream_probe(device: torch.device) -> Callable[[], bool] | None:

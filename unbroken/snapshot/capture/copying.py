@@ -1,7 +1,8 @@
 """Decide which pieces a rank stages, and copy them into a slot.
 
 Ranks of a node that hold the same tensors each copy a share. Every rank fingerprints all its
-tensors, so diverged replicas are detected.
+tensors, so diverged replicas are detected. Where no rank has a replica, each copies all that it
+holds, and the checksums of the copies serve as fingerprints. That saves thousands of kernels.
 
 A slot is hashed with XXH3 during the copy, while its bytes are in the cache. A committed snapshot
 whose checksums match has the committed root, so its restore needs no BLAKE3.
@@ -12,12 +13,11 @@ from __future__ import annotations
 import operator
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Container, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from xxhash import xxh3_128, xxh3_128_digest
 
@@ -26,14 +26,15 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.records import STAGED_ONCE, Piece, Placed, SlotIndex
 from unbroken.snapshot.capture.device_copy import DeviceCopy
 from unbroken.snapshot.capture.reserve import ReservedCopy, copier
-from unbroken.snapshot.slots import Hashes, checksum, slot_bytes
+from unbroken.snapshot.capture.row_sums import is_dense
+from unbroken.snapshot.capture.staging import CACHED_BYTES, copy_and_hash
+from unbroken.snapshot.slots import Hashes, slot_bytes
 from unbroken.state.flatten import Item, sizes_of, view
 from unbroken.state.tensors import borrowed_bytes, borrowed_views
 
 LARGE_BYTES = 16 << 10
 """Smaller pieces are stored by every rank in every snapshot."""
 
-_BLOCK_BYTES = 256 << 10  # stays in a core's cache between the copy and the hash
 _THREAD_BYTES = 16 << 20
 _MAX_THREADS = 8
 _WRITTEN_BY_OPTIMIZER = ("parameter", "optimizer_state")
@@ -42,16 +43,53 @@ _WRITTEN_BY_OPTIMIZER = ("parameter", "optimizer_state")
 class Replicas(NamedTuple):
     """The ranks of this node, including this one, that hold the same `whole` tensors and the same
     `shards`.
+
+    Attributes:
+        are_whole_unique: No two ranks of the job hold the same whole tensors.
+        are_shards_unique: No two hold the same shards.
     """
 
     whole: tuple[int, ...]
     shards: tuple[int, ...]
+    are_whole_unique: bool = False
+    are_shards_unique: bool = False
 
     @classmethod
     def among(cls, rank: int, layouts: Mapping[int, tuple[str, str]]) -> Replicas:
         """Find a rank's replicas, given `layout_of` for each rank of its node."""
         whole = tuple(other for other in sorted(layouts) if layouts[other][0] == layouts[rank][0])
         return cls(whole, tuple(other for other in whole if layouts[other] == layouts[rank]))
+
+    @classmethod
+    def in_job(
+        cls, rank: int, layouts: Sequence[tuple[str, str]], node_ranks: Sequence[int]
+    ) -> Replicas:
+        """Like `among`, given `layout_of` for each rank of the job."""
+        return cls.among(rank, {other: layouts[other] for other in node_ranks})._replace(
+            are_whole_unique=len({whole for whole, _ in layouts}) == len(layouts),
+            are_shards_unique=len(set(layouts)) == len(layouts),
+        )
+
+    def without(self, ranks: Container[int]) -> Replicas:
+        return self._replace(
+            whole=tuple(other for other in self.whole if other not in ranks),
+            shards=tuple(other for other in self.shards if other not in ranks),
+        )
+
+    def of(self, piece: Piece) -> tuple[int, ...]:
+        """Return the ranks among which the staging of such pieces is divided."""
+        return self.shards if piece.offsets else self.whole
+
+    def unique(self, items: Sequence[Item]) -> set[Piece]:
+        """Return the trained weights and optimizer state that each of their holders stores."""
+        if not self.are_shards_unique:
+            return set()
+        return {
+            item.piece
+            for item in items
+            if item.piece.kind in _WRITTEN_BY_OPTIMIZER
+            and (item.piece.offsets or self.are_whole_unique)
+        }
 
 
 def layout_of(items: Sequence[Item]) -> tuple[str, str]:
@@ -82,7 +120,7 @@ def left_to_others(items: Sequence[Item], rank: int, replicas: Replicas) -> set[
     others = set()
     for item in sorted(shared, key=lambda item: (-item.nbytes, item.piece.pointer)):
         load = loads[bool(item.piece.offsets), is_frozen(item)]
-        owner = min(replicas.shards if item.piece.offsets else replicas.whole, key=load.__getitem__)
+        owner = min(replicas.of(item.piece), key=load.__getitem__)
         load[owner] += item.nbytes
         if owner != rank:
             others.add(item.piece)
@@ -134,17 +172,27 @@ class SlotLayout:
 
     Attributes:
         frozen: The positions among the items of the frozen tensors that this rank stages.
+        replicated: Those of the frozen weights whose staging is divided among several ranks.
+        others: The pieces that other ranks stage.
+        unique: See `Replicas.unique`.
     """
 
     def __init__(
         self, items: Sequence[Item], rank: int, world_size: int, replicas: Replicas
     ) -> None:
         self._structure = _structure_of(items), replicas
-        self._others = left_to_others(items, rank, replicas)
-        self.frozen = [
-            number
+        self.others = left_to_others(items, rank, replicas)
+        self.unique = replicas.unique(items)
+        frozen = {
+            number: item.piece
             for number, item in enumerate(items)
-            if item.piece.kind in STAGED_ONCE and is_frozen(item) and item.piece not in self._others
+            if item.piece.kind in STAGED_ONCE and is_frozen(item)
+        }
+        self.frozen = [number for number, piece in frozen.items() if piece not in self.others]
+        self.replicated = [
+            number
+            for number, piece in frozen.items()
+            if (piece.kind, piece.scope) == ("frozen", "logical") and len(replicas.of(piece)) > 1
         ]
         stage = world_size + rank if any(self._structure[0].are_partial) else replicas.whole[0]
         self._plan = partial(plan_slot, rank=rank, world_size=world_size, stage=stage)
@@ -160,7 +208,7 @@ class SlotLayout:
         The pieces in `staged` are in the slot of frozen tensors.
         """
         if self._placed is None or self._placed[0] != staged:
-            index = self._plan(items, elsewhere=self._others | staged)
+            index = self._plan(items, elsewhere=self.others | staged)
             self._placed = set(staged), index, slot_bytes(index)
         return self._placed[1:]
 
@@ -187,10 +235,16 @@ class Capture:
     Args:
         items: What to read.
         targets: Where to copy each piece. Those without a target are only fingerprinted.
+        unique: The pieces whose checksums serve as their fingerprints; see `Replicas.unique`.
+        is_audited: Fingerprint those on their device as well, for `wait`.
         is_beside_training: The caller is on the side stream, so `finish` makes all copies.
         overlap: Leave the parameters and optimizer state on accelerators to `finish`, which may run
             in another thread.
         copied: Called by `finish` once the tensors may be modified again.
+
+    Attributes:
+        unchecked: The large tensors that are copied from a device without a fingerprint, so that
+            nothing shows a write during the copy.
     """
 
     def __init__(
@@ -198,6 +252,8 @@ class Capture:
         items: Sequence[Item],
         targets: Mapping[Piece, memoryview],
         *,
+        unique: Set[Piece] = frozenset(),
+        is_audited: bool = False,
         is_beside_training: bool = False,
         overlap: bool = False,
         copied: Callable[[], None] = lambda: None,
@@ -207,6 +263,8 @@ class Capture:
         self._devices: dict[torch.device, DeviceCopy | ReservedCopy] = {}
         self._checksums: dict[Piece, bytes] = {}
         self._on_device: dict[Piece, bytes] | None = None
+        self._unique = unique
+        self.unchecked: dict[Piece, tuple[torch.Tensor, memoryview]] = {}
         in_blocks = []
         for item in self._copy_small_items(items):
             assert isinstance(item.data, torch.Tensor)
@@ -214,7 +272,7 @@ class Capture:
             size_bytes = item.data.nbytes
             is_large = size_bytes >= LARGE_BYTES
             if item.data.is_cpu or not size_bytes or not (is_large or piece in targets):
-                if size_bytes > _BLOCK_BYTES:
+                if size_bytes > CACHED_BYTES:
                     in_blocks.append(item)
                 else:
                     self._checksums[piece] = _copy_small(item.data, targets.get(piece))
@@ -222,18 +280,17 @@ class Capture:
             if item.data.device not in self._devices:
                 self._devices[item.data.device] = copier(item.data.device)
             device = self._devices[item.data.device]
-            if is_large:
+            is_later = overlap and is_large and piece.kind in _WRITTEN_BY_OPTIMIZER
+            if is_large and (
+                is_later or is_audited or piece not in unique or not is_dense(item.data)
+            ):
                 device.fingerprint(piece, item.data)
+            elif is_large:
+                self.unchecked[piece] = item.data, targets[piece]
             if piece in targets:
-                device.copy(
-                    piece,
-                    item.data,
-                    targets[piece],
-                    later=overlap and is_large and piece.kind in _WRITTEN_BY_OPTIMIZER,
-                )
-        if not is_beside_training:
-            for device in self._devices.values():
-                device.submit()
+                device.copy(piece, item.data, targets[piece], later=is_later)
+        for device in self._devices.values():
+            device.submit(is_beside_training=is_beside_training)
         self._checksums |= _in_threads(
             lambda item: _copy_and_hash(view(item), targets.get(item.piece)), in_blocks
         )
@@ -248,7 +305,7 @@ class Capture:
         small = {
             item.piece: item.data
             for item in tensors
-            if item.data.is_cpu and item.data.nbytes <= _BLOCK_BYTES
+            if item.data.is_cpu and item.data.nbytes <= CACHED_BYTES
         }
         sources = values | dict(zip(small, borrowed_views(list(small.values())), strict=True))
         for piece in sources.keys() & self._targets.keys():
@@ -257,36 +314,36 @@ class Capture:
         return [item for item in tensors if item.piece not in small]
 
     def wait(self) -> dict[Piece, bytes]:
-        """Wait for the accelerators, and return the fingerprints.
+        """Wait for the accelerators, and return the fingerprints of what was read.
+
+        A piece that has not been fingerprinted on its device has its checksum.
 
         Raises ChangedDuringCopy if an overlapped copy is inconsistent.
         """
         if self._on_device is None:
+            self._on_device = {}
             try:
-                self._on_device = {
-                    piece: found
-                    for device in self._devices.values()
-                    for piece, found in device.finish().items()
-                }
+                for device in self._devices.values():
+                    for piece, (checksum, fingerprint) in device.finish().items():
+                        self._checksums[piece] = checksum
+                        self._on_device[piece] = fingerprint or checksum
             finally:
                 self._copied()
-        if self._devices:  # their small tensors have no fingerprint of their own
-            small = self._targets.keys() - self._checksums.keys() - self._on_device.keys()
-            self._checksums |= {piece: checksum(self._targets[piece]) for piece in small}
         return self._checksums | self._on_device
 
-    def finish(self) -> dict[Piece, Hashes]:
-        """Like `wait`, but also hash what the accelerators have copied, and return all hashes."""
-        found = self.wait()
-        checksums = self.checksums()
-        return {piece: Hashes(checksums.get(piece, b""), found[piece]) for piece in found}
+    def listed(self) -> tuple[dict[Piece, bytes], dict[Piece, bytes]]:
+        """Wait, and return the checksums and the fingerprints for the slot.
 
-    def checksums(self) -> dict[Piece, bytes]:
-        """Return the checksums of all that is in host memory. Call after `wait`."""
-        if self._devices:
-            for piece in self._targets.keys() - self._checksums.keys():
-                self._checksums[piece] = checksum(self._targets[piece])
-        return self._checksums
+        A device's tensor that another rank stores has the checksum b"".
+        """
+        found = self.wait()
+        unique = self._unique & (self._on_device or {}).keys()
+        return self._checksums, found | {piece: self._checksums[piece] for piece in unique}
+
+    def finish(self) -> dict[Piece, Hashes]:
+        """Like `listed`, by piece."""
+        checksums, found = self.listed()
+        return {piece: Hashes(checksums[piece], found[piece]) for piece in found}
 
 
 def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:
@@ -297,6 +354,23 @@ def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:
     return Capture(items, {}).wait()
 
 
+def checksums(items: Sequence[Item]) -> dict[Piece, bytes]:
+    """Return the checksums of live items. Those on accelerators pass through the ring."""
+    devices: dict[torch.device, DeviceCopy] = {}
+    on_host = []
+    for item in items:
+        if isinstance(item.data, bytes) or item.data.is_cpu:
+            on_host.append(item)
+        else:
+            device = devices.setdefault(item.data.device, DeviceCopy(item.data.device))
+            device.copy(item.piece, item.data, None, later=False)
+    found = fingerprints(on_host)
+    for device in devices.values():
+        device.submit(is_beside_training=False)
+        found |= {piece: hashes.checksum for piece, hashes in device.finish().items()}
+    return found
+
+
 def _copy_small(tensor: torch.Tensor, target: memoryview | None) -> bytes:
     source = borrowed_bytes(tensor)
     if target is not None:
@@ -305,15 +379,8 @@ def _copy_small(tensor: torch.Tensor, target: memoryview | None) -> bytes:
 
 
 def _copy_and_hash(source: memoryview, target: memoryview | None) -> bytes:
-    if target is None:
-        return checksum(source)
     hasher = xxh3_128()
-    out = np.frombuffer(target, np.uint8)
-    values = np.frombuffer(source, np.uint8)
-    for start in range(0, len(source), _BLOCK_BYTES):
-        block = slice(start, start + _BLOCK_BYTES)
-        out[block] = values[block]  # numpy releases the GIL
-        hasher.update(source[block])
+    copy_and_hash(source, target, hasher)
     return hasher.digest()
 
 

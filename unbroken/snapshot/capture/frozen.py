@@ -1,8 +1,8 @@
 """Stage frozen tensors once, in a slot that later snapshots refer to.
 
 `requires_grad=False` does not make a tensor constant, and writes through `.data` leave no trace. So
-the tensors are fingerprinted at every snapshot, and one that has changed goes into the snapshot
-itself.
+the rank that stages a tensor fingerprints it at every snapshot, and one that has changed goes into
+the snapshot itself. Its replicas compare theirs less often (`frozen_checks.py`).
 """
 
 from __future__ import annotations
@@ -44,17 +44,20 @@ class FrozenSlot:
         """Get the slot that an earlier process has left, if this one has none."""
         self._slot = self._slot or next(iter(self._request(0, 0)), None)
 
-    def stage(self, items: Sequence[Item]) -> dict[Piece, Hashes]:
+    def stage(
+        self, items: Sequence[Item], found: Mapping[Piece, bytes] | None = None
+    ) -> dict[Piece, Hashes]:
         """Given this rank's share of the frozen tensors, return those whose current value is in the
-        slot.
+        slot. `found` has the fingerprints that the caller has just read.
         """
         self.open()
         stored = self._stored()
         if stored is None:
             return self._write(items)
-        live = fingerprints(
-            [item for item in items if item.piece in stored or self._is_expected(item.piece)]
-        )
+        found = found or {}
+        wanted = [item for item in items if item.piece in stored or self._is_expected(item.piece)]
+        live = {item.piece: found[item.piece] for item in wanted if item.piece in found}
+        live |= fingerprints([item for item in wanted if item.piece not in found])
         if (same := self.unchanged(live)) is not None:
             return same
         # A tensor that has changed once is likely to change again, so it stays out of the new slot.

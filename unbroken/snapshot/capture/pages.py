@@ -1,21 +1,33 @@
-"""Allocate and map a snapshot slot's pages, ahead of the snapshot that needs them."""
+"""Allocate and map a snapshot slot's pages, ahead of the snapshot that needs them.
+
+Linux clears a page at its first use, which takes about 0.6 s per GB.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.os import map_pages
 from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.slots import Slot
 
+QUICK_BYTES = 64 << 20
+"""A snapshot maps so much by itself without a noticeable delay."""
+
 
 class SlotPages:
-    """The pages of one slot."""
+    """The pages of one slot.
+
+    Attributes:
+        is_in_preparation: A thread has yet to map them, so a snapshot would wait for that.
+    """
 
     def __init__(self, slot: Slot) -> None:
+        self.is_in_preparation = False
         self._slot = slot
         self._mapped_bytes = 0
         self._has_tried_to_enlarge = False
@@ -29,8 +41,8 @@ class SlotPages:
         size_bytes = size_bytes or self._slot.size_bytes
         if self._mapped_bytes < size_bytes:
             self._slot.allocate(size_bytes)
-            self._slot.populate(size_bytes)  # holds the GIL, so it is not done in the background
-            self._mapped_bytes = size_bytes
+            self._slot.populate(size_bytes)
+            self._mapped_bytes = max(self._mapped_bytes, size_bytes)
 
     def enlarge(self) -> None:
         """Move a prepared slot into huge pages, once and in the background.
@@ -44,18 +56,28 @@ class SlotPages:
         if slot.size_bytes >= huge_pages.WORTHWHILE_BYTES:
             huge_pages.collapse_in_background(slot.fd, slot.size_bytes)
 
+    @staticmethod
+    def prepare_in_background(all_pages: Collection[SlotPages]) -> None:
+        """Allocate the slots' pages in a thread, and map those of large slots.
 
-def allocate_in_background(slots: Sequence[Slot]) -> None:
-    """Allocate the slots' pages in a thread.
+        It has its own descriptors and views, so the slots may be closed meanwhile.
+        """
 
-    It has its own descriptors, so the slots may be closed meanwhile.
-    """
+        def prepare() -> None:
+            for pages, own, memory in work:
+                # The snapshot that needs the slot reports an error.
+                with contextlib.closing(own), memory, contextlib.suppress(UnbrokenError, OSError):
+                    own.allocate()
+                    if pages.is_in_preparation and pages._slot.fd >= 0:
+                        map_pages(memory)
+                        pages._mapped_bytes = own.size_bytes
+                pages.is_in_preparation = False
 
-    def allocate() -> None:
-        for slot in own:
-            # The snapshot that needs the slot reports it.
-            with contextlib.closing(slot), contextlib.suppress(UnbrokenError, OSError):
-                slot.allocate()
-
-    if own := [Slot(os.dup(slot.fd), slot.size_bytes) for slot in slots if slot.unallocated_bytes]:
-        threading.Thread(target=allocate, name="unbroken-allocate", daemon=True).start()
+        work = []
+        for pages in all_pages:
+            slot = pages._slot
+            pages.is_in_preparation = slot.size_bytes > QUICK_BYTES and not slot.is_mapped
+            if pages.is_in_preparation or slot.unallocated_bytes:
+                work.append((pages, Slot(os.dup(slot.fd), slot.size_bytes), slot.memory))
+        if work:
+            threading.Thread(target=prepare, name="unbroken-allocate", daemon=True).start()

@@ -21,21 +21,23 @@ import torch
 
 from unbroken.compat.pytorch import on_stream
 from unbroken.core.records import Piece
-from unbroken.snapshot.capture.device_copy import (
+from unbroken.snapshot.capture.device_copy import DeviceCopy
+from unbroken.snapshot.capture.row_sums import (
+    ROW_BYTES,
     ROW_WORDS,
-    DeviceCopy,
-    enter_side_thread,
     flat_bytes,
+    is_dense,
+    num_rows,
     row_keys,
 )
-from unbroken.snapshot.slots import checksum
+from unbroken.snapshot.capture.streams import enter_side_thread
+from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.tensors import host_bytes
 
 BLOCK_BYTES = 4 << 20
 RESERVE_BYTES = 3 * BLOCK_BYTES
 """A reserve holds one block, and its 64-bit products."""
 
-_ROW_BYTES = 4 * ROW_WORDS
 _HIGH_PRIORITY = -1
 
 _in_use: ContextVar[Reserve | None] = ContextVar("reserve", default=None)
@@ -53,7 +55,7 @@ class Reserve:
         with on_stream(self._stream), torch.inference_mode(False):
             self._block = torch.empty(BLOCK_BYTES, dtype=torch.uint8, device=device)
             self._products = torch.empty(
-                BLOCK_BYTES // _ROW_BYTES, ROW_WORDS, dtype=torch.int64, device=device
+                BLOCK_BYTES // ROW_BYTES, ROW_WORDS, dtype=torch.int64, device=device
             )
             self._sums = torch.empty(len(self._products), dtype=torch.int64, device=device)
             self.device = self._block.device
@@ -90,9 +92,8 @@ class Reserve:
 
         Returns the fingerprint that `DeviceCopy` gives it.
         """
-        is_plain = tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
         # Putting it in order on the device would take memory.
-        source = flat_bytes(tensor if is_plain else _on_host(tensor))
+        source = flat_bytes(tensor if is_dense(tensor) else _on_host(tensor))
         sums = []
         for start in range(0, len(source), BLOCK_BYTES):
             part = source[start : start + BLOCK_BYTES]
@@ -117,8 +118,8 @@ class Reserve:
 
         Zeros, which change no sum, fill up the last row.
         """
-        rows = -(-size_bytes // _ROW_BYTES)
-        block = self._block[: rows * _ROW_BYTES]
+        rows = num_rows(size_bytes)
+        block = self._block[: rows * ROW_BYTES]
         block[size_bytes:].zero_()
         products = torch.mul(
             block.view(torch.int32).view(rows, ROW_WORDS), self._keys, out=self._products[:rows]
@@ -143,15 +144,19 @@ class ReservedCopy:
         self._tensors[piece] = tensor
         self._targets[piece] = target
 
-    def submit(self) -> None:
+    def submit(self, *, is_beside_training: bool) -> None:
         pass
 
-    def finish(self) -> dict[Piece, bytes]:
-        found = {
-            piece: self._reserve.read(tensor, self._targets.get(piece))
-            for piece, tensor in self._tensors.items()
-        }
-        return {piece: found[piece] for piece in self._fingerprinted}
+    def finish(self) -> dict[Piece, Hashes]:
+        hashes = {}
+        for piece, tensor in self._tensors.items():
+            target = self._targets.get(piece)
+            fingerprint = self._reserve.read(tensor, target)
+            hashes[piece] = Hashes(
+                b"" if target is None else checksum(target),
+                fingerprint if piece in self._fingerprinted else b"",
+            )
+        return hashes
 
 
 @functools.cache

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence, Set
 from typing import NamedTuple, cast
 
 from unbroken.core.ports import failpoint
@@ -53,15 +53,22 @@ class SlotWriter:
         items: Sequence[Item],
         known: Container[Piece] = (),
         *,
+        unique: Set[Piece] = frozenset(),
+        is_audited: bool = False,
         overlap: bool = False,
         copied: Callable[[], None] = lambda: None,
     ) -> Capture:
-        """Begin to copy. The `known` pieces are in other slots, and are not read."""
+        """Begin to copy. The `known` pieces are in other slots, and are not read.
+
+        See `Capture` for the options.
+        """
         data = self._data
         spans = self._contents.spans
         unknown = [item for item in items if item.piece not in known]
         targets = {item.piece: data[spans[item.piece]] for item in unknown if item.piece in spans}
-        return Capture(unknown, targets, overlap=overlap, copied=copied)
+        return Capture(
+            unknown, targets, unique=unique, is_audited=is_audited, overlap=overlap, copied=copied
+        )
 
     def finish(self, hashes: Mapping[Piece, tuple[bytes, bytes]]) -> None:
         """Store each piece's checksum and fingerprint, and mark the slot READY."""

@@ -1,67 +1,124 @@
-"""Copy from an accelerator to ordinary host memory, through two small pinned buffers.
+"""Copy from an accelerator to ordinary host memory, through a small ring of pinned buffers.
 
 Pinning the slots themselves would save a copy on the host. But the driver frees a killed process's
 device only after it has unpinned that process's memory, which takes about 0.1 s per GB. Pinning
 them again after the restart takes longer still, under a lock that the node's processes share.
+
+One core copies far more slowly than the device delivers. Each buffer therefore has a thread, which
+has the device fill it, and then copies and hashes its content while the device serves the others.
 """
 
 from __future__ import annotations
 
 import functools
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
 
 import numpy as np
 import torch
+from xxhash import xxh3_128
 
 from unbroken.core.errors import describe
 from unbroken.core.log import logger
+from unbroken.core.records import Piece
+from unbroken.snapshot.capture.streams import SharedStream, enter_side_thread
+from unbroken.store.pipeline import MAX_CPU_THREADS, rank_cores, side_by_side
 
-BUFFER_BYTES = 32 << 20
+BUFFER_BYTES = 8 << 20
 """The size of each buffer. The host waits for the device whenever one is full.
 
 A copy engine finishes all that one stream has queued before it serves another, whatever their
 priorities. Each `.item()` of the training would otherwise wait for the whole snapshot.
 """
 
+CACHED_BYTES = 256 << 10
+"""So much stays in a core's cache between its copy and its hash."""
 
-class Staging:
-    """The transfers of one snapshot. The host empties one buffer while the device fills the other.
 
-    A caller that changes streams must order the new one after the old one.
+class Transfer(NamedTuple):
+    """The bytes of one piece, on their way from a device.
+
+    Attributes:
+        read: Returns those from a start to an end, as a vector on the device.
+        step_bytes: How many to read at once. They must fit a buffer.
+        target: None if they are only hashed.
     """
 
-    def __init__(self, device: torch.device) -> None:
-        self._device = device
-        self._filling = _Buffer()
-        self._arrived = _Buffer()
+    size_bytes: int
+    read: Callable[[int, int], torch.Tensor]
+    step_bytes: int
+    target: memoryview | None
 
-    def copy(self, source: torch.Tensor, target: memoryview) -> None:
-        """Queue a copy of a vector of bytes on the current stream. `finish` completes it."""
-        if len(source) != len(target):
-            raise ValueError("a tensor was resized before it was copied")
-        done = 0
-        while done < len(source):
-            if self._filling.used_bytes == BUFFER_BYTES:
-                self._arrived.empty()
-                torch.accelerator.current_stream(self._device).synchronize()
-                self._filling, self._arrived = self._arrived, self._filling
-            end = done + BUFFER_BYTES - self._filling.used_bytes
-            self._filling.add(source[done:end], target[done:end])
-            done = end
 
-    def finish(self) -> None:
-        """Complete all copies. Call once the host has waited for the stream."""
-        self._arrived.empty()
-        self._filling.empty()
-        # Torch's allocator keeps their memory for the next snapshot.
-        self._filling, self._arrived = _Buffer(), _Buffer()
+def ring_threads() -> int:
+    """Return the size of a rank's ring. One of its cores is left to the training thread."""
+    return max(1, min(MAX_CPU_THREADS, int(rank_cores()) - 1))
+
+
+def copy_and_hash(source: memoryview, target: memoryview | None, hasher: xxh3_128) -> None:
+    """Read host memory once for both. Neither holds the GIL."""
+    if target is None:
+        hasher.update(source)
+        return
+    values, out = np.frombuffer(source, np.uint8), np.frombuffer(target, np.uint8)
+    for start in range(0, len(source), CACHED_BYTES):
+        block = values[start : start + CACHED_BYTES]
+        out[start : start + CACHED_BYTES] = block
+        hasher.update(block.data)
+
+
+class Ring:
+    """Makes some transfers from one device.
+
+    A checksum is computed in order, so each piece stays with one thread. The largest go first.
+    """
+
+    def __init__(self, transfers: Mapping[Piece, Transfer]) -> None:
+        self.size_bytes = sum(transfer.size_bytes for transfer in transfers.values())
+        self._hashers = {piece: xxh3_128() for piece in transfers}
+        pairs = zip(transfers.values(), self._hashers.values(), strict=True)
+        self._waiting = deque(sorted(pairs, key=lambda pair: -pair[0].size_bytes))
+        self._buffers = [_Buffer(self._waiting)]
+
+    def queue_all(self) -> bool:
+        """Queue all transfers on the current stream if they fit one buffer, without a wait."""
+        return self.size_bytes <= BUFFER_BYTES and not self._buffers[0].fill()
+
+    def finish(self, stream: SharedStream) -> dict[Piece, bytes]:
+        """Complete the transfers on `stream`, and return their checksums."""
+        caller = threading.current_thread()
+
+        def serve(buffer: _Buffer) -> None:
+            if threading.current_thread() is not caller:
+                enter_side_thread(stream.device)
+            has_more = True
+            try:
+                while has_more:
+                    with stream.use(wait=True):
+                        has_more = buffer.fill()
+                    buffer.empty()
+            finally:
+                with stream.use():
+                    self._waiting.clear()  # after an error, the other threads end too
+
+        if self._hashers:
+            num = min(self.size_bytes // BUFFER_BYTES, len(self._hashers))
+            num = min(num, ring_threads()) if num > 1 else 1
+            self._buffers += [_Buffer(self._waiting) for _ in range(num - 1)]
+            list(side_by_side(self._buffers, serve, num))
+        self._buffers.clear()  # torch's allocator keeps their memory for the next snapshot
+        return {piece: hasher.digest() for piece, hasher in self._hashers.items()}
 
 
 class _Buffer:
-    """Pinned memory, which is allocated at its first use, and the targets of the bytes in it."""
+    """Pinned memory, which takes its transfers from a queue that it shares with the others."""
 
-    def __init__(self) -> None:
-        self.used_bytes = 0
-        self._targets: list[memoryview] = []
+    def __init__(self, waiting: deque[tuple[Transfer, xxh3_128]]) -> None:
+        self._parts = _parts_of(waiting)
+        self._next: _Part | None = None
+        self._content: list[_Part] = []
 
     @functools.cached_property
     def _memory(self) -> torch.Tensor:
@@ -72,20 +129,46 @@ class _Buffer:
                 _warn_once(describe(error))
                 return torch.empty(BUFFER_BYTES, dtype=torch.uint8, device="cpu")
 
-    def add(self, source: torch.Tensor, target: memoryview) -> None:
-        start = self.used_bytes
-        self.used_bytes += len(source)
-        self._memory[start : self.used_bytes].copy_(source, non_blocking=True)
-        self._targets.append(target)
+    def fill(self) -> bool:
+        """Queue copies on the current stream until the buffer is full. False if none are left."""
+        used_bytes = 0
+        while part := self._next or next(self._parts, None):
+            end = used_bytes + part.end - part.start
+            if used_bytes and end > BUFFER_BYTES:
+                self._next = part
+                return True
+            source = part.transfer.read(part.start, part.end)
+            self._memory[used_bytes:end].copy_(source, non_blocking=True)
+            self._content.append(part)
+            self._next = None
+            used_bytes = end
+        return False
 
     def empty(self) -> None:
-        start = 0
-        for target in self._targets:
-            values = self._memory.numpy()[start : start + len(target)]
-            np.frombuffer(target, np.uint8)[:] = values  # numpy releases the GIL
-            start += len(target)
-        self._targets = []
-        self.used_bytes = 0
+        """Call once the host has waited for the copies."""
+        if not self._content:
+            return
+        rest = self._memory.numpy().data
+        for transfer, hasher, start, end in self._content:
+            target = None if transfer.target is None else transfer.target[start:end]
+            copy_and_hash(rest[: end - start], target, hasher)
+            rest = rest[end - start :]
+        self._content.clear()
+
+
+class _Part(NamedTuple):
+    transfer: Transfer
+    hasher: xxh3_128
+    start: int
+    end: int
+
+
+def _parts_of(waiting: deque[tuple[Transfer, xxh3_128]]) -> Iterator[_Part]:
+    while waiting:
+        transfer, hasher = waiting.popleft()
+        for start in range(0, transfer.size_bytes, transfer.step_bytes):
+            end = min(start + transfer.step_bytes, transfer.size_bytes)
+            yield _Part(transfer, hasher, start, end)
 
 
 @functools.cache

@@ -12,8 +12,9 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Sequence, Set
 from concurrent.futures import Future, wait
+from functools import partial
 
 import torch
 from xxhash import xxh3_128, xxh3_128_digest
@@ -22,8 +23,8 @@ from unbroken.core.os import memory_file, yield_to_others
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.capture.copying import Capture
-from unbroken.snapshot.capture.device_copy import beside_training, enter_side_thread
 from unbroken.snapshot.capture.slot_writer import SlotWriter, Target
+from unbroken.snapshot.capture.streams import beside_training, enter_side_thread
 from unbroken.snapshot.slots import Slot
 from unbroken.state.flatten import Item, view
 from unbroken.state.tensors import copied_bytes
@@ -53,15 +54,28 @@ class Reading:
     It keeps no Python container per host piece. Thousands of them in every step would cause a full
     garbage collection every few steps, which stops the training thread for tenths of a second.
 
+    See `Capture` for `unique` and `is_audited`.
+
     Attributes:
         fingerprints: Complete after `read`.
+        unchecked: Likewise; see `Capture.unchecked`.
         python_s: The CPU time of the work that is done per piece, most of which holds the GIL.
     """
 
     def __init__(
-        self, items: Sequence[Item], writer: SlotWriter | None, device: torch.device | None
+        self,
+        items: Sequence[Item],
+        writer: SlotWriter | None,
+        device: torch.device | None,
+        *,
+        unique: Set[Piece] = frozenset(),
+        is_audited: bool = False,
     ) -> None:
         self.fingerprints: dict[Piece, bytes] = {}
+        self.unchecked: dict[Piece, tuple[torch.Tensor, memoryview]] = {}
+        self._begin = partial(
+            Capture, unique=unique, is_audited=is_audited, is_beside_training=True
+        )
         self.python_s = 0.0
         self._items = items
         self._writer = writer
@@ -92,7 +106,8 @@ class Reading:
             item.piece: target.memory for item in on_device if (target := self._target(item.piece))
         }
         with beside_training(self._device):
-            self._capture = Capture(on_device, targets, is_beside_training=True)
+            self._capture = self._begin(on_device, targets)
+        self.unchecked = self._capture.unchecked
         self._read_small(small)
         self.python_s = time.thread_time() - began_s
         yield False
@@ -101,11 +116,10 @@ class Reading:
             yield from self._read_large(large)
         self.fingerprints = self._on_host | self._capture.wait()
 
-    def checksums(self) -> dict[Piece, bytes]:
-        """Return the checksums of what was copied. After `read`, this needs no live tensor."""
-        return self._on_host | {
-            piece: hashes.checksum for piece, hashes in self._capture.finish().items()
-        }
+    def listed(self) -> tuple[dict[Piece, bytes], dict[Piece, bytes]]:
+        """Return the checksums and the fingerprints for the slot. Call after `read`."""
+        checksums, fingerprints = self._capture.listed()
+        return self._on_host | checksums, self._on_host | fingerprints
 
     def _read_small(self, items: Sequence[Item]) -> None:
         for item in items:

@@ -33,7 +33,7 @@ from unbroken.core.ownership import (
 )
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.snapshot.capture.device_copy import host_range
+from unbroken.snapshot.capture.row_sums import host_range
 from unbroken.state.tensors import Placed, host_bytes
 from unbroken.store.pipeline import on_own_cores
 from unbroken.training.collectives.exchange import Exchange

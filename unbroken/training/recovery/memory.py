@@ -18,10 +18,10 @@ from unbroken.core.messages import OldSlots, Plan, Slots
 from unbroken.core.ownership import whole_piece
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
-from unbroken.snapshot.capture.copying import LARGE_BYTES, fingerprints
+from unbroken.snapshot.capture.copying import LARGE_BYTES, checksums, fingerprints
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
-from unbroken.snapshot.slots import Hashes, Slot, checksum
-from unbroken.state.flatten import Item, view
+from unbroken.snapshot.slots import Hashes, Slot
+from unbroken.state.flatten import Item
 from unbroken.store.packs.shards import box_of
 from unbroken.store.pipeline import on_own_cores
 from unbroken.training.recovery.sources import Loaded, Shares, is_loaders
@@ -119,20 +119,21 @@ def check_copied(loaded: Loaded, items: Sequence[Item]) -> set[str]:
 def mismatched(items: Sequence[Item], hashes: MutableMapping[str, Hashes]) -> list[str]:
     """Return the pointers of the live items that do not have the given hashes.
 
-    A tensor that has moved to an accelerator has another fingerprint there, so it is copied back,
-    one at a time, to compare its checksum. If that matches, its fingerprint is entered in `hashes`,
-    and later comparisons need no copy.
+    A tensor on an accelerator may have no fingerprint from there, so it is copied back to compare
+    its checksum. If that matches, its fingerprint is entered in `hashes`, and later comparisons
+    need no copy.
     """
-    live, wrong = fingerprints(items), []
-    for item in items:
-        pointer, found = item.piece.pointer, live[item.piece]
-        known = hashes.get(pointer)
-        if known is not None and found in known:
-            continue
-        if known is not None and checksum(view(item)) == known.checksum:
-            hashes[pointer] = Hashes(known.checksum, found)
+    live = fingerprints(items)
+    unmatched = [
+        item for item in items if live[item.piece] not in hashes.get(item.piece.pointer, ())
+    ]
+    wrong = []
+    copied_back = checksums([item for item in unmatched if item.piece.pointer in hashes])
+    for piece in (item.piece for item in unmatched):
+        if piece in copied_back and copied_back[piece] == hashes[piece.pointer].checksum:
+            hashes[piece.pointer] = Hashes(copied_back[piece], live[piece])
         else:
-            wrong.append(pointer)
+            wrong.append(piece.pointer)
     return wrong
 
 

@@ -58,9 +58,7 @@ class Donor:
         if rank != self.exchange.rank:
             self._require_replicated(rank, items)
 
-        replicas = Replicas(
-            *(tuple(other for other in ranks if other not in elsewhere) for ranks in self.replicas)
-        )
+        replicas = self.replicas.without(elsewhere)
         others = left_to_others(items, rank, replicas)
         frozen = [item for item in items if is_frozen(item) and item.piece not in others]
         with contextlib.ExitStack() as stack:
@@ -89,13 +87,14 @@ class Donor:
             stack.callback(slot.close)
             slot.populate()
             writer = SlotWriter(slot, index, frozen_slot.id)
-            hashes = known | writer.capture(items, known).finish()
+            capture = writer.capture(items, known, unique=replicas.unique(items), is_audited=True)
+            found = {piece: one.fingerprint for piece, one in known.items()} | capture.wait()
             failpoint("rescue.copied")
-            for piece, found in hashes.items():
-                verified = self.hashes.get(piece.pointer, found)
-                if found.fingerprint != verified.fingerprint:
+            for piece, fingerprint in found.items():
+                verified = self.hashes.get(piece.pointer)
+                if verified is not None and fingerprint != verified.fingerprint:
                     raise InDoubt(f"{piece.pointer} was written while it was being copied")
-            writer.finish(hashes)
+            writer.finish(known | capture.finish())
 
     def _require_replicated(self, rank: int, items: Sequence[Item]) -> None:
         for item in items:

@@ -34,6 +34,7 @@ from unbroken.core.ports import Clock, failpoint
 from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
 from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.capture.reserve import Reserve, reserve_of
+from unbroken.snapshot.capture.streams import sleep_until_done
 from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
 from unbroken.training.optimizer_hooks import Switch, before_each_step
@@ -330,7 +331,7 @@ class _RescueClient:
         if device.type != "cpu" and self._connections.exchange.world_size > 1:
             # NCCL returns at once. Without this wait, the update would count as begun while the
             # gradients wait for a dead peer.
-            unmetered(torch.accelerator.current_stream(device).synchronize)()
+            unmetered(sleep_until_done)(device)
             require_intact_groups(device)  # an abort ends the wait too
         METER.stall(self._protected.snapshots.before_update)
         with self._gate:

@@ -277,7 +277,7 @@ class Checkpointer:
 
     def before_evaluation(self, flags: Flags, record: BoundaryRecord) -> None:
         """Take an early snapshot if all ranks can afford one. Uses no collective."""
-        self._take_in(record)
+        self._take_in(flags, record)
         if takes_early_snapshot(flags):
             self._snapshot_in_memory(record, early=True)
 
@@ -320,7 +320,7 @@ class Checkpointer:
 
     def _observe(self, flags: Flags, record: BoundaryRecord) -> None:
         """Take in the step record, and what has become of the earlier snapshots."""
-        self._take_in(record)
+        self._take_in(flags, record)
         if self._replay is not None:
             self._replay.boundary(self._counters)
         self._link.poll()
@@ -374,7 +374,8 @@ class Checkpointer:
         """
         self._schedule.set_due(self._schedule.due or flags.snapshot_next)
 
-    def _take_in(self, record: BoundaryRecord) -> None:
+    def _take_in(self, flags: Flags, record: BoundaryRecord) -> None:
+        self.snapshots.frozen_checks.conclude(is_missing=flags.memory_missing)
         if record.outline is not None:
             self._outline = record.outline
             self._outlined_generation = self.generation

@@ -9,10 +9,14 @@ import psutil
 
 from unbroken.core import cgroups
 from unbroken.core.ports import Clock
+from unbroken.store.pipeline import rank_cores
 from unbroken.worker.link import Ask, tell
 
 MIN_IDLE_CORES = 0.25
-"""With fewer, a thread of low priority could be kept waiting while it holds the GIL."""
+"""With fewer, a thread of low priority could be kept waiting while it holds the GIL.
+
+The waits of a rank on an accelerator spin, so each such rank needs this much for itself.
+"""
 
 PERIOD_S = 1.0
 
@@ -25,11 +29,13 @@ class FreeCores:
             delays training in full.
     """
 
-    def __init__(self, clock: Clock, *, busy_threads: int) -> None:
+    def __init__(self, clock: Clock, *, busy_threads: int, on_accelerator: bool = False) -> None:
         self._clock = clock
         self._cpus = os.sched_getaffinity(0)
         quota = cgroups.limits().processors or math.inf
         self.unclaimed = max(1.0, min(len(self._cpus), quota) - busy_threads)
+        num_sharing = min(len(self._cpus), quota) / rank_cores() if on_accelerator else 1
+        self._needed = MIN_IDLE_CORES * num_sharing
         # Idle cores are of no use beyond it.
         self._quota = quota if quota < len(self._cpus) else math.inf
         self._busy_threads = busy_threads
@@ -48,7 +54,7 @@ class FreeCores:
             period_s = now_s - self._looked_s
             self._exist = (
                 min((idle_s - self._idle_s) / period_s, self._unused_quota(period_s))
-                >= MIN_IDLE_CORES
+                >= self._needed
             )
             self._looked_s = now_s
             self._idle_s = idle_s

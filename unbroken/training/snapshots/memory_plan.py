@@ -17,8 +17,8 @@ from torch.nn.parameter import is_lazy
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Replicas, is_frozen, left_to_others, plan_slot
-from unbroken.snapshot.capture.device_copy import work_bytes
 from unbroken.snapshot.capture.reserve import RESERVE_BYTES
+from unbroken.snapshot.capture.row_sums import work_bytes
 from unbroken.snapshot.slots import HEADROOM, slot_bytes
 from unbroken.state import sharded, tensors
 from unbroken.state.engine import Engine
@@ -225,10 +225,7 @@ def remote_replicas(
     rank: int, layouts: Sequence[tuple[str, str]], node_ranks: Sequence[int]
 ) -> Replicas:
     """Return a rank's replicas on other nodes, given `layout_of` for every rank."""
-    found = Replicas.among(rank, dict(enumerate(layouts)))
-    return Replicas(
-        *(tuple(other for other in ranks if other not in node_ranks) for ranks in found)
-    )
+    return Replicas.among(rank, dict(enumerate(layouts))).without(node_ranks)
 
 
 def future_moments(

@@ -64,7 +64,11 @@ class MemoryPolicy:
         nodes = connections.nodes.groups
         on_accelerator = settings.device.type != "cpu"
         threads_per_rank = ACCELERATOR_THREADS if on_accelerator else torch.get_num_threads()
-        self.cores = FreeCores(settings.clock, busy_threads=max(map(len, nodes)) * threads_per_rank)
+        self.cores = FreeCores(
+            settings.clock,
+            busy_threads=max(map(len, nodes)) * threads_per_rank,
+            on_accelerator=on_accelerator,
+        )
         self.schedule = MemorySchedule(
             every,
             settings.clock,
@@ -175,7 +179,7 @@ class MemoryPolicy:
     def trailed(self, trailing: TrailingSnapshot) -> Taken | None:
         """Account for a trailing snapshot that has ended. Returns None if it was discarded."""
         stall_s = self._start_s + trailing.work.delay_s
-        METER.add(GIL_SHARE * trailing.python_s)
+        METER.add(max(GIL_SHARE * trailing.python_s, self.schedule.slowdown_s - stall_s))
         if not trailing.early:
             delay_s = 0.0 if self.cores.are_lent() else trailing.work.delay_s
             self.schedule.add_hidden(delay_s + GIL_SHARE * trailing.python_s, 0.0)

@@ -126,6 +126,11 @@ class MemorySchedule:
     def _share(self) -> float:
         return SHORT_STEPS_BUDGET if self.are_steps_short else BUDGET
 
+    @property
+    def slowdown_s(self) -> float:
+        """What a trailing snapshot has been shown to add to its step, on the device too."""
+        return self._slowdown.seconds
+
     def charge(self, seconds: float) -> None:
         """Take other protection's time out of the budget.
 

@@ -55,7 +55,7 @@ def plan_slots(
 
     # Ranks of a node that hold the same pieces stage a part each.
     layouts = exchange.share(layout_of(items), tuple[str, str])
-    replicas = Replicas.among(rank, {other: layouts[other] for other in node_ranks})
+    replicas = Replicas.in_job(rank, layouts, node_ranks)
 
     peer_nodes = []
     if settings.config.peer_mb_per_s != 0:

@@ -17,8 +17,8 @@ from unbroken.core.os import available_memory_bytes
 from unbroken.core.ports import Clock
 from unbroken.core.records import SlotIndex
 from unbroken.snapshot.capture.frozen import FrozenSlot
-from unbroken.snapshot.capture.pages import SlotPages, allocate_in_background
-from unbroken.snapshot.slots import Slot, pick
+from unbroken.snapshot.capture.pages import SlotPages
+from unbroken.snapshot.slots import Slot, pick, writable
 from unbroken.state.tree import Item
 from unbroken.training.snapshots.memory_plan import MemoryPlan, must_give_back, spare_bytes
 from unbroken.training.snapshots.memory_plan import on_disk as plan_on_disk
@@ -80,7 +80,7 @@ class SlotPool:
     # Getting and returning slots
 
     def follow_plan(self, memory: MemoryPlan, size_bytes: int) -> None:
-        """Get the planned slots. Their pages are allocated in the background."""
+        """Get the planned slots. Their pages are prepared in the background."""
         self.memory = memory
         self.reserve(size_bytes, wait=False)
         Slot.map_ahead([])  # those of a standby that are still needed are ours now
@@ -120,6 +120,7 @@ class SlotPool:
         self._agent_cpu_ms = self._slots[0].agent_cpu_ms
         self._slot_bytes = min(slot.size_bytes for slot in self._slots)
         self.pages = {slot: SlotPages(slot) for slot in self._slots}
+        SlotPages.prepare_in_background(self.pages.values())
 
     def must_give_back(self, *, is_copying: bool) -> bool:
         """Return True if the job is about to run out of host memory, and the slots can go (I23)."""
@@ -163,7 +164,10 @@ class SlotPool:
 
     def has_spare(self) -> bool:
         """Return True if a memory-only snapshot could start now."""
-        return not self._is_newest_on_its_way() and self._has_slot(self._is_needed)
+        if self._is_newest_on_its_way() or not self._has_slot(self._is_needed):
+            return False
+        unmapped = [slot for slot, pages in self.pages.items() if pages.is_in_preparation]
+        return not unmapped or not set(writable(self._slots, self._is_needed)[:1]) & set(unmapped)
 
     def is_writing(self) -> bool:
         """Return True while the agent persists one of this rank's snapshots, or is about to."""
@@ -263,7 +267,6 @@ class SlotPool:
                 "is slower"
             )
         if not wait:
-            allocate_in_background(slots)
             return slots
         try:
             for slot in slots:

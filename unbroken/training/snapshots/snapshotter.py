@@ -23,10 +23,12 @@ from unbroken.agent.client import AgentClient
 from unbroken.compat.python import finished
 from unbroken.core.errors import SaveWarning, UnbrokenError
 from unbroken.core.limits import PERSIST_TIMEOUT_S, TRAILING_WAIT_S
+from unbroken.core.meter import METER
 from unbroken.core.ports import Clock, failpoint
-from unbroken.core.records import Piece, SlotIndex
-from unbroken.snapshot.capture.copying import Replicas, SlotLayout
+from unbroken.core.records import Piece
+from unbroken.snapshot.capture.copying import Replicas, SlotLayout, fingerprints
 from unbroken.snapshot.capture.device_copy import BackgroundCopy, DeviceOutOfMemory
+from unbroken.snapshot.capture.frozen_checks import FrozenChanged, FrozenChecks
 from unbroken.snapshot.capture.slot_writer import SlotWriter
 from unbroken.snapshot.slots import Hashes
 from unbroken.state.tree import Item
@@ -70,6 +72,7 @@ class Snapshotter:
 
     Attributes:
         replicas: The ranks that share the staging with this one. By default it stages everything.
+        frozen_checks: Needs the ranks' verdict on each memory snapshot.
         saved_step: The step of the newest snapshot that is to be persisted, or -1.
         pending: The newest snapshot whose checkpoint is still expected.
         error: Why the last `take` failed, or "" if it succeeded or only found no free slot.
@@ -79,6 +82,7 @@ class Snapshotter:
     def __init__(self, slots: SlotPool, clock: Clock, world_size: int) -> None:
         self.slots = slots
         self.replicas = Replicas((slots.rank,), (slots.rank,))
+        self.frozen_checks = FrozenChecks()
         self.saved_step = -1
         self.pending: Pending | None = None
         self.error = ""
@@ -95,6 +99,7 @@ class Snapshotter:
     def reserve(self, plan: SlotPlan, items: Sequence[Item]) -> None:
         """Get the slots for a state like `items` ahead of its first snapshot."""
         self.replicas = plan.replicas
+        self.frozen_checks = FrozenChecks()
         self.slots.follow_plan(plan.memory, plan.slot_bytes)
         self.slots.find_device(items)
 
@@ -142,7 +147,11 @@ class Snapshotter:
             if not milestone and slots.promote(step):
                 self.expect(step)
                 return Taken(step, 0.0, 0.0, 0)
-            index, size_bytes, staged = self._lay_out(items, memory_only=memory_only)
+            layout = self._layout_for(items, memory_only=memory_only)
+            staged, of_others = self._read_frozen(
+                items, layout, memory_only=memory_only, early=early
+            )
+            index, size_bytes = layout.place(items, staged.keys())
             index = structs.replace(
                 index, generation=slots.generation, step=step, milestone=milestone, early=early
             )
@@ -161,8 +170,11 @@ class Snapshotter:
 
             writer = SlotWriter(slot, index, slots.frozen.id)
             overlap = overlap and self._may_overlap
-            self._fill(writer, items, staged, overlap=overlap, memory_only=memory_only)
+            known = staged | of_others
+            self._fill(writer, items, layout, known, overlap=overlap, memory_only=memory_only)
             capture_s = self._clock.monotonic() - claimed_s
+        except FrozenChanged:  # the next snapshot has the new value
+            return None
         except (UnbrokenError, OSError, DeviceOutOfMemory) as error:
             self.error = str(error)
             _warn(f"no snapshot at step {step}, training continues: {error}")
@@ -198,6 +210,7 @@ class Snapshotter:
             recorded,
             slot,
             self.slots,
+            self.frozen_checks,
             early=early,
             is_polite=is_polite,
             layout_for=partial(self._layout_for, memory_only=True),
@@ -246,7 +259,9 @@ class Snapshotter:
         error = finished(copy.result, PERSIST_TIMEOUT_S).exception()
         self._overlapped = None
         hidden = self._hidden
-        self._hidden = HiddenCost(hidden.delay_s + copy.delay_s, hidden.cpu_s + copy.cpu_s)
+        delay_s = copy.device_s + copy.delay_s
+        self._hidden = HiddenCost(hidden.delay_s + delay_s, hidden.cpu_s + copy.cpu_s)
+        METER.add(copy.device_s)
         if error is None:
             return True
         self._may_overlap = False
@@ -301,16 +316,21 @@ class Snapshotter:
         self.settle()
         self.slots.close()
 
-    def _lay_out(
-        self, items: Sequence[Item], *, memory_only: bool
-    ) -> tuple[SlotIndex, int, dict[Piece, Hashes]]:
-        """Stage the frozen tensors. Returns the slot's index and size, and their hashes."""
-        layout = self._layout_for(items, memory_only=memory_only)
+    def _read_frozen(
+        self, items: Sequence[Item], layout: SlotLayout, *, memory_only: bool, early: bool
+    ) -> tuple[dict[Piece, Hashes], dict[Piece, Hashes]]:
+        """Stage this rank's frozen tensors. Returns their hashes, and those of the other ranks'
+        which the snapshot need not read. A checkpoint reads them all.
+        """
+        found: dict[Piece, bytes] = {}
+        of_others = {}
+        if memory_only and layout.replicated:
+            found = fingerprints(self.frozen_checks.due(items, layout))
+            of_others = self.frozen_checks.judge(found, layout, early=early)
         staged = {}
         if layout.frozen or self.slots.frozen.id:
-            staged = self.slots.frozen.stage([items[number] for number in layout.frozen])
-        index, size_bytes = layout.place(items, staged.keys())
-        return index, size_bytes, staged
+            staged = self.slots.frozen.stage([items[number] for number in layout.frozen], found)
+        return staged, {piece: Hashes(b"", one) for piece, one in of_others.items()}
 
     def _layout_for(self, items: Sequence[Item], *, memory_only: bool) -> SlotLayout:
         layout = self._layouts.get(memory_only)
@@ -324,23 +344,23 @@ class Snapshotter:
         self,
         writer: SlotWriter,
         items: Sequence[Item],
-        staged: Mapping[Piece, Hashes],
+        layout: SlotLayout,
+        known: Mapping[Piece, Hashes],
         *,
         overlap: bool,
         memory_only: bool,
     ) -> None:
         copied = threading.Event()
-        capture = writer.capture(items, staged, overlap=overlap, copied=copied.set)
+        capture = writer.capture(
+            items, known, unique=layout.unique, overlap=overlap, copied=copied.set
+        )
 
         def finish() -> None:
-            fingerprints = capture.wait()
-            checksums = capture.checksums()
-            # A device's tensor that another rank stores has only a fingerprint.
-            checksums = dict.fromkeys(fingerprints, b"") | checksums
-            hashes = {piece: (checksums[piece], one) for piece, one in fingerprints.items()}
-            writer.finish({**hashes, **staged})
-            fingerprints |= {piece: one.fingerprint for piece, one in staged.items()}
-            self._publish(writer, fingerprints, memory_only=memory_only)
+            checksums, found = capture.listed()
+            hashes = {piece: (checksums[piece], one) for piece, one in found.items()}
+            writer.finish({**hashes, **known})
+            found |= {piece: one.fingerprint for piece, one in known.items()}
+            self._publish(writer, found, memory_only=memory_only)
 
         if overlap and self.slots.device is not None:
             self._overlapped = BackgroundCopy(writer.index.step, self.slots.device, finish, copied)
@@ -352,11 +372,9 @@ class Snapshotter:
         """A slot must not become READY after a rollback has discarded its step."""
         self.slots.link.before_close = self.settle
 
-    def _publish(
-        self, writer: SlotWriter, fingerprints: dict[Piece, bytes], *, memory_only: bool
-    ) -> None:
+    def _publish(self, writer: SlotWriter, found: dict[Piece, bytes], *, memory_only: bool) -> None:
         if not writer.index.early:  # the ranks compare one snapshot of each step
-            self.fingerprints = writer.index.step, fingerprints
+            self.fingerprints = writer.index.step, found
         self.slots.publish(writer.slot, writer.index, memory_only=memory_only)
 
 

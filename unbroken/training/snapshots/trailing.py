@@ -20,8 +20,10 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import SlotLayout, is_frozen
-from unbroken.snapshot.capture.device_copy import beside_training, follow_training
+from unbroken.snapshot.capture.device_copy import differs_in_spots
+from unbroken.snapshot.capture.frozen_checks import FrozenChecks
 from unbroken.snapshot.capture.slot_writer import SlotWriter
+from unbroken.snapshot.capture.streams import beside_training, follow_training
 from unbroken.snapshot.capture.trailing import Reading, TrailingThread, Work
 from unbroken.snapshot.slots import Hashes, Slot
 from unbroken.state.flatten import Item
@@ -35,6 +37,7 @@ class Recorded(Protocol):
     step: int
     watched: list[Item]
     audit: Mapping[str, Hashes]
+    is_audited: bool
 
     def keep(self) -> Callable[[], list[Item]]: ...
 
@@ -78,6 +81,7 @@ class TrailingSnapshot:
     Args:
         recorded: The boundary.
         slot: A slot that has been claimed from `slots`.
+        checks: Chooses the frozen weights to read.
         layout_for: Returns the layout for the items.
         publish: Tells the agent of the READY slot, given its fingerprints.
         digest: Gets the fingerprints after that, to spare the training thread a pass over them.
@@ -92,6 +96,7 @@ class TrailingSnapshot:
         recorded: Recorded,
         slot: Slot,
         slots: SlotPool,
+        checks: FrozenChecks,
         *,
         early: bool,
         is_polite: bool,
@@ -107,6 +112,7 @@ class TrailingSnapshot:
         self._slot = slot
         self._pages = slots.pages[slot]
         self._frozen = slots.frozen
+        self._checks = checks
         self._generation = slots.generation
         self._device = slots.device
         self._layout_for = layout_for
@@ -125,10 +131,15 @@ class TrailingSnapshot:
         self.python_s += time.thread_time() - began_s
 
         staged: dict[Piece, Hashes] | None = {}
-        if layout.frozen or self._frozen.id:
-            reading = Reading([items[number] for number in layout.frozen], None, self._device)
+        of_others: dict[Piece, bytes] = {}
+        if layout.frozen or layout.replicated or self._frozen.id:
+            own = [items[number] for number in layout.frozen]
+            due = {item.piece: item for item in (*own, *self._checks.due(items, layout))}
+            reading = Reading(list(due.values()), None, self._device)
             yield from self._read(reading)
-            staged = self._frozen.unchanged(reading.fingerprints)
+            of_others = self._checks.judge(reading.fingerprints, layout, early=self.early)
+            if own or self._frozen.id:
+                staged = self._frozen.unchanged(reading.fingerprints)
         if staged is None:
             raise NeedsSlots("the frozen tensors have changed")
         index, self.size_bytes = layout.place(items, staged.keys())
@@ -141,11 +152,17 @@ class TrailingSnapshot:
 
         writer = SlotWriter(self._slot, index, self._frozen.id)
         reading = Reading(
-            [item for item in items if item.piece not in staged], writer, self._device
+            [item for item in items if item.piece not in staged and item.piece not in of_others],
+            writer,
+            self._device,
+            unique=layout.unique,
+            is_audited=self._recorded.is_audited,
         )
         yield from self._read(reading)
         failpoint("trail.copied")
-        fingerprints = {piece.pointer: found for piece, found in reading.fingerprints.items()}
+        fingerprints = {
+            piece.pointer: found for piece, found in (reading.fingerprints | of_others).items()
+        }
         constant = {piece.pointer: one.fingerprint for piece, one in staged.items()}
         # A frozen weight that a replica stores needs no second reading while it has the value of
         # the audit.
@@ -158,12 +175,14 @@ class TrailingSnapshot:
                 and fingerprints.get(pointer) == audited.fingerprint
             ):
                 constant[pointer] = fingerprints.pop(pointer)
-        yield from self._confirm(fingerprints, constant)
+        yield from self._confirm(reading, fingerprints, constant)
         if self._device is not None:
-            yield True  # the update need not wait while the host hashes what has arrived
+            yield True  # the update need not wait while the slot is completed
 
-        checksums = reading.checksums() | {piece: one.checksum for piece, one in staged.items()}
-        complete = reading.fingerprints | {piece: one.fingerprint for piece, one in staged.items()}
+        checksums, complete = reading.listed()
+        checksums |= dict.fromkeys(of_others, b"")
+        checksums |= {piece: one.checksum for piece, one in staged.items()}
+        complete |= of_others | {piece: one.fingerprint for piece, one in staged.items()}
         # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
         writer.finish({piece: (checksums[piece], found) for piece, found in complete.items()})
         self._publish(writer, complete)
@@ -173,24 +192,30 @@ class TrailingSnapshot:
         if self._device is None:
             self._pages.enlarge()
 
-    def _confirm(self, copied: Mapping[str, bytes], constant: Mapping[str, bytes]) -> Work:
+    def _confirm(
+        self, first: Reading, copied: Mapping[str, bytes], constant: Mapping[str, bytes]
+    ) -> Work:
         """Raise unless these fingerprints are those of the boundary.
 
         A script may swap other weights in through `.data`, and swap them out again before the
         evidence is read. The weights are therefore read a second time, between two looks at the
-        evidence.
+        evidence. Of those without a fingerprint, one byte in 16 KiB is read.
         """
         touched = self._touched()
-        again = Reading(
-            [item for item in self._recorded.watched if item.piece.pointer in copied],
-            None,
-            self._device,
-        )
+        watched = [item for item in self._recorded.watched if item.piece.pointer in copied]
+        unchecked = first.unchecked
+        again = Reading([one for one in watched if one.piece not in unchecked], None, self._device)
         yield from self._read(again)
+        with beside_training(self._device):
+            changed = differs_in_spots(
+                {one.piece: unchecked[one.piece] for one in watched if one.piece in unchecked}
+            )
         touched |= self._touched()
         for piece, found in again.fingerprints.items():
             if found != copied[piece.pointer]:
-                raise Discarded(f"{piece.pointer} was written while it was being copied")
+                changed = piece
+        if changed is not None:
+            raise Discarded(f"{changed.pointer} was written while it was being copied")
         self._recorded.require_unchanged(touched, {**copied, **constant})
 
     def _touched(self) -> set[str]:
