@@ -34,14 +34,14 @@ def cpu_threads() -> int:
     return min(MAX_CPU_THREADS, len(os.sched_getaffinity(0)))
 
 
-def rank_cores() -> float:
-    """Return one rank's share of its node's cores.
+def rank_cores(num_ranks: int = 0) -> float:
+    """Return one rank's share of its node's cores. `num_ranks` defaults to LOCAL_WORLD_SIZE.
 
     A rank may be bound to its share already, so the cores that are divided are those of the
     machine's or the container's first process.
     """
     given = environment("LOCAL_WORLD_SIZE")
-    num_ranks = int(given) if given.isdecimal() and int(given) else 1
+    num_ranks = num_ranks or (int(given) if given.isdecimal() else 0) or 1
     own = shared = os.sched_getaffinity(0)
     with contextlib.suppress(OSError):
         shared = own | os.sched_getaffinity(1)

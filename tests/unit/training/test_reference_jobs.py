@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import torch
 
+from bench.overhead.reference_jobs.counts import llama, meta, state_of
 from unbroken.agent.peer_copy import pair_up, unreplicated
 from unbroken.agent.peer_messages import Report, Task, Write
 from unbroken.checkpoint.placement import holdings_of, place
@@ -19,12 +20,11 @@ from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.limits import LEAF_BYTES, MAX_MESSAGE_BYTES, PACK_BYTES
 from unbroken.core.messages import Begin, SnapshotPart
 from unbroken.core.order.schedule import Schedule, stages_of
-from unbroken.core.ownership import DIGEST_BYTES, Layout, ShardMap, Tiling, shard_key, shard_piece
+from unbroken.core.ownership import DIGEST_BYTES, Layout, ShardMap, Tiling, shard_key
 from unbroken.core.records import Generation, ManifestRef, Piece, StoredPiece
 from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.snapshot.memory_source import Entry
 from unbroken.snapshot.slot_table import SnapshotId
-from unbroken.state.flatten import Item
 from unbroken.store import paths
 from unbroken.training.run_loop.step.bucket import gradient_buffer_bytes
 from unbroken.training.run_loop.step.sharded import added_device_bytes
@@ -37,27 +37,6 @@ from unbroken.training.snapshots.memory_plan import (
 
 MB, GB, PER_NODE = 10**6, 10**9, 8
 DIGEST = "0" * 64
-
-
-def meta(*shape, dtype=torch.float32):
-    return torch.empty(shape, dtype=dtype, device="meta", requires_grad=dtype is torch.float32)
-
-
-def llama(layers, width, hidden, kv_width, vocabulary, dtype=torch.float32):
-    """Return the parameters of each module. Those in half precision are frozen."""
-    block = [(width, width), (kv_width, width), (hidden, width), (width,)] * 2 + [(width, hidden)]
-    return [
-        [meta(*shape, dtype=dtype) for shape in shapes]
-        for shapes in [[(vocabulary, width)], *[block] * layers, [(width,), (vocabulary, width)]]
-    ]
-
-
-@cache
-def rows_of(shape, index, count):
-    rows = -(-shape[0] // count)
-    start = min(shape[0], index * rows)
-    box = Box((start, *[0] * len(shape[1:])), (min(rows, shape[0] - start), *shape[1:]))
-    return box, meta(*box.shape)
 
 
 @dataclass
@@ -77,32 +56,10 @@ class Job:
 
     @cached_property
     def state(self):
-        found = []
-        for number, p in enumerate(p for module in self.modules for p in module):
-            name = f"model.layers.{number}.self_attn.q_proj.weight"
-            found.append(
-                tensor_item(
-                    f"/model/parameters/{name}", p, "parameter" if p.requires_grad else "frozen"
-                )
-            )
-            for key, value in (
-                ("exp_avg", p),
-                ("exp_avg_sq", p),
-                ("step", meta()),
-            ) * p.requires_grad:
-                found.append(
-                    tensor_item(f"/optimizer/state/{name}/{key}", value, "optimizer_state")
-                )
-        return found
+        return state_of(self.modules)
 
     def items(self, rank):
-        def shard(item):
-            box, local = rows_of(item.piece.shape, rank % self.shards, self.shards)
-            return Item(shard_piece(item.piece, box), local)
-
-        return [
-            shard(item) if self.shards > 1 and item.piece.shape else item for item in self.state
-        ]
+        return state_of(self.modules, rank % self.shards, self.shards)
 
     @cached_property
     def replica(self):

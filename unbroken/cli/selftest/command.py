@@ -109,6 +109,12 @@ def _print(result: SelfTestResult) -> None:
                     job.detail,
                 )
             )
+    if rates := result.rates:
+        out.print(
+            f"A snapshot copies {rates.ring_bytes_per_s / 1e9:.1f} GB/s with {rates.threads} "
+            f"threads, over a link of {rates.link_bytes_per_s / 1e9:.1f} GB/s. The device "
+            f"fingerprints {rates.fingerprint_bytes_per_s / 1e9:.0f} GB/s."
+        )
     where = f" on {result.ranks} x {result.device} with torch {result.torch_version}."
     if result.device == "cpu":
         where += " No accelerator was tested."

@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.cli.selftest.launch import Launch, Measured
+from unbroken.cli.selftest.rates import Rates, measure_rates
 from unbroken.cli.selftest.result_file import write_result
 from unbroken.cli.selftest.workload import MARK, Workload, memory_bytes
 from unbroken.cluster.device_check import usable_accelerator
@@ -125,6 +126,7 @@ class SelfTestResult(Struct, frozen=True, kw_only=True):
     """The outcome of all jobs.
 
     Attributes:
+        rates: What a snapshot's time depends on, measured on the first device.
         folder: Keeps their output and runs if the test has not passed.
         file: Has this result with the host's facts, for a bug report.
     """
@@ -134,6 +136,7 @@ class SelfTestResult(Struct, frozen=True, kw_only=True):
     ranks: int
     torch_version: str
     jobs: list[JobResult]
+    rates: Rates | None = None
     folder: str | None = None
     file: str | None = None
 
@@ -205,9 +208,19 @@ def run_selftest(
         ranks=ranks,
         torch_version=str(torch.__version__),
         jobs=results,
+        rates=None if device == "cpu" else _rates_of(device, ranks, say),
         folder=folder,
     )
     return replace(result, file=write_result(msgspec.to_builtins(result), outputs, device))
+
+
+def _rates_of(device: str, ranks: int, say: Callable[[str], None]) -> Rates | None:
+    """Call after the jobs, because this process then takes some of the device's memory."""
+    try:
+        return measure_rates(torch.device(device, 0), ranks)
+    except RuntimeError as error:
+        say(f"The device's rates could not be measured: {error}")
+        return None
 
 
 def _missing(name: str, device: str) -> str:

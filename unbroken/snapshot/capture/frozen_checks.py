@@ -18,7 +18,7 @@ from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import SlotLayout
 from unbroken.state.flatten import Item
 
-SLICE_BYTES = 1 << 30
+SLICE_BYTES = 512 << 20
 """So much of the other ranks' shares is read at each snapshot. A smaller model is read whole."""
 
 

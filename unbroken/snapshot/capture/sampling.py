@@ -32,10 +32,18 @@ class Sampler:
         for tensor in tensors:
             groups[tensor.device, tensor.dtype].append(tensor)
         self._groups = list(map(_Group, groups.values()))
+        self._addresses: list[int] | None = None
 
-    def read(self) -> bytes:
-        """Return the samples. For the training thread, at a boundary."""
-        return b"".join(group.read() for group in self._groups)
+    def read(self, addresses: list[int] | None = None) -> bytes:
+        """Return the samples. For the training thread, at a boundary.
+
+        A caller that has just read the tensors' `addresses` spares this a pass over them.
+        """
+        have_moved = addresses is None or addresses != self._addresses
+        self._addresses = None
+        samples = b"".join(group.read(have_moved=have_moved) for group in self._groups)
+        self._addresses = addresses
+        return samples
 
     def read_again(self) -> bytes:
         """Return the samples, in any thread."""
@@ -52,9 +60,10 @@ class _Group:
         self._gather: _Gather | None = None
         self._may_gather = True
 
-    def read(self) -> bytes:
-        addresses = self._addresses()
+    def read(self, *, have_moved: bool) -> bytes:
+        addresses = self._addresses() if have_moved else self._last_addresses
         if self._gather is not None and self._gather.addresses == addresses:
+            self._last_addresses = addresses
             return self._gather.read()
 
         # The views also prove that each tensor has memory behind its address.

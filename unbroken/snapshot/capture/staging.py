@@ -52,9 +52,9 @@ class Transfer(NamedTuple):
     target: memoryview | None
 
 
-def ring_threads() -> int:
+def ring_threads(num_ranks: int = 0) -> int:
     """Return the size of a rank's ring. One of its cores is left to the training thread."""
-    return max(1, min(MAX_CPU_THREADS, int(rank_cores()) - 1))
+    return max(1, min(MAX_CPU_THREADS, int(rank_cores(num_ranks)) - 1))
 
 
 def copy_and_hash(source: memoryview, target: memoryview | None, hasher: xxh3_128) -> None:
@@ -86,8 +86,11 @@ class Ring:
         """Queue all transfers on the current stream if they fit one buffer, without a wait."""
         return self.size_bytes <= BUFFER_BYTES and not self._buffers[0].fill()
 
-    def finish(self, stream: SharedStream) -> dict[Piece, bytes]:
-        """Complete the transfers on `stream`, and return their checksums."""
+    def finish(self, stream: SharedStream, threads: int = 0) -> dict[Piece, bytes]:
+        """Complete the transfers on `stream`, and return their checksums.
+
+        `threads` defaults to `ring_threads()`.
+        """
         caller = threading.current_thread()
 
         def serve(buffer: _Buffer) -> None:
@@ -105,7 +108,7 @@ class Ring:
 
         if self._hashers:
             num = min(self.size_bytes // BUFFER_BYTES, len(self._hashers))
-            num = min(num, ring_threads()) if num > 1 else 1
+            num = min(num, threads or ring_threads()) if num > 1 else 1
             self._buffers += [_Buffer(self._waiting) for _ in range(num - 1)]
             list(side_by_side(self._buffers, serve, num))
         self._buffers.clear()  # torch's allocator keeps their memory for the next snapshot

@@ -34,9 +34,7 @@ class Contents:
             for holder in holders
             if type(holder).__dictoffset__ and not issubclass(type(holder), type)
         ]
-        self._slotted = [
-            holder for holder in holders if type(holder) is CellType or _slots_of(holder)
-        ]
+        self._slotted = list(filter(has_slots, holders))
         self._before: list[Any] | None = list(self._read())
 
     def are_unchanged(self) -> bool:
@@ -160,9 +158,10 @@ def _live_views(holder: Any) -> list[Any]:
     return [object.__getattribute__(holder, "__dict__").values()] if kind.__dictoffset__ else []
 
 
-def _slots_of(holder: Any) -> Mapping[Any, MemberDescriptorType]:
+def has_slots(holder: Any) -> bool:
+    """Return True if an object has attributes outside its `__dict__`."""
     kind: Any = type(holder)
-    return _slot_names(kind)
+    return kind is CellType or bool(_slot_names(kind))
 
 
 @functools.lru_cache(maxsize=4096)

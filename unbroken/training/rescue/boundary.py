@@ -87,7 +87,8 @@ class Boundary:
         self._versions = self._read_versions()
         self._addresses = self._read_addresses()
         self._writes = self.outline.writes(optimizer_values)
-        self._samples = b"".join(sampler.read() for sampler in self._samplers)
+        lasting, passing = self._samplers
+        self._samples = lasting.read(self._addresses[: len(division.tensors)]) + passing.read()
         self._entries = [
             *_by_value([*self._copied, *(item for item in moving if isinstance(item.data, bytes))]),
             *_by_reference(watched),

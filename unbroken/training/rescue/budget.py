@@ -17,6 +17,12 @@ RECORD_SHARE = 0.007
 Automatic snapshots get what records and reports leave of 1 %.
 """
 
+REPLICATED_SHARE = 0.02
+REPLICATED_STEP_S = 0.25
+"""Where a replica can stand in for a killed rank, records may take the larger share that snapshots
+would get without them. Not in shorter steps than this, which gain more by leaving out reports.
+"""
+
 ALLOWANCE_S = 2.0
 """What records may cost beyond their share, before they pause."""
 
@@ -36,10 +42,6 @@ REPORT_S = 0.002
 It cannot be timed, because it includes the wait for the device and the slowest rank.
 """
 
-TOO_COSTLY = (
-    f"step records are paused, because they took more than {RECORD_SHARE:.1%} of the training time"
-)
-
 
 class Budget:
     """A token bucket.
@@ -48,10 +50,14 @@ class Budget:
     ranks make one.
 
     Attributes:
+        has_replicas: Other ranks hold this rank's state.
+        share: Of the training time, for records.
         are_steps_short: They do not pay for their records, and are not worth a rescue.
     """
 
     def __init__(self, clock: Clock) -> None:
+        self.has_replicas = False
+        self.share = RECORD_SHARE
         self._clock = clock
         self._left_s = ALLOWANCE_S
         self._looked_s = clock.monotonic()
@@ -70,14 +76,16 @@ class Budget:
         now_s = self._clock.monotonic()
         self._steps_s.append((now_s - self._boundary_s) / num_steps)
         self._boundary_s = now_s
+        step_s = statistics.median_high(self._steps_s)
+        is_worth_more = self.has_replicas and step_s >= REPLICATED_STEP_S
+        self.share = REPLICATED_SHARE if is_worth_more else RECORD_SHARE
         if not self._is_on_trial:
-            step_s = statistics.median_high(self._steps_s)
-            paying_step_s = statistics.median_low(self._costs_s) / RECORD_SHARE
+            paying_step_s = statistics.median_low(self._costs_s) / self.share
             self.are_steps_short = step_s < min(LONG_STEP_S, paying_step_s)
 
     def allows(self) -> bool:
         now_s = self._clock.monotonic()
-        refill_s = min(ALLOWANCE_S - self._left_s, RECORD_SHARE * (now_s - self._looked_s))
+        refill_s = min(ALLOWANCE_S - self._left_s, self.share * (now_s - self._looked_s))
         self._left_s = self._left_s + refill_s
         self._looked_s = now_s
         self._is_paused = self._left_s < (0.99 * ALLOWANCE_S if self._is_paused else 0)

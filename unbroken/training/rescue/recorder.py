@@ -15,7 +15,7 @@ from unbroken.state.flatten import Item
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import Boundary, Division, InDoubt, hash_items
-from unbroken.training.rescue.budget import TOO_COSTLY, Budget
+from unbroken.training.rescue.budget import Budget
 from unbroken.training.snapshots.outline import Outline
 
 AUDIT_SHARE = 0.0005
@@ -52,7 +52,10 @@ class Recorder:
             self._is_auditing = False
             self._budget.spend(self._audit_s)
         if not self._budget.allows():
-            raise InDoubt(TOO_COSTLY)
+            raise InDoubt(
+                f"step records are paused, because they took more than {self._budget.share:.1%} "
+                "of the training time"
+            )
         began_s = self._clock.monotonic()
         is_audit_due = may_audit and began_s >= self._audit_due_s
         if self._objection and not is_audit_due:

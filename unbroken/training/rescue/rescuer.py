@@ -91,6 +91,8 @@ class Rescuer:
         if settings.policy.continues:  # the survivors of a failure keep their state anyway
             return
         self._last_step = plan.step
+        is_sharded = self._live.state.is_sharded
+        self._budget.has_replicas = connections.exchange.world_size > 1 and not is_sharded
         address = None
         if config.rescue and config.replay is None and config.trial is None:
             recorder = Recorder(self._live, settings.clock, self._budget)

@@ -21,8 +21,9 @@ step.
 """
 
 RESERVED = 0.005
-"""The share that snapshots keep whatever that work costs, if no replica can stand in for a killed
-rank.
+"""The share that snapshots keep whatever that work costs.
+
+With replicas it is half as much: only a kill during the update then needs a snapshot.
 """
 
 SHORT_STEPS_BUDGET = 0.02
@@ -119,7 +120,7 @@ class MemorySchedule:
         self._on_accelerator = on_accelerator
         self._step_kind: Literal["plain", "trailed", "other"] = "other"
         self._spent_s = 0.0
-        self._max_spent_share = BUDGET if has_replicas else BUDGET - RESERVED
+        self._max_spent_share = BUDGET - (RESERVED / 2 if has_replicas else RESERVED)
         self.are_steps_short = False
 
     @property

@@ -19,10 +19,12 @@ import torch
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.records import Piece
 from unbroken.state import environment, module_hooks, sharded, tensors, wrappers, zero3
+from unbroken.state.discovery.entries import are_identical
 from unbroken.state.flatten import Item
 from unbroken.state.optimizer_pieces import OptimizerPieces
 from unbroken.state.optimizer_state import NAME_LISTS
 from unbroken.state.training_state import group_items
+from unbroken.state.write_watch import WriteWatch
 from unbroken.training.differences.groups import Member
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
@@ -97,8 +99,15 @@ class Outline:
             for registry in (one._parameters, one._buffers, one._modules)
         ]
         # Kept alive, so that no other object gets one of their ids.
-        self._entries = self._registered()
-        self._tensors = [entry for entry in self._entries if isinstance(entry, torch.Tensor)]
+        self._entries = [list(registry.values()) for registry in self._registries]
+        self._modes = list(map(_TRAINING, self._modules))
+        # A scripted or compiled module keeps its mode elsewhere, so it counts as written each time.
+        self._module_watch = WriteWatch(
+            [one if "training" in vars(one) else None for one in self._modules]
+        )
+        self._registry_watch = WriteWatch(self._registries)
+        self._have_modules_changed = False
+        self._tensors = list(filter(torch.is_tensor, chain.from_iterable(self._entries)))
         self._tied = [item.tied for item in model if item.tied]
         self._distributed = list(filter(sharded.is_distributed, self._tensors))
         self._partitioned = list(filter(zero3.is_partitioned, self._tensors))
@@ -109,7 +118,10 @@ class Outline:
 
     def is_current(self, values: Values) -> bool:
         """Return True if another walk would give the same lists."""
-        return not self._has_module_code and self._read_marker(values) == self._marker
+        if self._has_module_code or self._have_modules_changed:
+            return False
+        self._have_modules_changed = not self._are_modules_unchanged()
+        return not self._have_modules_changed and self._read_marker(values) == self._marker
 
     def snapshot(self, moving: list[Item]) -> list[Item]:
         """Return all pieces as a snapshot holds them, in another order than a walk's.
@@ -200,8 +212,17 @@ class Outline:
             [item for item in groups if f"{item.piece.pointer}/".startswith(lists)]
         )
 
-    def _registered(self) -> list[Any]:
-        return [member for registry in self._registries if registry for member in registry.values()]
+    def _are_modules_unchanged(self) -> bool:
+        """Compare the modes and members of those modules that have been written."""
+        written = self._module_watch.written()
+        if any(self._modules[number].training != self._modes[number] for number in written):
+            return False
+        written = self._registry_watch.written()
+        registries = filter(None, map(self._registries.__getitem__, written))
+        before = chain.from_iterable(map(self._entries.__getitem__, written))
+        return are_identical(
+            [member for one in registries for member in one.values()], list(before)
+        )
 
     def _read_marker(self, values: Values) -> list[Any]:
         state = self._live.state
@@ -210,8 +231,6 @@ class Outline:
             # Keeping the tuples would start a garbage collection.
             forms = list(map(hash, map(_FORM, self._tensors)))
         return [
-            list(map(id, self._registered())),
-            list(map(_TRAINING, self._modules)),
             forms,
             list(map(id, map(_LOCAL_TENSOR, self._distributed))),
             list(map(torch.Tensor.data_ptr, map(_PARTITION, self._partitioned))),

@@ -32,9 +32,10 @@ def test_records_pause_while_they_cost_more_than_their_share():
     assert spent_s <= ALLOWANCE_S + RECORD_SHARE * clock.now_s
 
 
-def recorded(steps_s, record_s):
+def recorded(steps_s, record_s, has_replicas=False):
     clock, found = HandClock(), []
     budget = Budget(clock)
+    budget.has_replicas = has_replicas
     for number, step_s in enumerate(steps_s):
         clock.sleep(step_s)
         budget.stepped()
@@ -51,6 +52,14 @@ def recorded(steps_s, record_s):
 )
 def test_short_steps_that_cannot_pay_for_records_leave_the_budget_to_snapshots(record_s, count):
     assert recorded([0.1] * 5000, record_s) == list(range(count))
+
+
+@pytest.mark.parametrize(
+    ("step_s", "has_replicas", "is_recorded"),
+    [(0.4, True, True), (0.4, False, False), (0.2, True, False)],
+)
+def test_replicas_buy_their_records_with_a_larger_share(step_s, has_replicas, is_recorded):
+    assert (len(recorded([step_s] * 5000, 0.018 * step_s, has_replicas)) == 5000) == is_recorded
 
 
 def test_records_return_with_long_steps_but_not_for_one_evaluation():

@@ -1,11 +1,14 @@
 """Idle cores under a CPU quota, from a made-up cgroup."""
 
+import math
 from functools import partial
 
 import pytest
 
 from tests.rigs.agent_end import HandClock
 from unbroken.core import cgroups
+from unbroken.snapshot.capture.staging import ring_threads
+from unbroken.store import pipeline
 from unbroken.training.snapshots.free_cores import FreeCores
 
 
@@ -30,3 +33,28 @@ def test_threads_count_against_a_quota_only_while_they_run(
     clock.sleep(2)
     (tmp_path / name).write_text(text.format(1 + 2 * used_cores))
     assert cores.exist() == exist
+
+
+@pytest.mark.parametrize(("idle_cores", "exist"), [(1, False), (2.5, True)])
+def test_each_rank_on_an_accelerator_needs_idle_time(idle_cores, exist, monkeypatch):
+    clock = HandClock()
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setattr(cgroups, "limits", cgroups.Limits)
+    monkeypatch.setattr(pipeline, "_cpu_quota", lambda: math.inf)
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(16)))
+    monkeypatch.setattr(FreeCores, "_read_idle_s", lambda self: idle_cores * clock.monotonic())
+    cores = FreeCores(clock, busy_threads=16, on_accelerator=True)
+    clock.sleep(2)
+    assert cores.exist() == exist
+
+
+@pytest.mark.parametrize(
+    ("own", "quota", "threads"), [(48, math.inf, 5), (6, math.inf, 5), (48, 24, 2), (48, 9, 1)]
+)
+def test_the_ring_takes_a_ranks_share_of_the_cores_also_if_it_is_bound_to_them(
+    own, quota, threads, monkeypatch
+):
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setattr(pipeline, "_cpu_quota", lambda: quota)
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(48 if pid else own)))
+    assert ring_threads() == threads

@@ -100,7 +100,7 @@ def test_work_at_every_step_shares_the_budget():
     assert gap(simulate([0.0975], step_s=1.0, record_s=0.005)[0]) == 20
 
 
-def test_work_that_takes_the_whole_budget_stops_snapshots_only_while_it_lasts():
+def test_work_that_takes_the_whole_budget_delays_snapshots_only_while_it_lasts():
     clock = HandClock()
     schedule = MemorySchedule(None, clock)
     schedule.took(1, 0.05)
@@ -112,8 +112,8 @@ def test_work_that_takes_the_whole_budget_stops_snapshots_only_while_it_lasts():
     assert schedule.can_afford()
 
 
-def test_costly_records_do_not_end_the_snapshots_of_a_rank_without_replicas():
-    assert len(simulate([0.1], step_s=1.0, record_s=0.02)[0]) == 1
+def test_costly_records_do_not_end_the_snapshots():
+    assert gap(simulate([0.1], step_s=1.0, record_s=0.02)[0]) in (40, 41)
     assert gap(simulate([0.1], step_s=1.0, record_s=0.02, has_replicas=False)[0]) in (20, 21)
 
 

@@ -18,6 +18,7 @@ from tests.rigs.waiting import wait_until
 from unbroken.core.errors import Damaged, SaveWarning, UnbrokenError
 from unbroken.core.messages import NeedSlots
 from unbroken.snapshot import allocator
+from unbroken.snapshot.capture import pages
 from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.snapshot.slots import RESERVE_BYTES, Slot
@@ -191,6 +192,20 @@ def test_memory_that_disappears_before_the_allocation_costs_only_the_snapshot(
             )
             is None
         )
+
+
+def test_no_memory_snapshot_waits_for_the_pages_of_a_large_slot(node, monkeypatch):
+    proceed, mapped = threading.Event(), []
+    monkeypatch.setattr(pages, "QUICK_BYTES", TENSOR_BYTES)
+    monkeypatch.setattr(pages, "map_pages", lambda view: mapped.append(proceed.wait(60)))
+    snapshots = snapshotter(node.agent.link, HandClock(), 0, 1, 0)
+    snapshots.slots.reserve(5 * TENSOR_BYTES, wait=False)
+    assert not snapshots.has_spare_slot()
+    proceed.set()
+    wait_until(lambda: len(mapped) == 2 and snapshots.has_spare_slot(), "the slots are mapped", 60)
+    monkeypatch.setattr(Slot, "populate", None)
+    assert snapshots.take(tensors(4), 1, milestone=False, wait_s=0, memory_only=True)
+    snapshots.close()
 
 
 def test_a_resume_does_not_wait_for_new_slots_and_a_snapshot_needs_no_background_thread(
