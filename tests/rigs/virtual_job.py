@@ -14,7 +14,7 @@ from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState, action_for
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import Rules
-from unbroken.cluster.leader.silent_nodes import should_hold_lease, without_leader
+from unbroken.cluster.leader.silent_nodes import missed_leader, should_hold_lease, without_leader
 from unbroken.core.errors import Transient
 from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import Options
@@ -117,8 +117,8 @@ class Launcher:
     def missed(self):
         if self.membership:
             return self.membership.missed
-        is_silent = self.now_s - self.last_s > self.world.rules.timeouts.missed_s
-        return [self.last.leader.id] if is_silent and self.last and not self.is_closed else []
+        last = None if self.is_closed else self.last
+        return missed_leader(last, self.name, self.now_s - self.last_s, self.world.rules)
 
     def lead(self):
         closed = [

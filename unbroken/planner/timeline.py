@@ -123,8 +123,11 @@ class Attempt:
                 self.regroups.setdefault(record.step, []).append(record)
             elif record.name == LINK_DOWN.name and (down := LinkDown.of(record)):
                 # The launcher and the watchdog may both have seen it, a step apart.
-                if down.after - 1 > max(self.links_down, default=-2):
+                last = max(self.links_down, default=-2)
+                if down.after - 1 > last:
                     self.links_down[record.step] = down
+                elif down.seconds > self.links_down[last].seconds:
+                    self.links_down[last] = down
             elif record.name == EVALUATION.name:
                 self.evaluations_s[record.step] += self.number(EVALUATION, "seconds") or 0.0
 

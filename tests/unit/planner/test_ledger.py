@@ -220,12 +220,14 @@ def test_launches_without_a_journal_are_accounted_across_requeues(tmp_path: Path
         read_launches(str(tmp_path))
 
 
-def test_a_link_that_was_down_is_an_outage_and_no_incident(tmp_path: Path) -> None:
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_link_that_was_down_is_an_outage_and_no_incident(tmp_path: Path, order: int) -> None:
     run = TimedRun(tmp_path)
     run.start()
     run.train(10)
-    for link in ("the link between a and b", "the link between rank 0 and 10.0.0.2"):
-        run.event("link_down", link=link, seconds=45.0, after=10)
+    seen = [("the link between a and b", 45.0), ("the link between rank 0 and 10.0.0.2", 27.0)]
+    for link, seconds in seen[::order]:
+        run.event("link_down", link=link, seconds=seconds, after=10)
     run.train(1, step_s=52)
     run.train(10)
     ledger = read_ledger(run.repository)

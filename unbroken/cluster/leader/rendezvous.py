@@ -20,7 +20,7 @@ from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import FollowerRole, LeaderRole, Role, serve
 from unbroken.cluster.leader.rules import BEAT_S
-from unbroken.cluster.leader.silent_nodes import should_hold_lease, without_leader
+from unbroken.cluster.leader.silent_nodes import missed_leader, should_hold_lease, without_leader
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.hosts import listen, own_addresses
 from unbroken.core.log import logger
@@ -208,8 +208,8 @@ class Rendezvous(Meeting):
         """A successor misses its predecessor until it has made its first decision."""
         if isinstance(role, LeaderRole) and role.job is not None:
             return role.missed
-        is_silent = now_s - self._last_s > self._timeouts.missed_s and not role.is_closed
-        return [self._last.leader.id] if is_silent and self._last is not None else []
+        last = None if role.is_closed else self._last
+        return missed_leader(last, self.node.id, now_s - self._last_s, self.endpoint.rules)
 
     def _elect(self, role: Role, now_s: float) -> None:
         election, is_over = self._election, not role.thread.is_alive()

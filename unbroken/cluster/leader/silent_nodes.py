@@ -108,6 +108,18 @@ def without_leader(
     return replace(job, silence=silence)
 
 
+def missed_leader(last: JobState | None, own_id: str, silent_s: float, rules: Rules) -> list[str]:
+    """Return the id of a follower's leader if that is silent. `last` is the last state heard.
+
+    A leader that has given way hears nothing of its successor. Its beacon must go on at once, or it
+    would be taken for dead.
+    """
+    if last is None:
+        return []
+    has_given_way = last.leader.id == own_id and last.silence is not None
+    return [last.leader.id] if has_given_way or silent_s > rules.timeouts.missed_s else []
+
+
 def should_hold_lease(job: JobState, rules: Rules) -> bool:
     """Return False if the leader should leave the job to launchers that it cannot reach."""
     if job.phase == "replacing" and rules.trains_on:  # or the other side would train too

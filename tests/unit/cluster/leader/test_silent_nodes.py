@@ -11,10 +11,10 @@ from unbroken.core.silence import Transport, patience_s
 START_S = 100
 
 
-def training(names="abc", **rules):
+def training(names="abc", start_s=START_S, **rules):
     job = VirtualJob(names, tick_s=0.5, **rules)
     for name in job.order:
-        job.set(name, start_s=START_S)
+        job.set(name, start_s=start_s)
     job.run(5)
     return job
 
@@ -77,6 +77,14 @@ def test_a_lasting_cut_reaches_a_spare_when_waiting_has_cost_a_restart(victim):
     assert (state.round, "".join(job.order)) == (1, "abc".replace(victim, "d"))
     assert state.failure.is_cut_off and f"host-{victim} was down" in state.failure.summary
     assert len(job.training()) == 1
+
+
+@pytest.mark.parametrize("start_s", range(26, 50, 2))
+def test_a_leader_that_has_given_way_is_not_taken_for_dead(start_s):
+    job = training("abcd", has_spares=True, start_s=start_s)
+    job.isolate({"a"}, "abcd")
+    state = job.run(70)
+    assert "".join(job.order) == "dbc" and state.failure.is_cut_off
 
 
 @pytest.mark.parametrize("victim", "ab")
