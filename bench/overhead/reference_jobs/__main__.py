@@ -19,7 +19,7 @@ from bench.overhead.reference_jobs import host, model
 from bench.overhead.reference_jobs.counts import count, reference_jobs
 from unbroken.cli.selftest.rates import Rates
 
-FASTER_HOST = 3
+FASTER_HOST = 2
 """The jobs are modelled again for a host that runs Python so many times as fast as this one."""
 
 

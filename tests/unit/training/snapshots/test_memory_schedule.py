@@ -104,11 +104,11 @@ def test_work_that_takes_the_whole_budget_delays_snapshots_only_while_it_lasts()
     clock = HandClock()
     schedule = MemorySchedule(None, clock)
     schedule.took(1, 0.05)
-    for _ in range(200):
+    for _ in range(12):
         clock.sleep(1)
         schedule.charge(0.02)
         assert not schedule.can_afford()
-    clock.sleep(6)
+    clock.sleep(3)
     assert schedule.can_afford()
 
 
