@@ -101,6 +101,9 @@ bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a rea
 bench-planned-moves: $(STAMP) ## Three drains each of four jobs with a set-up of 30 s. 15 minutes on an idle machine.
 	$(call record,planned_moves)
 
+bench-reference-jobs: $(ENGINES) ## MODELLED: capture time, overhead and steps lost to a kill of the reference jobs on H100s. 3 minutes on an idle machine.
+	$(call record,reference_jobs,,PYTHONPATH=$(abspath $(ENGINES)))
+
 bench-snapshots: $(STAMP) ## A snapshot's stall over a bare copy, and throughput with all defaults over the plain script. Over an hour on an idle machine.
 	$(call record,snapshot_stall,snapshot_cost stall)
 	$(call record,throughput_tuned,snapshot_cost throughput --compute tuned --steps 65 --parallel fsdp2)

@@ -4,6 +4,7 @@ the next step.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -12,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from msgspec.structs import asdict
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import TensorDataset
@@ -22,7 +24,9 @@ from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs import trailed_job
 from tests.rigs.agent_end import WAIT_S, AgentEnd
 from tests.rigs.snapshotters import snapshotter
+from unbroken.cli.selftest import rates
 from unbroken.core.errors import SaveWarning
+from unbroken.core.meter import METER
 from unbroken.core.ports import SystemClock
 from unbroken.snapshot.capture import device_copy, row_sums, staging, streams
 from unbroken.snapshot.capture.copying import Capture, Replicas, checksums, fingerprints, layout_of
@@ -354,6 +358,20 @@ def test_a_tensor_that_is_not_contiguous_is_read_block_by_block(device):
     assert capture.finish() == capture_of([tensor.contiguous()])[0].finish()
     assert target == expected.numpy().tobytes()
     assert torch.equal(row_sums.host_range(tensor, 1001, 300_003), expected[1001:300_003])
+
+
+def test_the_kernels_of_an_overlapped_copy_count_in_the_meter(worker):
+    worker.take(1)
+    worker.go.set()
+    copy, before_s = worker.snapshots._overlapped, METER.snapshots_s
+    assert worker.snapshots.settle()
+    assert METER.snapshots_s - before_s == pytest.approx(copy.device_s) and copy.device_s > 0
+
+
+def test_the_selftest_measures_the_rates_of_the_model(device, monkeypatch):
+    monkeypatch.setattr(rates, "TENSOR_BYTES", 1 << 20)
+    found = asdict(rates.measure_rates(device, num_ranks=1000))
+    assert found.pop("threads") == 1 and all(0 < one < math.inf for one in found.values())
 
 
 def test_a_stream_that_is_no_context_manager_as_in_torch_2_6_can_be_entered(device, monkeypatch):

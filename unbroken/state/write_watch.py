@@ -13,7 +13,7 @@ import ctypes
 import functools
 import sys
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -45,12 +45,11 @@ class WriteWatch:
     def written(self) -> list[int]:
         """Return the positions of the holders that may have been written since the last call."""
         before, self._words = self._words, _words_at(self._addresses)
-        changed = np.flatnonzero(self._words != before).tolist()
-        for word in changed:
-            if word % 2:  # an object has been given another `__dict__`
-                self._locate(word // 2)
-                self._words[word // 2] = _words_at(self._addresses[word // 2])
-        return sorted(self._unwatched.union(word // 2 for word in changed))
+        positions, columns = (self._words != before).nonzero()
+        for position in positions[columns == 1].tolist():  # it has been given another `__dict__`
+            self._locate(position)
+            self._words[position] = _words_at(self._addresses[position])
+        return sorted({*self._unwatched, *positions.tolist()})
 
     def forget(self, position: int) -> None:
         """Let go of a holder. It never counts as written again."""
@@ -76,7 +75,11 @@ def can_watch(holder: Any) -> bool:
         return False
     if issubclass(kind, dict | list | deque | set | type):
         return kind in _DICTS
-    return bool(kind.__dictoffset__) and type(_dict_of(holder)) is dict
+    if not kind.__dictoffset__ or type(entries := _dict_of(holder)) is not dict:
+        return False
+    # A proxy's `__dict__` may be another object's, or a new one each time.
+    pointer = _dict_pointer()(id(holder))
+    return bool(pointer) and ctypes.c_uint64.from_address(pointer).value == id(entries)
 
 
 def _dict_of(holder: Any) -> Any:
@@ -98,7 +101,8 @@ def _dict_pointer() -> Any:
 @functools.cache
 def _all_memory() -> NDArray[np.uint64]:
     """Return the address space from its second word on. Only live objects' words may be read."""
-    return np.frombuffer((ctypes.c_uint64 * (1 << 56)).from_address(_WORD_BYTES), np.uint64)
+    words = (ctypes.c_uint64 * (1 << 56)).from_address(_WORD_BYTES)
+    return np.frombuffer(memoryview(words), np.uint64)
 
 
 def _words_at(addresses: NDArray[np.int64]) -> NDArray[np.uint64]:
@@ -122,7 +126,7 @@ def _are_tags_sound() -> bool:
 
     probe = Probe()
     entries = vars(probe)
-    writes = [
+    writes: list[Callable[[], object]] = [
         # The interpreter specializes a store that it has run often.
         *[lambda: _store(probe)] * 100,
         lambda: entries.update(other=1),

@@ -51,6 +51,13 @@ def test_only_what_was_written_since_the_last_call_is_reported():
     assert [watch.written(), watch.written()] == [[7, 8, 1000], [1000]]
 
 
+def test_a_proxy_whose_attributes_are_elsewhere_always_counts_as_written():
+    class Proxy:
+        __dict__ = property(lambda self: {"value": 0})
+
+    assert WriteWatch([Proxy()]).written() == [0]
+
+
 def test_a_forgotten_holder_is_freed():
     thing = Thing()
     thing.child = Thing()

@@ -4,9 +4,9 @@ It names the objects that exist when training begins, and later finds those whos
 changed.
 
 Walking again at every step would cost several microseconds for each attribute. Each mutable object
-therefore keeps a shallow copy of its contents. `WriteWatch` tells which dicts and objects to
-compare with it, and one pass in C compares the other containers by identity. Only `__dict__`, slots
-and containers are read, so no property runs and no collective starts.
+therefore keeps a shallow copy of its contents, which a pass in C compares by identity where
+`WriteWatch` has seen a write. Only `__dict__`, slots and containers are read, so no property runs
+and no collective starts.
 """
 
 from __future__ import annotations
@@ -80,10 +80,8 @@ class ObjectGraph:
         self._orphans: set[str] = set()
 
         self._blocks: list[tuple[list[str], entries.Contents]] | None = None
-        self._block_of: dict[str, int] = {}
         self._watch = WriteWatch([])
-        self._watched: list[str] = []
-        self._place_in_watch: dict[str, int] = {}
+        self._places: dict[str, int] = {}  # in the watch and in the blocks
         self._written: set[str] = set()
         self._positions: dict[str, int] = {}
         self.register("torch.default_generator", torch.default_generator)
@@ -262,15 +260,15 @@ class ObjectGraph:
         """Begin to look for writes to the holders. Call once, after the walk."""
         self._positions = {path: position for position, path in enumerate(self.holders)}
         self._written = set(excluded)
-        self._watched = [
-            path
+        watched = {
+            path: value
             for path, (value, _) in self.holders.items()
             if can_watch(value) and not entries.has_slots(value)
-        ]
-        self._place_in_watch = {path: place for place, path in enumerate(self._watched)}
-        self._watch = WriteWatch([self.holders[path].value for path in self._watched])
-        paths = [path for path in self.holders if path not in self._place_in_watch]
-        self._block_of = {path: number // _BLOCK_HOLDERS for number, path in enumerate(paths)}
+        }
+        # The others are compared each time, so they get blocks of their own.
+        paths = [*watched, *(path for path in self.holders if path not in watched)]
+        self._places = {path: place for place, path in enumerate(paths)}
+        self._watch = WriteWatch(list(map(watched.get, paths)))
         self._blocks = [
             self._block(paths[start : start + _BLOCK_HOLDERS])
             for start in range(0, len(paths), _BLOCK_HOLDERS)
@@ -281,11 +279,9 @@ class ObjectGraph:
         walk.
         """
         assert self._blocks is not None
-        suspects = map(self._watched.__getitem__, self._watch.written())
-        self._written.update(
-            [path for path in suspects if path not in self._written and self.has_changed(path)]
-        )
-        for number, (paths, contents) in enumerate(self._blocks):
+        suspects = {place // _BLOCK_HOLDERS for place in self._watch.written()}
+        for number in suspects:
+            paths, contents = self._blocks[number]
             if not contents.are_unchanged():
                 self._written.update(
                     path for path in paths if path in self.holders and self.has_changed(path)
@@ -340,10 +336,8 @@ class ObjectGraph:
         del self._paths[id(self.objects.pop(path))]
         self.with_state.pop(path, None)
         if self.holders.pop(path, None) and self._blocks is not None:
-            if path in self._place_in_watch:
-                self._watch.forget(self._place_in_watch[path])
-            else:
-                self._blocks[self._block_of[path]][1].clear()
+            self._watch.forget(self._places[path])
+            self._blocks[self._places[path] // _BLOCK_HOLDERS][1].clear()
         self._unlink(path, list(self._children[path]))
 
     def _unlink(self, parent: str, keys: list[Any]) -> None:

@@ -93,7 +93,7 @@ class Outline:
             "module_state" in kinds and not self._quantized
         )
         self._modules = [module for one in state.parts.models.values() for module in one.modules()]
-        self._registries = [
+        self._registries: list[Any] = [
             registry
             for one in self._modules
             for registry in (one._parameters, one._buffers, one._modules)
@@ -101,11 +101,7 @@ class Outline:
         # Kept alive, so that no other object gets one of their ids.
         self._entries = [list(registry.values()) for registry in self._registries]
         self._modes = list(map(_TRAINING, self._modules))
-        # A scripted or compiled module keeps its mode elsewhere, so it counts as written each time.
-        self._module_watch = WriteWatch(
-            [one if "training" in vars(one) else None for one in self._modules]
-        )
-        self._registry_watch = WriteWatch(self._registries)
+        self._watch: WriteWatch | None = None
         self._have_modules_changed = False
         self._tensors = list(filter(torch.is_tensor, chain.from_iterable(self._entries)))
         self._tied = [item.tied for item in model if item.tied]
@@ -214,15 +210,24 @@ class Outline:
 
     def _are_modules_unchanged(self) -> bool:
         """Compare the modes and members of those modules that have been written."""
-        written = self._module_watch.written()
-        if any(self._modules[number].training != self._modes[number] for number in written):
+        first_module = len(self._registries)
+        num_holders = first_module + len(self._modules)
+        written = range(num_holders) if self._watch is None else self._watch.written()
+        if not written:
+            return True
+        registries = [number for number in written if number < first_module]
+        modules = [number - first_module for number in written[len(registries) :]]
+        if [one for one in modules if self._modules[one].training != self._modes[one]]:
             return False
-        written = self._registry_watch.written()
-        registries = filter(None, map(self._registries.__getitem__, written))
-        before = chain.from_iterable(map(self._entries.__getitem__, written))
-        return are_identical(
-            [member for one in registries for member in one.values()], list(before)
-        )
+        filled = [one for one in map(self._registries.__getitem__, registries) if one]
+        before = chain.from_iterable(map(self._entries.__getitem__, registries))
+        if not are_identical([member for one in filled for member in one.values()], list(before)):
+            return False
+        if self._watch is None:  # only now, because some outlines last for one step
+            # A scripted or compiled module keeps its mode elsewhere, and is compared each time.
+            with_mode = [one if "training" in vars(one) else None for one in self._modules]
+            self._watch = WriteWatch([*self._registries, *with_mode])
+        return True
 
     def _read_marker(self, values: Values) -> list[Any]:
         state = self._live.state

@@ -81,7 +81,7 @@ def pairs(monkeypatch):
     found, boundary = [], Checkpointer.boundary
 
     def comparing(self, flags, record, **options):
-        self._take_in(record)
+        self._take_in(flags, record)
         if outlined := self._outlined_pieces():
             walked = self._context.live.stored_pieces(self._counters)
             found.append((contents(outlined), contents(walked)))
