@@ -298,9 +298,9 @@ def test_each_thread_of_the_ring_pins_one_buffer_and_all_give_the_hosts_bytes(
 
 
 def test_joined_tensors_have_the_fingerprints_that_they_have_alone(device, monkeypatch):
-    monkeypatch.setattr(row_sums, "BLOCK_BYTES", 1 << 20)
+    monkeypatch.setattr(row_sums, "BLOCK_BYTES", 2 << 20)
     torch.manual_seed(0)
-    sizes = [16_384, 65_536, 65_537, 300_001, 20_003, 1 << 20, (2 << 20) + 5, *[40_000] * 20]
+    sizes = [16_384, 65_536, 65_537, 300_001, 20_003, 2 << 20, (2 << 20) + 5, *[40_000] * 20]
     values = [torch.randint(256, (size + 1,), dtype=torch.uint8).to(device) for size in sizes]
     items = items_of([one[number % 2 :] for number, one in enumerate(values)])
     with reserve_of(device).use():

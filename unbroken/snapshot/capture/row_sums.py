@@ -58,7 +58,7 @@ def row_sums(blocks: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     """
     joined: list[torch.Tensor] = []
     joined_rows = 0
-    max_rows = BLOCK_BYTES // 2 // ROW_BYTES
+    max_rows = BLOCK_BYTES // 4 // ROW_BYTES
     for block in blocks:
         rows = num_rows(len(block))
         is_direct = 2 * rows > max_rows and not block.storage_offset() % 4
