@@ -108,7 +108,9 @@ class Ring:
 
         if self._hashers:
             num = min(self.size_bytes // BUFFER_BYTES, len(self._hashers))
-            num = min(num, threads or ring_threads()) if num > 1 else 1
+            # Python 3.12 starts no thread in an exit handler.
+            is_parallel = num > 1 and threading.main_thread().is_alive()
+            num = min(num, threads or ring_threads()) if is_parallel else 1
             self._buffers += [_Buffer(self._waiting) for _ in range(num - 1)]
             list(side_by_side(self._buffers, serve, num))
         self._buffers.clear()  # torch's allocator keeps their memory for the next snapshot

@@ -12,6 +12,7 @@ import torch
 
 from tests.rigs.tiny_run import commits
 from tests.rigs.trailed_job import WIDTH, captured, plain, train
+from unbroken.core.meter import METER
 from unbroken.core.ports import arm
 from unbroken.snapshot.capture import copying, huge_pages, trailing
 from unbroken.training.snapshots import free_cores, memory_schedule, slot_planning
@@ -228,6 +229,13 @@ def test_standbys_that_take_the_free_cores_do_not_make_snapshots_rarer(
     arm("trail.copied", lambda: trailed.append(1))
     train(directory, snapshot_every="auto")
     assert len(trailed) > 3 if standbys == "starting" else not trailed
+
+
+def test_I30_what_a_trailing_snapshot_adds_to_its_step_counts_in_the_meter(directory, monkeypatch):
+    monkeypatch.setattr(memory_schedule.MemorySchedule, "slowdown_s", 1000.0)
+    monkeypatch.setattr(METER, "snapshots_s", 0.0)
+    train(directory)
+    assert METER.snapshots_s > 1000
 
 
 def test_an_unexpected_failure_behind_the_step_gets_one_warning(directory, capsys):
