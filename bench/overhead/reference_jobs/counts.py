@@ -136,8 +136,7 @@ def count(job: Job, *, trails: bool) -> Counts:
 
     with Counter() as counter:
         for reading in filter(None, readings):
-            blocks = chain.from_iterable(row_sums.blocks_of(item.data) for item in reading)
-            torch.cat(list(row_sums.row_sums(blocks)))
+            torch.cat(list(row_sums.row_sums([item.data for item in reading])))
     return Counts(
         tensors=len(items),
         copied_bytes=sum(item.nbytes for item in copied),

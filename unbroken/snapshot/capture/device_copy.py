@@ -93,8 +93,7 @@ class DeviceCopy:
         kernel that waits for a copy would hold up those of training. The host waits only if they
         exceed one staging buffer.
         """
-        blocks = chain.from_iterable(map(row_sums.blocks_of, self._fingerprinted.values()))
-        self._sums = list(row_sums.row_sums(blocks))
+        self._sums = list(row_sums.row_sums(self._fingerprinted.values()))
         self._ring = Ring(self._now)
         if is_beside_training:
             return

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
 
 import numpy as np
 import torch
@@ -23,6 +24,7 @@ one copy.
 
 ROW_WORDS = 16 << 10
 ROW_BYTES = 4 * ROW_WORDS
+_JOINED_SHARES = 32
 _ALLOCATION_BYTES = 512  # the least that torch's allocator gives out
 
 
@@ -51,15 +53,17 @@ def _zeros(device: torch.device) -> torch.Tensor:
     return torch.zeros(ROW_BYTES, dtype=torch.uint8, device="cpu").to(device)
 
 
-def row_sums(blocks: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Queue the sums of the rows of these vectors of bytes. Zeros fill up the last row of each.
+def row_sums(tensors: Collection[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Queue the sums of the rows of these tensors' bytes. Zeros fill up the last row of each.
 
     A kernel for each small tensor would take longer to launch than to run, so those are joined.
+    That takes memory, so a small state is joined in smaller blocks.
     """
     joined: list[torch.Tensor] = []
     joined_rows = 0
-    max_rows = BLOCK_BYTES // 4 // ROW_BYTES
-    for block in blocks:
+    share_bytes = sum(tensor.nbytes for tensor in tensors) // _JOINED_SHARES
+    max_rows = min(max(share_bytes, BLOCK_BYTES // 4), BLOCK_BYTES // 2) // ROW_BYTES
+    for block in chain.from_iterable(map(_blocks_of, tensors)):
         rows = num_rows(len(block))
         is_direct = 2 * rows > max_rows and not block.storage_offset() % 4
         if joined and (is_direct or joined_rows + rows > max_rows):
@@ -120,7 +124,7 @@ def copy_of_range(tensor: torch.Tensor, start: int, end: int) -> torch.Tensor:
     return block.view(torch.uint8)
 
 
-def blocks_of(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+def _blocks_of(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
     """Yield a tensor's logical bytes in blocks of whole rows.
 
     Those that must be rearranged or aligned first are smaller.
