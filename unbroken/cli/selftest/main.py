@@ -218,7 +218,7 @@ def _rates_of(device: str, ranks: int, say: Callable[[str], None]) -> Rates | No
     """Call after the jobs, because this process then takes some of the device's memory."""
     try:
         return measure_rates(torch.device(device, 0), ranks)
-    except RuntimeError as error:
+    except Exception as error:  # noqa: BLE001  the jobs' results must not be lost
         say(f"The device's rates could not be measured: {error}")
         return None
 
