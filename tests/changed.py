@@ -59,6 +59,9 @@ SCENARIOS = {
     "integrations/torchtitan/": f"{CONTRACT} e2e/engines/test_torchtitan.py",
     "loggers/": "e2e/operations/test_log*.py",
     "planner/": "e2e/operations/test_planned_command.py e2e/operations/test_time_ledger.py",
+    "reporting/": "e2e/operations/test_planned_command.py e2e/operations/test_time_ledger.py",
+    "same_training/": "e2e/trainers/test_changed_launch.py e2e/trainers/test_other_job.py "
+    "generator",
     "snapshot/": "e2e/state/test_memory_snapshots.py e2e/state/test_shared_staging.py "
     "contract/test_device_snapshots.py crash/test_slots_kill.py",
     "state/": "e2e/state e2e/sharded/test_own_state.py",
@@ -67,6 +70,7 @@ SCENARIOS = {
     "store/": "e2e/storage crash fuzz golden",
     "training/collectives/": "e2e/run/test_exact.py e2e/sharded contract/test_device_exchange.py",
     "training/integrity/": "e2e/state/test_corruption.py e2e/state/test_wrong_numbers.py",
+    "training/launches/": "e2e/trainers/test_changed_launch.py e2e/trainers/test_other_job.py",
     "training/own_loops/": f"{CONTRACT} e2e/follow e2e/rescue/test_short_steps.py",
     "training/recovery/": "e2e/cluster/test_nodes.py e2e/storage/test_damaged_checkpoint.py",
     "training/rescue/": "e2e/rescue",

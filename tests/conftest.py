@@ -206,4 +206,4 @@ def bugs_are_raised(monkeypatch):
     def fail(part, error):
         raise error
 
-    monkeypatch.setattr("unbroken.core.optional_part.OptionalPart._turn_off", fail)
+    monkeypatch.setattr("unbroken.core.interpreter.optional_part.OptionalPart._turn_off", fail)

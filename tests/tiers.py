@@ -25,7 +25,13 @@ PRODUCT = TESTS.with_name("unbroken")
 AREAS = {
     "storage": ("unit/checkpoint", "unit/store", "golden"),
     "crash": ("crash", "fuzz", "sim"),
-    "launcher": ("unit/cluster", "unit/worker", "unit/diagnosis", "unit/core"),
+    "launcher": (
+        "unit/cluster",
+        "unit/worker",
+        "unit/diagnosis",
+        "unit/core",
+        "unit/same_training",
+    ),
     "agent": ("unit/agent", "unit/snapshot", "unit/training", "contract"),
     "data": ("unit/data",),
     "state": ("unit/state",),

@@ -103,7 +103,7 @@ def __getattr__(name: str) -> Any:
     if name not in _HOME:
         raise AttributeError(f"module 'unbroken' has no attribute {name!r}")
     if _HOME[name].startswith(("unbroken.training", "unbroken.data", "unbroken.integrations")):
-        import_module("unbroken.core.floors").require_torch()
+        import_module("unbroken.core.interpreter.floors").require_torch()
     return getattr(import_module(_HOME[name]), name)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from unbroken.core.first_process import continue_as_child
+from unbroken.core.host.first_process import continue_as_child
 
 
 def main() -> None:

@@ -20,7 +20,7 @@ from typing import Any
 
 import unbroken
 from tests.scripts.flipped_run import flip, launch
-from unbroken.planner.ledger import Ledger, read_ledger
+from unbroken.reporting.ledger import Ledger, read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

@@ -29,7 +29,7 @@ import torch
 
 import unbroken
 from tests.rigs.forked_ranks import Jobs
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.training.own_loops import step_report
 from unbroken.training.own_loops.gradient_norm import GradientNorm
 from unbroken.training.own_loops.step_checks import StepChecks

@@ -27,7 +27,7 @@ from tests.rigs.nodes import Cluster, Node, signal_all
 from tests.rigs.paths import ROOT
 from tests.rigs.torture_runs import SCRIPT, reference
 from tests.rigs.waiting import wait_until
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 
 SIZE = "2:2"
 WEIGHTS = {

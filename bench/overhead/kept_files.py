@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 from unbroken.cluster.attached.service import AttachedCommand
-from unbroken.core.attachment import Attachment
+from unbroken.core.launch.attachment import Attachment
 from unbroken.core.ports import SystemClock
 from unbroken.worker.attached_link import Repeating, Resumed, RunOpened
 from unbroken.worker.record.entries import Opened, Output

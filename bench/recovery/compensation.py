@@ -29,8 +29,8 @@ import torch
 import unbroken
 from unbroken.cli.demo.model import ByteGPT
 from unbroken.cli.demo.text import ByteWindows, library_text
+from unbroken.core.options.policy_options import PolicyOptions
 from unbroken.core.order.deal import Deal
-from unbroken.core.policy_options import PolicyOptions
 
 REPLICAS, CONTEXT, HELD_OUT = 4, 32, 1024
 CONTROL = "other_samples"

@@ -37,15 +37,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from unbroken.planner.calibration import calibrate
 from unbroken.planner.faults import Fault, Trace
 from unbroken.planner.formulas import DAY_S
-from unbroken.planner.ledger import read_ledger
 from unbroken.planner.policies import policy_for
 from unbroken.planner.quantities import Money
 from unbroken.planner.scenario import build_scenario
 from unbroken.planner.simulator import simulate
 from unbroken.planner.strategies import make_plan
+from unbroken.reporting.calibration import calibrate
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

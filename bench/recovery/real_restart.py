@@ -42,8 +42,8 @@ from tests.rigs.nodes import Node
 from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
 from unbroken.core.codec.digest import digest
-from unbroken.planner.ledger import read_ledger
-from unbroken.planner.restarts import STAGES
+from unbroken.reporting.ledger import read_ledger
+from unbroken.reporting.restarts import STAGES
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

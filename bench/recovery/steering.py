@@ -25,10 +25,10 @@ from typing import Any
 import numpy as np
 
 from bench.recovery.ettr import Arm, running
-from unbroken.core.records import EventRecord
+from unbroken.core.journal.records import EventRecord
 from unbroken.planner.formulas import best_interval_s
-from unbroken.planner.ledger import read_ledger
-from unbroken.planner.timeline import AttemptReader
+from unbroken.reporting.ledger import read_ledger
+from unbroken.reporting.timeline import AttemptReader
 from unbroken.store.logs.journal import read_ends
 
 FLAGS = {"fixed": "", "steered": "--steer"}

@@ -22,9 +22,9 @@ from pathlib import Path
 import numpy as np
 
 from tests.rigs.certificates import tls_folder
-from unbroken.core.hosts import TLS_VARIABLE
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.records import Piece
+from unbroken.core.host.hosts import TLS_VARIABLE
+from unbroken.core.journal.records import Piece
+from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.snapshot.memory_source import MemorySource
 from unbroken.snapshot.node_snapshot import Staged
 from unbroken.snapshot.slot_table import SnapshotId

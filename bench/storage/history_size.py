@@ -39,9 +39,9 @@ from unbroken.cli.demo.text import ByteWindows, library_text
 from unbroken.core.codec.digest import digest
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import entropy_bytes
+from unbroken.core.journal.records import CommitEntry, Generation, RunFacts, Writer
 from unbroken.core.limits import CHUNK_BYTES, SMALL_PIECE_BYTES
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import CommitEntry, Generation, RunFacts, Writer
 from unbroken.state.tree import flatten, write_item
 from unbroken.store.packs.chains import locate
 from unbroken.store.packs.deltas import Encoding, Remembered

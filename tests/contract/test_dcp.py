@@ -14,7 +14,7 @@ import pytest
 import unbroken
 from tests.rigs.dcp_ranks import Jobs
 from tests.rigs.s3_server import S3Server
-from unbroken.core.records import Manifest
+from unbroken.core.journal.records import Manifest
 from unbroken.store import paths
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from tests.contract.test_device import ACCELERATORS
-from unbroken.core.boxes import Box
+from unbroken.core.tensors.boxes import Box
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.routing import route
 from unbroken.training.run_loop.step.clipping import integer_norm

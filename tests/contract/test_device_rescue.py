@@ -11,7 +11,7 @@ import torch
 from tests.contract.test_device import ACCELERATORS
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
 from tests.scripts.rescued_job import Failure
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.capture.reserve import BLOCK_BYTES, joined_bytes, reserve_of
 from unbroken.state.flatten import Item

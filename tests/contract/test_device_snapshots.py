@@ -26,7 +26,7 @@ from tests.rigs.agent_end import WAIT_S, AgentEnd
 from tests.rigs.snapshotters import snapshotter
 from unbroken.cli.selftest import rates
 from unbroken.core.errors import SaveWarning
-from unbroken.core.meter import METER
+from unbroken.core.interpreter.meter import METER
 from unbroken.core.ports import SystemClock
 from unbroken.snapshot.capture import device_copy, row_sums, staging, streams
 from unbroken.snapshot.capture.copying import Capture, Replicas, checksums, fingerprints, layout_of

@@ -13,7 +13,7 @@ from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_until
 from unbroken.cluster.leader.endpoint import lease_at
 from unbroken.core.errors import Transient
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 
 PATIENT = Timeouts(300)
 

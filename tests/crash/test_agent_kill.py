@@ -13,7 +13,7 @@ import pytest
 
 from tests.rigs.fake_trainer import FakeJob, agent_pid, hang_up, open_run, run_folder
 from tests.rigs.waiting import kill
-from unbroken.core import messages as m
+from unbroken.core.protocol import messages as m
 
 pytestmark = pytest.mark.long
 

@@ -17,7 +17,7 @@ from tests.rigs.launch import run_job
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import commits
 from tests.scripts.anomalous_run import Case
-from unbroken.core.faults import read_strikes
+from unbroken.core.launch.faults import read_strikes
 
 pytestmark = pytest.mark.long
 

@@ -16,7 +16,7 @@ from bench.campaigns.crash import SHARES, _alone, points_of, run, skipped
 from tests.rigs import crash_points, powerloss
 from tests.rigs.crash_faults import MUTANTS
 from tests.rigs.s3_server import S3Server
-from unbroken.core.faults import FAILPOINTS as OF_TRAINERS
+from unbroken.core.launch.faults import FAILPOINTS as OF_TRAINERS
 
 ROOT = Path(__file__).resolve().parents[2]
 SEED = 1

@@ -17,9 +17,9 @@ from tests.rigs.store_child import in_child, suicide
 from tests.rigs.store_run import load, objects_of, start, steps, whole_value
 from unbroken.checkpoint.branch import list_lineages, make_branch
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Transient
-from unbroken.core.os import boot_id, hostname
+from unbroken.core.host.os import boot_id, hostname
+from unbroken.core.journal.records import Writer
 from unbroken.core.ports import SystemClock, SystemNonces, arm
-from unbroken.core.records import Writer
 from unbroken.store import paths
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.repository import Repository

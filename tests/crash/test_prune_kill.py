@@ -17,8 +17,8 @@ from tests.rigs.store_run import load, objects_of, start, steps, whole_value
 from unbroken.checkpoint.prune import prune
 from unbroken.checkpoint.reader import newest_good
 from unbroken.core.errors import Fenced
+from unbroken.core.journal.records import Keep
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import Keep
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -11,8 +11,8 @@ import time
 
 import pytest
 
-from unbroken.core.os import memory_file
-from unbroken.core.records import Piece, Placed, SlotIndex
+from unbroken.core.host.os import memory_file
+from unbroken.core.journal.records import Piece, Placed, SlotIndex
 from unbroken.snapshot.slots import Slot, slot_bytes
 
 DATA_BYTES = 2 << 20
@@ -33,7 +33,7 @@ INDEX = SlotIndex(
 
 WRITER = """
 import sys, msgspec
-from unbroken.core.records import SlotIndex
+from unbroken.core.journal.records import SlotIndex
 from unbroken.snapshot.slots import Slot, pick
 index = msgspec.json.decode(sys.argv[1], type=SlotIndex)
 slots = [Slot(int(fd), int(sys.argv[2])) for fd in sys.argv[3:]]

@@ -14,9 +14,9 @@ import pytest
 from tests.rigs.store_child import in_child
 from tests.rigs.store_run import load, newest_good, start, state
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Transient
-from unbroken.core.os import boot_id, hostname
+from unbroken.core.host.os import boot_id, hostname
+from unbroken.core.journal.records import Writer
 from unbroken.core.ports import SystemNonces
-from unbroken.core.records import Writer
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -32,7 +32,7 @@ from tests.rigs.writing_nodes import spread
 from unbroken.core.codec.digest import digest, text_digest
 from unbroken.core.codec.halves import RULES
 from unbroken.core.errors import Damaged, UnbrokenError
-from unbroken.core.records import LogEntry, Manifest, RunFacts
+from unbroken.core.journal.records import LogEntry, Manifest, RunFacts
 from unbroken.store import paths
 from unbroken.store.commits.audit import verify
 from unbroken.store.commits.lineages import lineage_names

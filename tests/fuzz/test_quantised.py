@@ -21,7 +21,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.codec.lossy import decode, encode
 from unbroken.core.codec.planes import QUANTISED, QUANTISED_DIFFERENCE
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.records import Loss
+from unbroken.core.journal.records import Loss
 from unbroken.store.commits.audit import verify
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.repository import Repository

@@ -25,7 +25,7 @@ from unbroken.checkpoint.dcp_state import DcpState, decode_index
 from unbroken.checkpoint.dcp_tree import DcpTree
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.records import ManifestRef
+from unbroken.core.journal.records import ManifestRef
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import seal

@@ -32,14 +32,14 @@ from tests.rigs.fuzzing import (
 from unbroken.agent import channel
 from unbroken.agent.heartbeat import HeartbeatPage
 from unbroken.checkpoint.reference import parse_place
-from unbroken.core import messages
 from unbroken.core.codec.planes import NEEDS_BASE, PLANES, decode, encode
 from unbroken.core.errors import Damaged, Fenced, Refused
-from unbroken.core.intervals import parse_interval
+from unbroken.core.host.os import boot_id, hostname, memory_file
+from unbroken.core.journal.records import Piece, Placed, SlotIndex, Writer
 from unbroken.core.limits import MAX_MESSAGE_BYTES
-from unbroken.core.os import boot_id, hostname, memory_file
-from unbroken.core.records import Piece, Placed, SlotIndex, Writer
-from unbroken.core.settings import gather, read_file
+from unbroken.core.options.intervals import parse_interval
+from unbroken.core.options.settings import gather, read_file
+from unbroken.core.protocol import messages
 from unbroken.snapshot.slots import FORMAT, HEADER_BYTES, MAGIC, Slot, pick, slot_bytes
 from unbroken.state import pointers
 from unbroken.store.logs.lease import WriterLease, holder

@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import Piece
 from unbroken.state.flatten import flatten, view
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.held.held_state import HeldState

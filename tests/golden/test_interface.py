@@ -32,7 +32,7 @@ from tests.scripts import plain_loops
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.core import events as journal_events
+from unbroken.core.journal import events as journal_events
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money
 from unbroken.training.config import RUN

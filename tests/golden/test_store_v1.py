@@ -11,7 +11,7 @@ import pytest
 
 from tests.rigs.golden_run import FACTS, write
 from tests.rigs.store_run import load, start, whole_value
-from unbroken.core.records import BeginRecord, EventRecord, RootRecord, StepRecord
+from unbroken.core.journal.records import BeginRecord, EventRecord, RootRecord, StepRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

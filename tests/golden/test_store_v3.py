@@ -10,7 +10,7 @@ import unbroken
 from tests.rigs.golden_run import table
 from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.checkpoint.dcp_tree import DcpTree
-from unbroken.core.boxes import Box
+from unbroken.core.tensors.boxes import Box
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

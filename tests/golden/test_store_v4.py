@@ -11,7 +11,7 @@ import pytest
 from tests.rigs.quantised_run import LOSSY, WEIGHTS, moved
 from tests.rigs.store_run import load
 from unbroken.core.codec.planes import IDENTITY, PLANES, QUANTISED, QUANTISED_DIFFERENCE
-from unbroken.core.records import Loss
+from unbroken.core.journal.records import Loss
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

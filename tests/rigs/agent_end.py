@@ -13,8 +13,8 @@ from typing import TypeVar
 from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel
 from unbroken.agent.client import AgentClient
-from unbroken.core.messages import Message, NeedSlots, OldSlots, Slots
 from unbroken.core.ports import Clock, SystemClock
+from unbroken.core.protocol.messages import Message, NeedSlots, OldSlots, Slots
 from unbroken.snapshot.slot_table import SlotTable
 from unbroken.snapshot.slots import Slot
 

@@ -6,7 +6,7 @@ Importing this changes no newer one.
 import torch
 import torch.distributed as dist
 
-from unbroken.core.floors import numbers
+from unbroken.core.interpreter.floors import numbers
 
 _reduce_scatter, _split = dist.reduce_scatter_tensor, torch.split_with_sizes_copy
 

@@ -11,8 +11,8 @@ from tests.rigs.crash_life import Say
 from tests.rigs.crash_oracle import Loss
 from tests.rigs.persist_jobs import job_of, save
 from unbroken.agent.folder import RunFolder
-from unbroken.core.messages import Begin, Opened, Rules
 from unbroken.core.ports import SystemClock, SystemNonces, arm
+from unbroken.core.protocol.messages import Begin, Opened, Rules
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

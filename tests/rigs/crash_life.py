@@ -26,8 +26,8 @@ from unbroken.checkpoint.node_state import NodeState
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.codec.halves import halve
 from unbroken.core.errors import NoCheckpoint, StoreError, UnbrokenError
+from unbroken.core.journal.records import CommitEntry, EventRecord, Piece
 from unbroken.core.ports import Nonces, Tier
-from unbroken.core.records import CommitEntry, EventRecord, Piece
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -13,9 +13,9 @@ from tests.rigs.store_run import StillClock, objects_of
 from tests.rigs.writing_nodes import Cluster
 from unbroken.checkpoint.branch import make_branch
 from unbroken.core.errors import Damaged, NoCheckpoint
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
+from unbroken.core.journal.records import CommitEntry
 from unbroken.core.ports import SystemNonces, Tier
-from unbroken.core.records import CommitEntry
 from unbroken.store import paths
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository

@@ -12,7 +12,7 @@ import sys
 import tempfile
 
 from tests.rigs import warm_main
-from unbroken.core.mounts import mounts
+from unbroken.core.host.mounts import mounts
 
 NAMESPACES = ("net", "uts", "ipc", "pid", "time", "mnt")
 PR_SET_DUMPABLE = 4

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from tests.rigs import threaded_agents
 from tests.rigs.waiting import kill, wait_until
 from unbroken.agent.channel import Channel, agent_environment, connect
-from unbroken.core import messages as m
-from unbroken.core.records import EventRecord, Piece, Placed, Record, SlotIndex, StepRecord
+from unbroken.core.journal.records import EventRecord, Piece, Placed, Record, SlotIndex, StepRecord
+from unbroken.core.protocol import messages as m
 from unbroken.snapshot.slots import Slot, pick, slot_bytes
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from unbroken.cluster.leader.job_state import NodeState, TestResult
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import Rules
-from unbroken.core.devices import after_moves
-from unbroken.core.failures import Failure
-from unbroken.core.isolation import excluded
-from unbroken.core.pace import Pace
-from unbroken.core.restart_policy import Options
+from unbroken.core.protocol.pace import Pace
+from unbroken.core.restarts.devices import after_moves
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.isolation import excluded
+from unbroken.core.restarts.restart_policy import Options
 
 
 class Seat(NamedTuple):

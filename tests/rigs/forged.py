@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from unbroken.core.codec.digest import digest
-from unbroken.core.records import CommitEntry, LogEntry, Manifest, ManifestRef
+from unbroken.core.journal.records import CommitEntry, LogEntry, Manifest, ManifestRef
 from unbroken.store import paths
 from unbroken.store.logs.log import Log
 from unbroken.store.packs.manifests import roots

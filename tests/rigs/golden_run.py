@@ -26,7 +26,7 @@ import numpy as np
 from tests.rigs.quantised_run import LOSSY, moved
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, opened, part, state
 from unbroken.core.codec.halves import halve
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     BeginRecord,
     CommitEntry,
     EventRecord,

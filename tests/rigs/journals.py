@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from unbroken.core.records import EventRecord, JournalLine
+from unbroken.core.journal.records import EventRecord, JournalLine
 
 
 def journal(directory: Path) -> list[dict[str, Any]]:

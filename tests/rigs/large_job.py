@@ -16,7 +16,7 @@ from unbroken.health.network.links import Link
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import MIB, Device, Finding, Sample
 from unbroken.health.verdicts import NodeVerdict
-from unbroken.planner.timeline import to_utc
+from unbroken.reporting.timeline import to_utc
 
 ECC = Finding("gpu3", "failing", "ecc", "2 uncorrectable ECC errors", "Replace the GPU.")
 HOT = Finding("gpu6", "suspect", "temperature", "91 °C and throttled", "Check the cooling.")

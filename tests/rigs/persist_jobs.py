@@ -12,7 +12,7 @@ from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.persist import PersistJob, persist
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.node_writer import NodeWriter
-from unbroken.core.records import SlotIndex
+from unbroken.core.journal.records import SlotIndex
 from unbroken.snapshot.slots import Slot, slot_bytes
 
 

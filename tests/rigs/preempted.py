@@ -17,7 +17,7 @@ import psutil
 import unbroken
 from tests.rigs.launched import SHORT_TMPDIR, WARM, Launched, launched
 from tests.rigs.waiting import wait_until
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 
 AT = 3
 """The step in which a stage inside the loop dwells."""

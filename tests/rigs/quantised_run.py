@@ -8,8 +8,8 @@ import numpy as np
 
 from tests.rigs.store_run import part, state
 from unbroken.checkpoint.quantise import Quantisation, quantise
+from unbroken.core.journal.records import CommitEntry, Piece
 from unbroken.core.ports import Nonces, SystemClock, SystemNonces
-from unbroken.core.records import CommitEntry, Piece
 from unbroken.store.commits.quantise import Rules
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.repository import Part

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from unbroken.cluster.attached.service import AttachedCommand
-from unbroken.core.attachment import Attachment
+from unbroken.core.launch.attachment import Attachment
 from unbroken.core.ports import SystemClock
 from unbroken.worker.attached_link import Training
 from unbroken.worker.job_files import current

@@ -25,7 +25,7 @@ from obstore.store import S3Store
 
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_until
-from unbroken.core.os import die_with_parent
+from unbroken.core.host.os import die_with_parent
 
 READY_S = 60.0
 BUCKET = "runs"

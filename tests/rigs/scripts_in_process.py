@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 import unbroken
 from tests.scripts.unmodified.loops.common import Noisy, plain, small_model
-from unbroken.core.attachment import ATTACHMENT, Attachment
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.integrations.loops import hooks, sites
 from unbroken.integrations.loops.importer import hooked_code
 from unbroken.training.session import session

@@ -27,7 +27,7 @@ from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import JobOfOne, Meeting
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.workers import Setup, WorkerPool
-from unbroken.planner.launches import LaunchRecorder
+from unbroken.reporting.launches import LaunchRecorder
 from unbroken.worker import exits
 from unbroken.worker.link import Report
 

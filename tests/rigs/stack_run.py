@@ -6,9 +6,9 @@ from typing import Any
 
 from tests.rigs.step_rank import raw
 from tests.rigs.synthetic_run import SyntheticRun
-from unbroken.core.messages import Plan
+from unbroken.core.journal.records import CommitEntry
 from unbroken.core.ports import Tier
-from unbroken.core.records import CommitEntry
+from unbroken.core.protocol.messages import Plan
 from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item
 from unbroken.store.repository import Part

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from unbroken.core.journal.records import Piece
 from unbroken.core.order.units import blocks
-from unbroken.core.records import Piece
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.state.tree import Item, write_item

@@ -15,8 +15,7 @@ import numpy as np
 from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, NoCheckpoint
-from unbroken.core.ports import Nonces, Tier
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CommitEntry,
     Generation,
     GenerationEntry,
@@ -28,6 +27,7 @@ from unbroken.core.records import (
     RunFacts,
     Writer,
 )
+from unbroken.core.ports import Nonces, Tier
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.log import Log

@@ -9,10 +9,7 @@ import hashlib
 from msgspec import UNSET
 
 from unbroken.core.codec.digest import digest, state_root
-from unbroken.core.order.ledger import describe, digests
-from unbroken.core.order.units import SampleOrder
-from unbroken.core.ports import SystemClock, SystemNonces, Tier
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     BeginRecord,
     CommitEntry,
     Generation,
@@ -22,6 +19,9 @@ from unbroken.core.records import (
     StepRecord,
     Writer,
 )
+from unbroken.core.order.ledger import describe, digests
+from unbroken.core.order.units import SampleOrder
+from unbroken.core.ports import SystemClock, SystemNonces, Tier
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.repository import Part, Repository
 

@@ -11,8 +11,15 @@ from typing import Any
 
 import msgspec
 
-from unbroken.core.records import BeginRecord, EventRecord, Piece, RunFacts, StepRecord, Writer
-from unbroken.planner.timeline import to_utc
+from unbroken.core.journal.records import (
+    BeginRecord,
+    EventRecord,
+    Piece,
+    RunFacts,
+    StepRecord,
+    Writer,
+)
+from unbroken.reporting.timeline import to_utc
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.lease import LeaseRecord

@@ -18,8 +18,8 @@ import unbroken
 from tests.rigs import threaded_agents
 from tests.rigs.waiting import kill
 from unbroken.agent.channel import connect
-from unbroken.core.messages import Hello, Status, StatusReply, Welcome
-from unbroken.core.records import CommitEntry
+from unbroken.core.journal.records import CommitEntry
+from unbroken.core.protocol.messages import Hello, Status, StatusReply, Welcome
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

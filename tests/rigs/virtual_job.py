@@ -16,8 +16,8 @@ from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import Rules
 from unbroken.cluster.leader.silent_nodes import missed_leader, should_hold_lease, without_leader
 from unbroken.core.errors import Transient
-from unbroken.core.failures import Failure
-from unbroken.core.restart_policy import Options
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import Options
 from unbroken.diagnosis.errors import kind_of
 from unbroken.store.logs.register import TierRegister
 

@@ -9,7 +9,7 @@ import signal
 import time
 from pathlib import Path
 
-from unbroken.core.os import pidfd
+from unbroken.core.host.os import pidfd
 
 TIMEOUT_S = 60.0
 """Only a failing test waits this long, so it is generous enough for a saturated machine."""

@@ -23,8 +23,8 @@ from tests.rigs.paths import ROOT
 from tests.rigs.warm_client import Process, Server, optional_imports
 from unbroken.agent.channel import agent_environment
 from unbroken.cluster.pool.forked import ForkedProcess
-from unbroken.core.os import adopt_orphans, start_module
-from unbroken.core.preload import ONE_THREAD
+from unbroken.core.host.os import adopt_orphans, start_module
+from unbroken.core.launch.preload import ONE_THREAD
 
 CHECKOUT = str(ROOT)
 """Where `tests` is found, whatever file a process runs."""

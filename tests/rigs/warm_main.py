@@ -19,7 +19,7 @@ from multiprocessing import Pipe
 from types import ModuleType
 
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer
-from unbroken.core.preload import ONE_THREAD
+from unbroken.core.launch.preload import ONE_THREAD
 from unbroken.worker import script
 from unbroken.worker.forkserver import server as forkserver
 from unbroken.worker.restarting import exit_without_teardown

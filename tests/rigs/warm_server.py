@@ -25,7 +25,7 @@ import psutil
 from setproctitle import setproctitle
 
 import unbroken
-from unbroken.core.os import adopt_orphans
+from unbroken.core.host.os import adopt_orphans
 
 
 def serve(listener):

@@ -20,9 +20,9 @@ from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.protocol import Receipt, Ticket
-from unbroken.core.ownership import Region
+from unbroken.core.journal.records import CommitEntry, Keep, Piece
 from unbroken.core.ports import Nonces, Tier
-from unbroken.core.records import CommitEntry, Keep, Piece
+from unbroken.core.tensors.ownership import Region
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -376,7 +376,7 @@ def titan_inputs(folder):
 
 def attach_to(directory):
     """Do what `unbroken run --attach` does for a worker."""
-    from unbroken.core.attachment import ATTACHMENT, Attachment
+    from unbroken.core.launch.attachment import ATTACHMENT, Attachment
     from unbroken.worker.attach import import_hooks, plugins
 
     os.environ[ATTACHMENT] = Attachment(

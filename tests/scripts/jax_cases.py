@@ -31,7 +31,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import arm
 from unbroken.integrations.jax import follow
 from unbroken.loggers.rows import Rows
-from unbroken.planner.ledger import read_ledger
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 

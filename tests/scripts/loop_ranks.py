@@ -12,8 +12,8 @@ from pathlib import Path
 import torch.distributed as dist
 
 from tests.rigs.forked_ranks import serve
-from unbroken.core.attachment import ATTACHMENT, Attachment
 from unbroken.core.errors import Refused
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.integrations.loops import importer
 
 

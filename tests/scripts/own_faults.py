@@ -13,7 +13,7 @@ import sys
 import torch
 import torch.distributed as dist
 
-from unbroken.core.attachment import attachment_in_force
+from unbroken.core.launch.attachment import attachment_in_force
 
 SHARED = [
     *(

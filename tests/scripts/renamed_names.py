@@ -130,7 +130,7 @@ def train(stack, folder, code, fails_at=0):
 
 def attached(stack, folder, fails_at=0):
     from tests.rigs import threaded_agents
-    from unbroken.core.attachment import ATTACHMENT, Attachment
+    from unbroken.core.launch.attachment import ATTACHMENT, Attachment
     from unbroken.integrations.loops.importer import hooked_code
     from unbroken.worker.attach import import_hooks
 

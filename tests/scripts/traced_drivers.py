@@ -21,8 +21,8 @@ import torch.distributed as dist
 import unbroken
 from tests.rigs.waiting import wait_until
 from unbroken.agent.client import AgentClient
-from unbroken.core.messages import Journal, Ready, Status
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import Journal, Ready, Status
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.training.collectives.exchange import Exchange
 

@@ -6,7 +6,7 @@ import multiprocessing
 import threading
 
 from unbroken.core.errors import StepLost
-from unbroken.core.os import die_with_parent
+from unbroken.core.host.os import die_with_parent
 from unbroken.worker import restarting
 from unbroken.worker.exits import uncatchable
 

@@ -12,8 +12,8 @@ from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import load, part, start
 from tests.rigs.virtual_job import STORAGE, VirtualJob
 from unbroken.core.errors import Fenced
-from unbroken.core.hosts import Timeouts
-from unbroken.core.restart_policy import Options
+from unbroken.core.host.hosts import Timeouts
+from unbroken.core.restarts.restart_policy import Options
 from unbroken.store.repository import Repository
 
 NAMES = "abcde"

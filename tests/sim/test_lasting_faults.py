@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.rigs.fleet import Fleet
-from unbroken.core.devices import Devices
+from unbroken.core.restarts.devices import Devices
 from unbroken.diagnosis.causes import Surrender
 
 ODD = {

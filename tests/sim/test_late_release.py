@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from tests.rigs.simulated_job import simulated, ticks
-from unbroken.core.restart_policy import RELEASE_S
+from unbroken.core.restarts.restart_policy import RELEASE_S
 from unbroken.worker.link import Occupied
 
 pytestmark = pytest.mark.usefixtures("runtime")

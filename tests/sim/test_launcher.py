@@ -12,7 +12,7 @@ from tests.rigs.simulated_job import simulated, ticks
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.core.errors import Refused
 from unbroken.core.limits import STAY_S
-from unbroken.core.restart_policy import RELEASE_S
+from unbroken.core.restarts.restart_policy import RELEASE_S
 from unbroken.worker.link import Opened, tell
 
 pytestmark = pytest.mark.usefixtures("runtime")

@@ -31,8 +31,7 @@ import pytest
 from tests.rigs.memory_tier import MemoryTier, Snapshot
 from tests.rigs.store_run import FACTS, WRITER, CountedNonces, StillClock, Trainer, opened, part
 from unbroken.core.errors import Damaged, Fenced, Transient
-from unbroken.core.ports import Buffer
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CommitEntry,
     CondemnEntry,
     Generation,
@@ -41,6 +40,7 @@ from unbroken.core.records import (
     LogState,
     PruneEntry,
 )
+from unbroken.core.ports import Buffer
 from unbroken.store import repository as repository_module
 from unbroken.store.commits import collect as collect_module
 from unbroken.store.logs.journal import first_chain

@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tests.rigs.simulated_job import simulated, ticks
 from unbroken.cluster.launcher import idle_workers
-from unbroken.core import mounts
 from unbroken.core.errors import NoCheckpoint, Transient
+from unbroken.core.host import mounts
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.stacks import Frame
 from unbroken.store.tiers.disk import DiskTier

@@ -20,8 +20,9 @@ from tests.tiers import all_areas
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.core import errors, records
-from unbroken.core.settings import SettingsFile, Table, gather
+from unbroken.core import errors
+from unbroken.core.journal import records
+from unbroken.core.options.settings import SettingsFile, Table, gather
 from unbroken.state import flatten, generators, scalars, tensors
 from unbroken.store import paths
 from unbroken.training.config import RUN

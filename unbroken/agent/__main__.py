@@ -17,9 +17,9 @@ from unbroken.agent.coordinator import Coordinator
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.service import say
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.log import ignore_write_errors
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import MAIN_LINEAGE
 from unbroken.store.paths import check_lineage
 from unbroken.store.tiers.choose import identity_of
 

@@ -6,9 +6,9 @@ from unbroken.agent.followers import Followers
 from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.retry_votes import Decision, RetryVotes
 from unbroken.agent.server import Server
-from unbroken.core import messages as m
-from unbroken.core.events import REFUSED, Refusal
+from unbroken.core.journal.events import REFUSED, Refusal
 from unbroken.core.ports import Clock
+from unbroken.core.protocol import messages as m
 
 MAX_EVENTS_PER_ATTEMPT = 16
 """Each rank that votes after a denial gets a decision of its own.

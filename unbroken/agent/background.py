@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from unbroken.agent.server import Client, Server
-from unbroken.core import messages as m
 from unbroken.core.limits import TASK_NEWS_S
 from unbroken.core.ports import Clock
+from unbroken.core.protocol import messages as m
 
 FIRST_NEWS_S = 1.0
 """Report progress after this many seconds."""

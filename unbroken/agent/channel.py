@@ -20,16 +20,16 @@ import msgspec
 
 import unbroken
 from unbroken.agent.warm import claim_warm
-from unbroken.core.attachment import BOOTSTRAP
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Refused
-from unbroken.core.interfaces import SELECTORS
+from unbroken.core.host.interfaces import SELECTORS
+from unbroken.core.host.os import is_alive, peer_credentials, start_module, try_lock, wait_any
+from unbroken.core.host.runtime import runtime_directory
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.launch.attachment import BOOTSTRAP
 from unbroken.core.limits import CONNECT_TIMEOUT_S, MAX_MESSAGE_BYTES, REPLY_TIMEOUT_S
-from unbroken.core.messages import Message, Welcome
-from unbroken.core.os import is_alive, peer_credentials, start_module, try_lock, wait_any
 from unbroken.core.ports import SystemClock, whole_environment
-from unbroken.core.records import MAIN_LINEAGE
-from unbroken.core.runtime import runtime_directory
+from unbroken.core.protocol.messages import Message, Welcome
 from unbroken.store.tiers.choose import identity_of, unique_name_of
 
 MAX_DESCRIPTORS = 128

@@ -14,9 +14,12 @@ from typing import Any, TypeVar
 from unbroken.agent.channel import Channel, connect
 from unbroken.core import errors
 from unbroken.core.errors import CheckpointWarning, SaveWarning, StepLost
+from unbroken.core.interpreter.optional_part import TURNED_OFF, warn_of
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import CONNECT_TIMEOUT_S, PING_S, REPLY_TIMEOUT_S, WAIT_NEWS_S
 from unbroken.core.log import logger
-from unbroken.core.messages import (
+from unbroken.core.ports import Clock, SystemClock
+from unbroken.core.protocol.messages import (
     Bye,
     Committed,
     DamageFound,
@@ -33,9 +36,6 @@ from unbroken.core.messages import (
     Verdict,
     Welcome,
 )
-from unbroken.core.optional_part import TURNED_OFF, warn_of
-from unbroken.core.ports import Clock, SystemClock
-from unbroken.core.records import MAIN_LINEAGE
 
 MAX_STEPS_NAMED = 64
 """Limit on the failed checkpoints listed in a warning. The rest are counted."""

@@ -11,8 +11,8 @@ from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_copy import complete_set
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.checkpoint.restore_plan import MemoryCut
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.vector_clock import ClockEntry, newest_positions
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.protocol.vector_clock import ClockEntry, newest_positions
 from unbroken.health.network.routes import Routes
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 

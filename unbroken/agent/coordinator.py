@@ -33,15 +33,15 @@ from unbroken.agent.server import Client
 from unbroken.agent.service import SHORT_TICK_S, NodeAgent, only_workers, say
 from unbroken.agent.startup import StartHandler
 from unbroken.agent.watchdog import Watchdog
-from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, UnbrokenError
-from unbroken.core.events import GAVE_UP, HEALTH, LINK_DOWN, UNPROTECTED
-from unbroken.core.hosts import own_node_name, require_job_size
-from unbroken.core.lag import LAG
-from unbroken.core.os import hostname
+from unbroken.core.host.hosts import own_node_name, require_job_size
+from unbroken.core.host.os import hostname
+from unbroken.core.journal.events import GAVE_UP, HEALTH, LINK_DOWN, UNPROTECTED
+from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.ports import SystemNonces
-from unbroken.core.records import EventRecord, StepRecord
-from unbroken.core.vector_clock import ClockEntry
+from unbroken.core.protocol import messages as m
+from unbroken.core.protocol.lag import LAG
+from unbroken.core.protocol.vector_clock import ClockEntry
 
 MAX_NOTES = 256
 """Events kept for the next generation's journal; the oldest go first."""

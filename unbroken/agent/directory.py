@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from unbroken.agent.peer_copy import divert, pair_up
 from unbroken.agent.peer_messages import CopyPart, Prepare, Task, Write
 from unbroken.checkpoint.placement import Placement
-from unbroken.core.messages import SnapshotPart
+from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.snapshot.slot_table import SnapshotId
 
 NODES_PER_GROUP = 256

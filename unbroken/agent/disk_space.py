@@ -7,7 +7,7 @@ import os
 from collections import deque
 from collections.abc import Mapping
 
-from unbroken.core.wear import Wear
+from unbroken.core.readable.wear import Wear
 
 RESERVED_CHECKPOINTS = 2
 """Room for the script's next checkpoint and for ours."""

@@ -20,12 +20,9 @@ from unbroken.agent.remover import Remover
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.restore_plan import Choice, Key, MemoryCut, choose
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, StoreError, UnbrokenError
-from unbroken.core.events import LOADED
-from unbroken.core.hosts import is_first_round
-from unbroken.core.limits import MAX_HANG_FILES, REMOVAL_WAIT_S
-from unbroken.core.messages import Bad, Begin, Opened, Plan, Rules
-from unbroken.core.ports import Clock, Nonces
-from unbroken.core.records import (
+from unbroken.core.host.hosts import is_first_round
+from unbroken.core.journal.events import LOADED
+from unbroken.core.journal.records import (
     CommitEntry,
     Generation,
     JournalLine,
@@ -35,6 +32,9 @@ from unbroken.core.records import (
     RunFacts,
     StepRecord,
 )
+from unbroken.core.limits import MAX_HANG_FILES, REMOVAL_WAIT_S
+from unbroken.core.ports import Clock, Nonces
+from unbroken.core.protocol.messages import Bad, Begin, Opened, Plan, Rules
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.commits.logged import born_with

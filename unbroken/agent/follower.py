@@ -35,13 +35,13 @@ from unbroken.agent.service import NodeAgent, only_workers, say
 from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
-from unbroken.core import messages as m
-from unbroken.core.events import NOT_RESCUED, UNPROTECTED
-from unbroken.core.hosts import own_node_name
-from unbroken.core.lag import LAG
+from unbroken.core.host.hosts import own_node_name
+from unbroken.core.host.os import hostname, yield_to_others
+from unbroken.core.journal.events import NOT_RESCUED, UNPROTECTED
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import EXIT_TIMEOUT_S
-from unbroken.core.os import hostname, yield_to_others
-from unbroken.core.records import EventRecord
+from unbroken.core.protocol import messages as m
+from unbroken.core.protocol.lag import LAG
 from unbroken.health.network.routes import RecentRoutes
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.store.tiers.choose import tier_at

@@ -20,9 +20,9 @@ from unbroken.agent.peer_messages import (
 )
 from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.server import Server
-from unbroken.core import messages as m
 from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.ports import Clock
+from unbroken.core.protocol import messages as m
 from unbroken.health.network.routes import RecentRoutes, Routes
 
 if TYPE_CHECKING:

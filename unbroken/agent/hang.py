@@ -24,7 +24,7 @@ from unbroken.core.limits import (
     MIN_STEP_TIMES,
     STEP_TIMEOUT_S,
 )
-from unbroken.core.silence import Transport, patience_s
+from unbroken.core.restarts.silence import Transport, patience_s
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.diagnosis.hangs import Diagnosis, diagnose
 

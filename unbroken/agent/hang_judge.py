@@ -12,11 +12,11 @@ from msgspec.structs import asdict, replace
 
 from unbroken.agent.hang import Alarm, Stall, Timer, advance, judge
 from unbroken.agent.heartbeat import Phase
-from unbroken.core.events import LINK_DOWN
+from unbroken.core.journal.events import LINK_DOWN
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import HANG_PATIENCE, HEARTBEAT_S, LOOK_GAP
 from unbroken.core.ports import Clock, unix_time
-from unbroken.core.records import EventRecord
-from unbroken.core.silence import LinkDown
+from unbroken.core.restarts.silence import LinkDown
 from unbroken.diagnosis.hangs import Late
 
 MAX_RANKS_ENDED = 64

@@ -23,8 +23,8 @@ from enum import IntEnum
 from statistics import median_low
 from typing import NamedTuple
 
+from unbroken.core.host.os import memory_file
 from unbroken.core.limits import PULSE_BYTES
-from unbroken.core.os import memory_file
 from unbroken.diagnosis import batch
 
 HEAD_BYTES = 4096

@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from unbroken.agent.peer_messages import Inventory, LocalSnapshot
-from unbroken.core.messages import SnapshotPart
+from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.snapshot.slot_table import SnapshotId
 
 

@@ -18,11 +18,11 @@ from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import KeepLocal, LocalState
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import UnbrokenError, describe
-from unbroken.core.hosts import LOCAL_DISK_VARIABLE
-from unbroken.core.messages import LocalSearch
-from unbroken.core.os import yield_to_others
+from unbroken.core.host.hosts import LOCAL_DISK_VARIABLE
+from unbroken.core.host.os import yield_to_others
 from unbroken.core.ports import environment
-from unbroken.core.wear import DAILY_SHARE, DAY_S
+from unbroken.core.protocol.messages import LocalSearch
+from unbroken.core.readable.wear import DAILY_SHARE, DAY_S
 from unbroken.snapshot.local_disk import LocalDisk
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.store.tiers.choose import unique_name_of

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import socket
 
-from unbroken.core.os import try_lock
+from unbroken.core.host.os import try_lock
 from unbroken.core.ports import Clock
 
 RETRY_S = 0.05

@@ -24,11 +24,11 @@ from unbroken.agent.peer_messages import ToCoordinator, ToFollower
 from unbroken.agent.repeats import Repeats
 from unbroken.agent.secret import SECRET_BYTES, read_secret, write_secret
 from unbroken.core.errors import StoreError
-from unbroken.core.hosts import is_loopback, node_timeout_s
+from unbroken.core.host.hosts import is_loopback, node_timeout_s
+from unbroken.core.host.os import raise_open_files_limit
 from unbroken.core.limits import CONNECT_TIMEOUT_S
-from unbroken.core.messages import Join
-from unbroken.core.os import raise_open_files_limit
 from unbroken.core.ports import Clock
+from unbroken.core.protocol.messages import Join
 
 MAX_PEER_MESSAGE_BYTES = 80 << 20
 """Room for the receipt of a node with 2 TB of shards."""

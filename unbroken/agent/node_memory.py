@@ -19,13 +19,13 @@ from unbroken.agent.peer_copy import Buffers, copy_part
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.write_gate import WriteGate
 from unbroken.core.errors import Damaged, UnbrokenError, describe
-from unbroken.core.events import PEER_COPY_FAILED
-from unbroken.core.hosts import address_towards, is_loopback
-from unbroken.core.interfaces import named_interface
-from unbroken.core.messages import Join, SnapshotPart
-from unbroken.core.os import hostname, yield_to_others
+from unbroken.core.host.hosts import address_towards, is_loopback
+from unbroken.core.host.interfaces import named_interface
+from unbroken.core.host.os import hostname, yield_to_others
+from unbroken.core.journal.events import PEER_COPY_FAILED
+from unbroken.core.journal.records import STAGED_ONCE, EventRecord
 from unbroken.core.ports import Clock, environment
-from unbroken.core.records import STAGED_ONCE, EventRecord
+from unbroken.core.protocol.messages import Join, SnapshotPart
 from unbroken.health.network.routes import Routes
 from unbroken.snapshot.memory_source import MemorySource, name_of
 from unbroken.snapshot.node_snapshot import NodeSnapshot

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from unbroken.agent.peer_messages import Left, Relay
 from unbroken.core.limits import MAX_REASON_CHARS
-from unbroken.core.messages import Ready, Refuse
+from unbroken.core.protocol.messages import Ready, Refuse
 
 LINGER_S_PER_RANK = 10e-6
 MAX_LINGER_S = 1.0

@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.os import available_memory_bytes
-from unbroken.core.ownership import ShardMap
-from unbroken.core.records import STAGED_ONCE
+from unbroken.core.host.os import available_memory_bytes
+from unbroken.core.journal.records import STAGED_ONCE
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.tensors.ownership import ShardMap
 from unbroken.snapshot.memory_source import Entry, MemorySource
 from unbroken.snapshot.node_snapshot import Staged
 from unbroken.snapshot.peer_layouts import Layouts

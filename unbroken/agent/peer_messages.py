@@ -14,7 +14,8 @@ from msgspec import Struct
 
 from unbroken.agent.hang import Alarm, Stall
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
-from unbroken.core.messages import (
+from unbroken.core.journal.step_point import StepPoint
+from unbroken.core.protocol.messages import (
     Committed,
     DamageFound,
     Failed,
@@ -25,7 +26,6 @@ from unbroken.core.messages import (
     SnapshotPart,
     Verdict,
 )
-from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.slot_table import SnapshotId
 
 

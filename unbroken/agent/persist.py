@@ -34,7 +34,8 @@ from unbroken.core.errors import (
     Unsound,
     describe,
 )
-from unbroken.core.events import (
+from unbroken.core.host.os import yield_to_others
+from unbroken.core.journal.events import (
     COLLECT_FAILED,
     MEMORY_ALTERED,
     POISONED,
@@ -42,10 +43,9 @@ from unbroken.core.events import (
     EventType,
     Reason,
 )
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.os import yield_to_others
-from unbroken.core.ownership import disagreements
 from unbroken.core.ports import failpoint
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.tensors.ownership import disagreements
 from unbroken.snapshot.memory_source import Diverged, first_few
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store import paths

@@ -20,9 +20,9 @@ from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import SaveFailed, UnbrokenError, Unsound, describe
-from unbroken.core.hosts import own_node_name
+from unbroken.core.host.hosts import own_node_name
 from unbroken.core.limits import PERSIST_TIMEOUT_S
-from unbroken.core.ownership import ShardMap
+from unbroken.core.tensors.ownership import ShardMap
 from unbroken.snapshot.memory_source import Diverged, Key, MemorySource, first_few
 from unbroken.snapshot.node_snapshot import Verifier
 from unbroken.store.packs.parts import Part

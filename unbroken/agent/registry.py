@@ -22,16 +22,16 @@ from unbroken.agent.receipts import ReceiptBox
 from unbroken.agent.succession import PromptSync
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import MemoryCut
-from unbroken.core import unprotected
 from unbroken.core.errors import StoreError, describe
-from unbroken.core.events import CLOSED, CONTINUED, MEMORY_ONLY, UNPROTECTED
-from unbroken.core.lag import LagTable
+from unbroken.core.journal.events import CLOSED, CONTINUED, MEMORY_ONLY, UNPROTECTED
+from unbroken.core.journal.records import EventRecord, Record
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import PERSIST_TIMEOUT_S
-from unbroken.core.messages import Committed, Failed, Ready
-from unbroken.core.rank_ranges import name_ranks
-from unbroken.core.records import EventRecord, Record
-from unbroken.core.step_point import StepPoint
-from unbroken.core.unprotected import Unprotected
+from unbroken.core.protocol import unprotected
+from unbroken.core.protocol.lag import LagTable
+from unbroken.core.protocol.messages import Committed, Failed, Ready
+from unbroken.core.protocol.rank_ranges import name_ranks
+from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.health.network.routes import Routes
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.tiers.choose import is_object

@@ -16,7 +16,8 @@ from typing import Any
 
 from unbroken.agent.folder import RunFolder
 from unbroken.core.errors import Refused, UnbrokenError, describe
-from unbroken.core.events import (
+from unbroken.core.host.os import yield_to_others
+from unbroken.core.journal.events import (
     COPIED,
     COPY_COLLECT_FAILED,
     COPY_FAILED,
@@ -26,9 +27,8 @@ from unbroken.core.events import (
     CopyProblem,
     EventType,
 )
-from unbroken.core.os import yield_to_others
+from unbroken.core.journal.records import CommitEntry, EventRecord
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import CommitEntry, EventRecord
 from unbroken.store.copies.copier import Abandoned, CopyRoute
 from unbroken.store.copies.copying import Cadence
 

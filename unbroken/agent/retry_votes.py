@@ -9,8 +9,8 @@ from collections.abc import Container, Mapping
 from typing import NamedTuple
 
 from unbroken.core.limits import MAX_REASON_CHARS, VERDICT_TIMEOUT_S
-from unbroken.core.messages import Refuse, Verdict
-from unbroken.core.rank_ranges import name_ranks
+from unbroken.core.protocol.messages import Refuse, Verdict
+from unbroken.core.protocol.rank_ranges import name_ranks
 
 MAX_REASONS = 64
 """Reasons in a decision, which is one journal line.

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, StoreError, UnbrokenError, describe
-from unbroken.core.events import DAMAGED
-from unbroken.core.os import yield_to_others
+from unbroken.core.host.os import yield_to_others
+from unbroken.core.journal.events import DAMAGED
+from unbroken.core.journal.records import CommitEntry, EventRecord
 from unbroken.core.ports import Clock, Nonces, Tier
-from unbroken.core.records import CommitEntry, EventRecord
 from unbroken.store import paths
 from unbroken.store.logs.log import key_of
 from unbroken.store.packs.packs import audit_pack

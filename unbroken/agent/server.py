@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 from unbroken.agent.channel import Channel, accept, encode, listen
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import Bye, Hello, Message
-from unbroken.core.os import pidfd
+from unbroken.core.host.os import pidfd
+from unbroken.core.protocol.messages import Bye, Hello, Message
 
 MAX_CLIENTS = 1024
 MAX_OUTBOX = 1024

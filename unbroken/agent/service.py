@@ -30,13 +30,13 @@ from unbroken.agent.rescue.node_rescue import NodeRescue
 from unbroken.agent.server import Client, Server
 from unbroken.agent.watchdog import EventSink, Watchdog
 from unbroken.agent.write_gate import lock_path
-from unbroken.core import messages as m
 from unbroken.core.errors import Fenced, Refused, UnbrokenError
+from unbroken.core.host.os import hostname, is_alive
+from unbroken.core.host.runtime import runtime_directory
+from unbroken.core.interpreter.optional_part import TURNED_OFF, OptionalPart
 from unbroken.core.limits import COPY_TIMEOUT_S, LINGER_S, PERSIST_TIMEOUT_S
-from unbroken.core.optional_part import TURNED_OFF, OptionalPart
-from unbroken.core.os import hostname, is_alive
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.runtime import runtime_directory
+from unbroken.core.protocol import messages as m
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 
 MAX_TEXT_CHARS = 8000

@@ -17,8 +17,8 @@ from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import Key, MemoryCut
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.limits import PERSIST_TIMEOUT_S
-from unbroken.core.messages import Bad, Begin, LocalSearch, Plan, Replan
-from unbroken.core.vector_clock import why_mixed
+from unbroken.core.protocol.messages import Bad, Begin, LocalSearch, Plan, Replan
+from unbroken.core.protocol.vector_clock import why_mixed
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.copies.fetch import Found, bring_back, mend
 

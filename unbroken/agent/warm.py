@@ -19,8 +19,8 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.host.os import pidfd, short_socket_path, start_module, wait_any
 from unbroken.core.limits import CONNECT_TIMEOUT_S
-from unbroken.core.os import pidfd, short_socket_path, start_module, wait_any
 from unbroken.core.ports import environment
 
 FLAG = "--warm"

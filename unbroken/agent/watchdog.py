@@ -25,7 +25,15 @@ from unbroken.agent.hang import Alarm, Stall, late_after, limit
 from unbroken.agent.server import Client
 from unbroken.agent.watched_rank import WatchedRank
 from unbroken.core.errors import UnbrokenError, describe
-from unbroken.core.events import HANG
+from unbroken.core.host.os import (
+    HANG_EXIT_CODE,
+    ask_for_stacks,
+    descendants,
+    process_facts,
+    say_for,
+)
+from unbroken.core.journal.events import HANG
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import (
     DUMP_WAIT_S,
     END_WAIT_S,
@@ -34,10 +42,8 @@ from unbroken.core.limits import (
     MAX_DESCRIPTION_CHARS,
     MIN_HANG_TIMEOUT_S,
 )
-from unbroken.core.messages import Watch, Watched
-from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks, descendants, process_facts, say_for
 from unbroken.core.ports import Clock
-from unbroken.core.records import EventRecord
+from unbroken.core.protocol.messages import Watch, Watched
 from unbroken.diagnosis.hangs import Diagnosis, Late
 from unbroken.diagnosis.stacks import is_in, loader_work, parse_dump, place_of
 

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from unbroken.agent.hang import RankStall
 from unbroken.agent.heartbeat import HeartbeatPage, Phase
+from unbroken.core.host.os import ask_for_stacks, descendants, process_facts
+from unbroken.core.host.traffic import unanswering_peer
+from unbroken.core.host.usage import TransferMeter, cpu_seconds, moved_bytes, waits_for_file_server
 from unbroken.core.limits import FIRST_STEPS
-from unbroken.core.messages import Hello, Watch
-from unbroken.core.os import ask_for_stacks, descendants, process_facts
-from unbroken.core.traffic import unanswering_peer
-from unbroken.core.usage import TransferMeter, cpu_seconds, moved_bytes, waits_for_file_server
+from unbroken.core.protocol.messages import Hello, Watch
 from unbroken.diagnosis.evidence import Evidence, Sample, Task, examine
 from unbroken.diagnosis.stacks import parse_dump
 

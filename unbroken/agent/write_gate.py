@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from unbroken.agent.channel import address
 from unbroken.agent.disk_space import DiskSpace
 from unbroken.core.errors import SaveFailed
-from unbroken.core.os import try_lock
+from unbroken.core.host.os import try_lock
 from unbroken.core.ports import Clock, SystemClock
 from unbroken.snapshot.slot_table import SnapshotId
 

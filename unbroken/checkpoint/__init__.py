@@ -11,7 +11,7 @@
 4. Retention withdraws old checkpoints. The agent then reports the commit, and deletes their files
    in the background (`agent/remover.py`).
 
-`core/ownership.py` describes shards, in memory and in storage, and assigns the leaves that each
-holder hashes. `StoredState` reads any format, and fetches only the manifests that hold the
+`core/tensors/ownership.py` describes shards, in memory and in storage, and assigns the leaves that
+each holder hashes. `StoredState` reads any format, and fetches only the manifests that hold the
 requested boxes.
 """

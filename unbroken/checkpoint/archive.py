@@ -22,9 +22,9 @@ from unbroken.checkpoint.diff import Difference, choose_commits, compare
 from unbroken.checkpoint.export import Export, export
 from unbroken.checkpoint.maintenance import Maintenance
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint
+from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry, Loss, RunFacts, StoredPiece
+from unbroken.core.options.values import as_choice, as_int
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import MAIN_LINEAGE, CommitEntry, Loss, RunFacts, StoredPiece
-from unbroken.core.values import as_choice, as_int
 from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
 from unbroken.store.commits.quantise import told

@@ -17,9 +17,8 @@ from unbroken.checkpoint import reader
 from unbroken.checkpoint.committer import root_record
 from unbroken.checkpoint.hyperparameters import Changed, change_settings, is_setting
 from unbroken.core.errors import NoCheckpoint, Refused
-from unbroken.core.events import BRANCHED, Branched
-from unbroken.core.ports import Clock, Nonces, Tier, failpoint
-from unbroken.core.records import (
+from unbroken.core.journal.events import BRANCHED, Branched
+from unbroken.core.journal.records import (
     BeginRecord,
     BranchEntry,
     Change,
@@ -28,6 +27,7 @@ from unbroken.core.records import (
     Manifest,
     Writer,
 )
+from unbroken.core.ports import Clock, Nonces, Tier, failpoint
 from unbroken.store import paths
 from unbroken.store.commits.lineages import (
     is_begun,

@@ -16,11 +16,8 @@ from unbroken.checkpoint.placement import Placement, place, size_of
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
 from unbroken.core.codec.digest import digest, text_digest
 from unbroken.core.errors import SaveFailed, StoreError
-from unbroken.core.events import STAGED
-from unbroken.core.limits import LEAF_BYTES
-from unbroken.core.ownership import DIGEST_BYTES, Tiling, hash_spans, tensor_digest
-from unbroken.core.ports import Clock, Tier, failpoint
-from unbroken.core.records import (
+from unbroken.core.journal.events import STAGED
+from unbroken.core.journal.records import (
     BeginRecord,
     CheckpointIndex,
     CommitEntry,
@@ -34,6 +31,9 @@ from unbroken.core.records import (
     StoredPiece,
     Writer,
 )
+from unbroken.core.limits import LEAF_BYTES
+from unbroken.core.ports import Clock, Tier, failpoint
+from unbroken.core.tensors.ownership import DIGEST_BYTES, Tiling, hash_spans, tensor_digest
 from unbroken.store import paths
 from unbroken.store.commits.logged import event_of
 from unbroken.store.logs.fence import Share

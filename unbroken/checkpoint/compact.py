@@ -11,8 +11,8 @@ from msgspec import Struct
 from unbroken.checkpoint.prune import begin, verified_newest, writing
 from unbroken.checkpoint.reader import sizes
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.journal.records import Keep
 from unbroken.core.ports import Clock, Nonces, failpoint
-from unbroken.core.records import Keep
 from unbroken.store.commits.compact import Compactor, Plan, survey
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.repository import Repository

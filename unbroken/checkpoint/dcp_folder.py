@@ -20,9 +20,9 @@ from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
 from unbroken.checkpoint.restore_plan import PassedOver
 from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed, Refused
+from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry, Keep
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
-from unbroken.core.records import MAIN_LINEAGE, CommitEntry, Keep
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.repository import Part, naming
 from unbroken.store.tiers.choose import identity_of, name_of, tier_at

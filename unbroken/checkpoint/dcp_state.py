@@ -14,11 +14,9 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged, Refused
-from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CheckpointIndex,
     CommitEntry,
     Piece,
@@ -27,6 +25,8 @@ from unbroken.core.records import (
     TensorEntry,
     ValueEntry,
 )
+from unbroken.core.ports import Buffer, Tier
+from unbroken.core.tensors.boxes import Box, misfit, whole
 from unbroken.state import pointers
 from unbroken.store.packs.index import make_index, on_node
 from unbroken.store.packs.loading import assemble

@@ -9,8 +9,8 @@ import msgspec
 
 from unbroken.checkpoint.dcp_state import DcpState, state_pointer
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Piece, StoredPiece, TensorEntry, ValueEntry
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece, StoredPiece, TensorEntry, ValueEntry
 from unbroken.state import pointers
 from unbroken.store.packs.stored_state import StoredState
 

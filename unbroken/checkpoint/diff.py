@@ -15,9 +15,9 @@ from msgspec import UNSET, Struct
 from unbroken.checkpoint.elements import Apart, item_bytes
 from unbroken.checkpoint.reader import checked_manifests, commit_of, newest_plausible
 from unbroken.core.errors import Damaged, NoCheckpoint
+from unbroken.core.journal.records import CommitEntry, Manifest, StoredPiece
 from unbroken.core.limits import CHUNK_BYTES
 from unbroken.core.ports import Buffer
-from unbroken.core.records import CommitEntry, Manifest, StoredPiece
 from unbroken.state.scalars import decode, is_array, is_scalar
 from unbroken.store.packs.loading import Chunks, read_pieces
 from unbroken.store.packs.shards import tensor_pointer

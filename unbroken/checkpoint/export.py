@@ -12,11 +12,11 @@ from typing import Any, Literal, get_args
 from msgspec import Struct
 
 from unbroken.checkpoint import reader
-from unbroken.core import progress
 from unbroken.core.errors import Permanent, Refused
-from unbroken.core.os import publish, sync_directory
+from unbroken.core.host.os import publish, sync_directory
+from unbroken.core.journal.records import CommitEntry, Loss, Piece
 from unbroken.core.ports import Buffer, Nonces, failpoint
-from unbroken.core.records import CommitEntry, Loss, Piece
+from unbroken.core.readable import progress
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.logs.log import is_exact
 from unbroken.store.repository import Repository

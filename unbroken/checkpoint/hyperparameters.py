@@ -22,8 +22,8 @@ import msgspec
 import numpy as np
 from msgspec import structs
 
+from unbroken.core.journal.records import Change, Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Change, Piece
 from unbroken.state.scalars import decode, encode, is_array, is_scalar
 
 Pieces = Mapping[str, tuple[Piece, Buffer]]

@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.placement import Placement
-from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import SaveFailed
+from unbroken.core.journal.records import Manifest, Piece
 from unbroken.core.limits import LEAF_BYTES
-from unbroken.core.ownership import Region, Tiling, hash_spans, leaf_digests
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Manifest, Piece
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import Region, Tiling, hash_spans, leaf_digests
 from unbroken.store.packs.parts import bytes_of
 from unbroken.store.packs.shards import tensor_pointer
 from unbroken.store.pipeline import cpu_threads, side_by_side

@@ -7,8 +7,8 @@ from unbroken.checkpoint.prune import Pruning, prune
 from unbroken.checkpoint.quantise import Quantisation, quantise
 from unbroken.core.errors import Refused
 from unbroken.core.limits import KEEP_NEWEST
+from unbroken.core.options.values import as_choice, as_int
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
-from unbroken.core.values import as_choice, as_int
 from unbroken.store.commits.quantise import Rules
 from unbroken.store.commits.retention import rules
 from unbroken.store.repository import Repository, naming

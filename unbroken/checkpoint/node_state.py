@@ -9,11 +9,11 @@ from msgspec import UNSET
 
 from unbroken.checkpoint.placement import holdings_of
 from unbroken.checkpoint.protocol import Holdings
-from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed
-from unbroken.core.ownership import Region, whole_piece
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import Region, whole_piece
 from unbroken.store.packs.parts import AnyPart, Part, bytes_of
 from unbroken.store.packs.ranges import crop, join
 

@@ -21,13 +21,13 @@ from unbroken.checkpoint.leaves import Fetch, hash_leaves, split_at_leaf
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.placement import Placement, size_of
 from unbroken.checkpoint.protocol import Receipt, Ticket
-from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed, NoCheckpoint, Refused
+from unbroken.core.journal.records import MAIN_LINEAGE, ManifestRef, Piece
 from unbroken.core.limits import REPLY_TIMEOUT_S
-from unbroken.core.ownership import shard_piece
 from unbroken.core.ports import Clock, Nonces, SystemClock, Tier
-from unbroken.core.records import MAIN_LINEAGE, ManifestRef, Piece
+from unbroken.core.tensors.boxes import Box, misfit, whole
+from unbroken.core.tensors.ownership import shard_piece
 from unbroken.store.packs.deltas import Remembered
 from unbroken.store.packs.index import pack_ends
 from unbroken.store.packs.layout import Look

@@ -17,12 +17,12 @@ import zstandard
 from msgspec import Struct
 
 from unbroken.checkpoint.protocol import Holdings
-from unbroken.core.boxes import Box, coalesce, misfit, whole
 from unbroken.core.codec.halves import RULE_FOR
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import CheckFailed
-from unbroken.core.ownership import whole_piece
-from unbroken.core.records import Piece, ShardRef
+from unbroken.core.journal.records import Piece, ShardRef
+from unbroken.core.tensors.boxes import Box, coalesce, misfit, whole
+from unbroken.core.tensors.ownership import whole_piece
 from unbroken.store.packs.index import Layout
 from unbroken.store.packs.layout import is_large
 from unbroken.store.packs.shards import box_of

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from unbroken.core.boxes import Box
-from unbroken.core.records import Generation, ManifestRef, StoredPiece
+from unbroken.core.journal.records import Generation, ManifestRef, StoredPiece
+from unbroken.core.tensors.boxes import Box
 from unbroken.store.packs.deltas import Encoding
 
 

@@ -14,9 +14,9 @@ from msgspec import Struct
 
 from unbroken.checkpoint import reader
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Refused
+from unbroken.core.journal.records import CommitEntry, Generation, Keep, Writer
 from unbroken.core.limits import LINGER_S
 from unbroken.core.ports import Clock, Nonces, failpoint
-from unbroken.core.records import CommitEntry, Generation, Keep, Writer
 from unbroken.store.commits.collect import Forecast, foresee
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.commits.logged import rules_in_force

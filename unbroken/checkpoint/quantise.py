@@ -15,10 +15,10 @@ from msgspec import Struct
 from unbroken.checkpoint.compact import ALL
 from unbroken.checkpoint.prune import Judged, begin, verified_newest, writing
 from unbroken.checkpoint.reader import sizes
-from unbroken.core import progress
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.journal.records import CommitEntry, Loss
 from unbroken.core.ports import Clock, Nonces, failpoint
-from unbroken.core.records import CommitEntry, Loss
+from unbroken.core.readable import progress
 from unbroken.store.commits.lineages import OtherLineages, require_log
 from unbroken.store.commits.quantise import Fate, Quantiser, Rules, choose
 from unbroken.store.repository import Repository

@@ -16,10 +16,10 @@ from unbroken.checkpoint.dcp_state import is_dcp
 from unbroken.checkpoint.dcp_tree import DcpTree
 from unbroken.checkpoint.restore_plan import MAX_TRIES, Found, PassedOver, is_withdrawn, read_newest
 from unbroken.core.errors import Damaged, NoCheckpoint, Permanent, Refused
+from unbroken.core.host.os import boot_id, hostname, is_alive
+from unbroken.core.journal.records import CommitEntry, LogEntry, Manifest, Piece, StoredPiece
 from unbroken.core.limits import MAX_MESSAGE_BYTES, SMALL_PIECE_BYTES
-from unbroken.core.os import boot_id, hostname, is_alive
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import CommitEntry, LogEntry, Manifest, Piece, StoredPiece
 from unbroken.store import paths
 from unbroken.store.commits.lineages import OtherLineages, is_begun, require_log
 from unbroken.store.commits.quantise import why_not

@@ -13,8 +13,8 @@ from msgspec import Struct
 from unbroken.checkpoint.branch import check_name
 from unbroken.checkpoint.prune import begin, leased, writing
 from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.core.journal.records import LogState, PruneEntry, Writer
 from unbroken.core.ports import Clock, Nonces, SystemClock, SystemNonces, Tier, failpoint
-from unbroken.core.records import LogState, PruneEntry, Writer
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_marked, lineage_names
 from unbroken.store.commits.removal import (

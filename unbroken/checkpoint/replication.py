@@ -17,11 +17,11 @@ from unbroken.checkpoint.background import Background
 from unbroken.checkpoint.writer import CheckpointWriter, save_failed
 from unbroken.compat.python import add_note
 from unbroken.core.errors import Damaged, Fenced, SaveFailed, UnbrokenError, describe
+from unbroken.core.host.os import yield_to_others
+from unbroken.core.journal.records import CommitEntry
 from unbroken.core.limits import COPY_WAIT_S, TASK_TIMEOUT_S, WAIT_NEWS_S
 from unbroken.core.log import logger
-from unbroken.core.os import yield_to_others
 from unbroken.core.ports import Clock, SystemClock, Tier
-from unbroken.core.records import CommitEntry
 from unbroken.store.copies.copier import RETRY_S, Abandoned, CopyRoute
 from unbroken.store.copies.copying import Cadence
 from unbroken.store.copies.fetch import bring_back

@@ -15,9 +15,9 @@ from typing import Generic, Literal, TypeVar
 from msgspec import Struct, structs
 
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused, Unreadable
-from unbroken.core.messages import SlotSource
-from unbroken.core.records import CommitEntry, Generation, LogState
-from unbroken.core.step_point import StepPoint
+from unbroken.core.journal.records import CommitEntry, Generation, LogState
+from unbroken.core.journal.step_point import StepPoint
+from unbroken.core.protocol.messages import SlotSource
 from unbroken.store.repository import Repository
 
 T = TypeVar("T")

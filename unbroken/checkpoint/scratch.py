@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.records import MAIN_LINEAGE
-from unbroken.core.trial import trial_in_force
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import identity_of, named, tier_at
 

@@ -11,9 +11,9 @@ from msgspec import Struct
 
 from unbroken.checkpoint.branch import check_name
 from unbroken.checkpoint.prune import leased
+from unbroken.core.journal.records import MAIN_LINEAGE, Writer
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
-from unbroken.core.records import MAIN_LINEAGE, Writer
 from unbroken.store.copies.copying import Carrier, facts_at, require_same_run
 from unbroken.store.copies.failover import has_diverged, keep_as_branch, promote, withdraw_deleted
 from unbroken.store.copies.replica import Replica

@@ -11,11 +11,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from unbroken.core.alignment import places
 from unbroken.core.errors import SaveFailed
+from unbroken.core.host.os import available_memory_bytes
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import PERSIST_TIMEOUT_S
-from unbroken.core.os import available_memory_bytes
-from unbroken.core.records import Piece
+from unbroken.core.tensors.alignment import places
 from unbroken.store.packs.parts import Part
 
 

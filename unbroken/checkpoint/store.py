@@ -29,12 +29,12 @@ from unbroken.checkpoint.writer import CheckpointWriter, save_failed, saves_fail
 from unbroken.compat.python import add_note
 from unbroken.core.codec.metrics import Value, checked
 from unbroken.core.errors import CheckpointWarning, Refused, SaveFailed, StoreError
-from unbroken.core.intervals import Interval, parse_interval
+from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry
 from unbroken.core.limits import KEEP_NEWEST, PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
+from unbroken.core.options.intervals import Interval, parse_interval
+from unbroken.core.options.values import as_int
 from unbroken.core.ports import SystemClock, SystemNonces, environment
-from unbroken.core.records import MAIN_LINEAGE, CommitEntry
-from unbroken.core.values import as_int
 from unbroken.state.jax_pieces import MARKER, arrays_of
 from unbroken.store.commits.quantise import told
 from unbroken.store.commits.retention import rules

@@ -17,15 +17,15 @@ from unbroken.compat.python import add_note
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Fenced, Refused, SaveFailed
-from unbroken.core.events import METRICS
-from unbroken.core.ports import Clock, Nonces, Tier
-from unbroken.core.records import (
+from unbroken.core.journal.events import METRICS
+from unbroken.core.journal.records import (
     CommitEntry,
     Keep,
     RunFacts,
     Writer,
 )
-from unbroken.core.trial import trial_in_force
+from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.ports import Clock, Nonces, Tier
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.logs.lease import OWN_LEASE, WriterLease, own_writer

@@ -18,7 +18,7 @@ from unbroken.cli.output import (
     styled,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.certificate.certify import Certificate

@@ -8,8 +8,8 @@ import typer
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.cli.progress import showing_progress
-from unbroken.core.floors import require_torch
-from unbroken.core.trial import EVENTS
+from unbroken.core.interpreter.floors import require_torch
+from unbroken.core.launch.trial import EVENTS
 
 ADVICE = {
     "lost-state": (

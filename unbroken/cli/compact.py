@@ -12,8 +12,8 @@ from unbroken.cli.output import (
     print_json,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core.amounts import size
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.readable.amounts import size
 
 
 def command(

@@ -9,10 +9,10 @@ import typer
 from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, LineageOption, errors_as_exit_codes, say, seconds
 from unbroken.core.errors import NoCheckpoint
-from unbroken.core.hosts import DASHBOARD_TOKEN_VARIABLE, dashboard_token
-from unbroken.core.os import die_with_parent, parent_pid, yield_to_others
+from unbroken.core.host.hosts import DASHBOARD_TOKEN_VARIABLE, dashboard_token
+from unbroken.core.host.os import die_with_parent, parent_pid, yield_to_others
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import MAIN_LINEAGE
 
 HostOption = Annotated[
     str,
@@ -62,7 +62,7 @@ def command(
     with errors_as_exit_codes(as_json=False):
         from unbroken.checkpoint.reference import chosen_lineage
         from unbroken.cli.many_runs import fleet_of
-        from unbroken.planner.run_folders import find_runs
+        from unbroken.reporting.run_folders import find_runs
         from unbroken.web.fleet import Fleet
         from unbroken.web.server import listen, serve
         from unbroken.web.watcher import Options, Watcher

@@ -7,8 +7,8 @@ import itertools
 import os
 import shlex
 
-from unbroken.core.amounts import size
-from unbroken.core.attachment import attachment_in_force
+from unbroken.core.launch.attachment import attachment_in_force
+from unbroken.core.readable.amounts import size
 
 
 def folder_bytes(directory: str) -> int | None:
@@ -26,7 +26,7 @@ def folder_bytes(directory: str) -> int | None:
 
 def finished_lines(directory: str) -> list[str]:
     """Return what a launch says at its end, if its last run is finished."""
-    from unbroken.cluster.attached.runs import run_is_finished
+    from unbroken.same_training.runs import run_is_finished
     from unbroken.worker.attach.trainings import has_run
 
     attachment = attachment_in_force()

@@ -87,7 +87,7 @@ def _send_test_alert() -> Report:
     from unbroken.cluster.alerts.delivery import deliver
     from unbroken.cluster.alerts.job_events import event_alert
     from unbroken.cluster.end_alert import options_in_force
-    from unbroken.core.os import hostname
+    from unbroken.core.host.os import hostname
     from unbroken.health.doctor.examine import Report
     from unbroken.health.doctor.findings import judged
 
@@ -114,7 +114,7 @@ def _send_test_alert() -> Report:
 
 def _build() -> Finding:
     from unbroken import __version__
-    from unbroken.core.build import build_id
+    from unbroken.core.interpreter.build import build_id
     from unbroken.health.doctor.findings import judged
 
     return judged("unbroken", f"{__version__}, build {build_id()}")
@@ -122,8 +122,8 @@ def _build() -> Finding:
 
 def _timeouts() -> Finding:
     from unbroken.cluster.flags.settings import LAUNCH
-    from unbroken.core.hosts import Timeouts
-    from unbroken.core.settings import find_file, gather, read_file
+    from unbroken.core.host.hosts import Timeouts
+    from unbroken.core.options.settings import find_file, gather, read_file
     from unbroken.health.doctor import checks
     from unbroken.health.doctor.findings import judged
     from unbroken.training.config import RUN
@@ -140,7 +140,7 @@ def _timeouts() -> Finding:
 
 
 def _link_flaps() -> list[Finding]:
-    from unbroken.core.nccl import rdma
+    from unbroken.core.host.nccl import rdma
     from unbroken.health.doctor import checks
 
     found = rdma()

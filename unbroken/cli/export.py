@@ -17,7 +17,7 @@ from unbroken.cli.output import (
     say,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
 
 
 def command(  # noqa: PLR0917  (typer reads the signature)

@@ -22,7 +22,7 @@ from unbroken.cli.output import (
     styled,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core.hosts import own_node_name
+from unbroken.core.host.hosts import own_node_name
 from unbroken.core.ports import SystemClock
 
 if TYPE_CHECKING:

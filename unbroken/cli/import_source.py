@@ -8,7 +8,7 @@ import typer
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say
 from unbroken.cli.progress import showing_progress
-from unbroken.core.amounts import size
+from unbroken.core.readable.amounts import size
 
 _STEP_HELP = "Step to import if SOURCE has several, or the number to assign if SOURCE records none."
 

@@ -19,9 +19,9 @@ from unbroken.cli.output import (
     print_json,
     say_on_own_line,
 )
-from unbroken.core.attachment import Attachment
 from unbroken.core.errors import Refused
-from unbroken.core.leaving import LEAVE, LeaveRequest, OwnCheckpoint
+from unbroken.core.launch.attachment import Attachment
+from unbroken.core.launch.leaving import LEAVE, LeaveRequest, OwnCheckpoint
 
 _TRAINERS = ("transformers.Trainer", "lightning.Trainer")
 """The `loader` that the runs of these trainers record."""
@@ -62,7 +62,7 @@ def _attached_folder(args: list[str]) -> str:
 def _run_to_leave(directory: str) -> str:
     """Return the folder of the command's first unfinished training, or else of its last."""
     from unbroken.checkpoint.reference import chosen_lineage
-    from unbroken.cluster.attached.runs import run_is_finished
+    from unbroken.same_training.runs import run_is_finished
     from unbroken.store.repository import Repository, naming
     from unbroken.store.tiers.choose import absolute, tier_at
     from unbroken.worker.attach.trainings import has_run

@@ -15,7 +15,7 @@ from unbroken.cli.output import (
     print_json,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
 
 SinkOption = Annotated[
     str,

@@ -17,9 +17,9 @@ from unbroken.cli.output import (
     print_json,
     say,
 )
-from unbroken.core.amounts import size
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.log import terminal_safe
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.archive import CheckpointInfo

@@ -10,9 +10,9 @@ from rich.table import Table
 from unbroken.cli import planning
 from unbroken.cli.output import console, print_json, say, styled
 from unbroken.cli.progress import showing_progress
-from unbroken.core import progress
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.readable import progress
 from unbroken.planner.quantities import Money
 from unbroken.web import overview as tables
 from unbroken.web.fleet import IDLE_POLL_S, Fleet

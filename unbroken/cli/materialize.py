@@ -16,7 +16,7 @@ from unbroken.cli.output import (
     say,
     styled,
 )
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
     from unbroken.training.run_loop.materialize import Materialized

@@ -16,11 +16,11 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
-from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import MissingExtra, UnbrokenError
-from unbroken.core.intervals import to_seconds
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import start_own_line, terminal_safe
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.options.intervals import to_seconds
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
 DirArgument = Annotated[

@@ -11,8 +11,8 @@ from msgspec.structs import asdict
 from unbroken.cli import planning
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
 from unbroken.cli.progress import showing_progress
-from unbroken.core.amounts import counted, size
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.readable.amounts import counted, size
 from unbroken.planner.quantities import Money, duration, to_money
 
 if TYPE_CHECKING:

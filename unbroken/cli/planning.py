@@ -10,8 +10,8 @@ import typer
 from rich.table import Table
 
 from unbroken.cli.output import console
-from unbroken.core.intervals import to_seconds
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.options.intervals import to_seconds
 from unbroken.planner.quantities import Money, to_money, to_number
 
 if TYPE_CHECKING:
@@ -142,8 +142,8 @@ def scenario_of(
     traced: Mapping[str, float] | None = None,
 ) -> Scenario:
     """Build the scenario from the options, the run of `--from`, and the values of a trace."""
-    from unbroken.planner.calibration import calibrate
     from unbroken.planner.scenario import build_scenario
+    from unbroken.reporting.calibration import calibrate
 
     measured = dict(traced or {})
     gpus = given.get("gpus", measured.get("gpus"))

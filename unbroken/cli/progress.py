@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from rich.console import Console, RenderableType
 from rich.text import Text
 
-from unbroken.core.amounts import size
 from unbroken.core.log import terminal_safe
-from unbroken.core.progress import Meter, Stage, Unit, watching
+from unbroken.core.readable.amounts import size
+from unbroken.core.readable.progress import Meter, Stage, Unit, watching
 
 DELAY_S = 1
 """A shorter command shows nothing."""
@@ -97,8 +97,8 @@ def _figure(count: int, unit: Unit) -> str:
 
 @contextmanager
 def showing_progress(label: str, as_json: bool) -> Iterator[Display]:
-    """Show what the library reports to `unbroken.core.progress`, if standard error is a terminal
-    and `--json` is not given.
+    """Show what the library reports to `unbroken.core.readable.progress`, if standard error is a
+    terminal and `--json` is not given.
 
     Print results after the block, or inside `Display.hidden`.
     """

@@ -17,9 +17,9 @@ from unbroken.cli.output import (
     print_json,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core.amounts import size
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.quantise import Quantisation

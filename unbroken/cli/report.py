@@ -20,7 +20,7 @@ from unbroken.cli.output import (
     styled,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
 
 
 def command(
@@ -43,8 +43,8 @@ def command(
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
         from unbroken.cli import many_runs
-        from unbroken.planner import summaries
-        from unbroken.planner.run_folders import find_runs
+        from unbroken.reporting import summaries
+        from unbroken.reporting.run_folders import find_runs
         from unbroken.web.reports import report_page
         from unbroken.web.watcher import Options, read_history
 

@@ -17,14 +17,14 @@ from msgspec import structs
 from unbroken.cli.disk_use import finished_lines
 from unbroken.cli.output import errors_as_exit_codes, print_json, say_on_own_line
 from unbroken.cli.planning import opened
-from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.keyboard import Keyboard
+from unbroken.core.host.keyboard import Keyboard
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.planner.quantities import duration
 
 if TYPE_CHECKING:
-    from unbroken.cluster.launch import Outcome
+    from unbroken.cluster.outcome import Outcome
 
 PASS_EVERYTHING_ON = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 """Pass all arguments to torchrun's parser, including `--help` and `--json`."""
@@ -114,8 +114,8 @@ def _summary(outcome: Outcome) -> str:
 
     The journal is not read after a signal, when the job must end quickly.
     """
-    from unbroken.planner.launches import FOLDER
-    from unbroken.planner.ledger import read_ledger
+    from unbroken.reporting.launches import FOLDER
+    from unbroken.reporting.ledger import read_ledger
 
     restarts = (
         f"{outcome.restarts} restart{'s' * (outcome.restarts != 1)} in {duration(outcome.seconds)}"

@@ -16,9 +16,9 @@ from unbroken.cli.output import (
     errors_as_exit_codes,
     print_json,
 )
-from unbroken.core.amounts import size
 from unbroken.core.errors import NoCheckpoint
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.archive import Archive
@@ -68,7 +68,7 @@ def command(
 
 def _show_clock(place: Place, as_json: bool) -> None:
     from unbroken.cli.planning import opened
-    from unbroken.planner.clocks import read_clocks
+    from unbroken.reporting.clocks import read_clocks
 
     with opened(place.directory, place.lineage) as repository:
         clocks = read_clocks(repository)

@@ -148,7 +148,7 @@ def _sweep(
     as_json: bool,
 ) -> None:
     from unbroken.planner.policies import NEED_REPLICAS, POLICIES
-    from unbroken.planner.summaries import sweep_rows
+    from unbroken.reporting.summaries import sweep_rows
     from unbroken.web.reports import sweep_page
 
     has_replicas = all(scenario.replicas > 1 for scenario in scenarios.values())

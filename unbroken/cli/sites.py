@@ -20,9 +20,9 @@ from unbroken.cli.output import (
     seconds,
 )
 from unbroken.cli.progress import showing_progress
-from unbroken.core import progress
-from unbroken.core.amounts import size
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.readable import progress
+from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
     from unbroken.store.copies.replica import Lag

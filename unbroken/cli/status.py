@@ -24,18 +24,18 @@ from unbroken.cli.output import (
     say,
     styled,
 )
-from unbroken.core.amounts import counted
 from unbroken.core.errors import NoCheckpoint
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.journal.spikes import SPIKES_FILE, RecentSpikes, SpikeRecord
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.core.records import MAIN_LINEAGE
-from unbroken.core.spikes import SPIKES_FILE, RecentSpikes, SpikeRecord
+from unbroken.core.readable.amounts import counted
 from unbroken.planner.quantities import Money, duration
 
 if TYPE_CHECKING:
     from unbroken.health.job.outlook import Outlook
     from unbroken.health.job.reports import JobHealth
-    from unbroken.planner.budget import Cost
-    from unbroken.planner.status import Status
+    from unbroken.reporting.budget import Cost
+    from unbroken.reporting.status import Status
     from unbroken.store.repository import Repository
 
 COST_INTERVAL_S = 60.0
@@ -74,7 +74,7 @@ def command(
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.planner.run_folders import find_runs
+        from unbroken.reporting.run_folders import find_runs
 
         parent, branch = chosen_lineage(directory, lineage)
         if runs := find_runs(parent):
@@ -102,7 +102,7 @@ def command(
 
 def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
     """Show a job that waits although it has no run yet. Returns True if nothing is left to show."""
-    from unbroken.planner.status import status_before_run
+    from unbroken.reporting.status import status_before_run
     from unbroken.store.logs.lease import RENEW_S
     from unbroken.store.tiers.choose import tier_at
 
@@ -126,7 +126,7 @@ def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
 def _ask_local_agent(folder: str, now_s: float) -> Status | None:
     """If the folder's file system is gone, only the agent knows of the run."""
     from unbroken.agent.client import ask_agent
-    from unbroken.planner.status import status_from_agent
+    from unbroken.reporting.status import status_from_agent
     from unbroken.store.paths import RUN
     from unbroken.store.tiers.choose import absolute, is_object
 
@@ -147,7 +147,7 @@ def _show_run(
 ) -> None:
     with planning.opened(directory, lineage) as repository:
         from unbroken.health.job.reports import read_health
-        from unbroken.planner.status import read_status
+        from unbroken.reporting.status import read_status
         from unbroken.store.logs.lease import RENEW_S, read_lease
         from unbroken.store.paths import writer_register
         from unbroken.store.tiers.choose import is_object, name_of
@@ -214,8 +214,8 @@ def _outlook(
 def _cost(
     repository: Repository, price: Money, budget: Money | None, total_steps: int | None
 ) -> Cost | None:
-    from unbroken.planner.budget import cost_of
-    from unbroken.planner.ledger import read_ledger
+    from unbroken.reporting.budget import cost_of
+    from unbroken.reporting.ledger import read_ledger
 
     try:
         return cost_of(read_ledger(repository), price, budget, total_steps)
@@ -224,7 +224,7 @@ def _cost(
 
 
 def _print_cost(cost: Cost) -> None:
-    from unbroken.planner.summaries import cost_lines
+    from unbroken.reporting.summaries import cost_lines
 
     *lines, last = cost_lines(cost)
     console().print("", *lines, styled(last, "bold red") if cost.warning else last, sep="\n")
@@ -287,7 +287,7 @@ def _answer(status: Status) -> str:
 
 
 def _print_concerns(status: Status) -> None:
-    from unbroken.planner.concerns import status_concerns
+    from unbroken.reporting.concerns import status_concerns
 
     out = console()
     for concern in status_concerns(status):

@@ -29,11 +29,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from unbroken.core.errors import MissingExtra
-from unbroken.core.floors import require_torch
-from unbroken.core.garbage import without_collections
+from unbroken.core.interpreter.floors import require_torch
+from unbroken.core.interpreter.garbage import without_collections
 
 if TYPE_CHECKING:
-    from unbroken.cluster.launch import Outcome
+    from unbroken.cluster.outcome import Outcome
 
 
 def start(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:

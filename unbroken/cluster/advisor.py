@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.os import yield_to_others
+from unbroken.core.host.os import yield_to_others
 from unbroken.health.job.reports import read_health
 from unbroken.health.verdicts import BASE_RISK
 from unbroken.planner.steering import Decision, Risk, Situation, decide

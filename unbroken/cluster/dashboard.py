@@ -12,10 +12,10 @@ from pathlib import Path
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.sidecar import start_sidecar, supervise
 from unbroken.core.errors import MissingExtra
-from unbroken.core.hosts import dashboard_token
-from unbroken.core.os import current_pid
-from unbroken.core.records import MAIN_LINEAGE
-from unbroken.planner.launches import FOLDER
+from unbroken.core.host.hosts import dashboard_token
+from unbroken.core.host.os import current_pid
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.reporting.launches import FOLDER
 
 POLL_S = 1.0
 

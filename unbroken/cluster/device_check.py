@@ -10,9 +10,9 @@ import torch
 from msgspec.structs import replace
 
 from unbroken.compat.pytorch import current_accelerator, device_count
-from unbroken.core.devices import VARIABLES, listed
 from unbroken.core.errors import describe
 from unbroken.core.ports import whole_environment
+from unbroken.core.restarts.devices import VARIABLES, listed
 from unbroken.health.job.preflight import DeviceResult
 
 REPEATS = 5

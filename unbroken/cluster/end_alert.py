@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import TYPE_CHECKING
 
 from unbroken.cluster.alerts.delivery import Destination
 from unbroken.cluster.alerts.job_events import event_alert, restarts_text
 from unbroken.cluster.alerts.outbox import flush, notify
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.cluster.health.options import HealthOptions, health_options
+from unbroken.cluster.outcome import Outcome
+from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.options.settings import find_file, gather, read_file
 from unbroken.core.ports import SystemClock, environment
-from unbroken.core.settings import find_file, gather, read_file
-from unbroken.core.trial import trial_in_force
-
-if TYPE_CHECKING:
-    from unbroken.cluster.launch import Outcome
 
 EXIT_WAIT_S = 15.0
 CTRL_C_WAIT_S = 3.0

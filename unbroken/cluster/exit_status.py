@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 
 from unbroken.cluster.launcher.evidence import NOT_REOPENED
 from unbroken.core.errors import Refused
-from unbroken.core.failures import describe
+from unbroken.core.restarts.failures import describe
 
 CUT_SHORT = (
     "the run in {directory} was not opened, although its program was interrupted after that "

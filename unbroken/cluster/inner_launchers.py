@@ -16,16 +16,16 @@ from types import ModuleType
 import msgspec
 from msgspec import structs
 
-from unbroken.core.attachment import (
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import (
     ATTACHMENT,
     LOCAL_RANK,
     Attachment,
     attachment_in_force,
     remove_bootstrap,
 )
-from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger, start_own_line
-from unbroken.core.patches import Patch
 from unbroken.worker.attach.supervisor import join
 from unbroken.worker.link import Ended, Joined, tell
 
@@ -88,7 +88,7 @@ def patch_deepspeed_runner(module: ModuleType) -> None:
     """Make the `deepspeed` command pass our settings to the other nodes, as it does with
     PYTHONPATH.
     """
-    from unbroken.core.settings import PREFIX
+    from unbroken.core.options.settings import PREFIX
 
     Patch(module, EXPORT_ENVS=[*module.EXPORT_ENVS, PREFIX])
 
@@ -138,8 +138,9 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
     Like the launchers that it replaces, this returns only if the job has finished.
     """
     from unbroken.cluster.flags.attach import combined
-    from unbroken.cluster.launch import Outcome, launch
+    from unbroken.cluster.launch import launch
     from unbroken.cluster.launcher.task_vote import process_state
+    from unbroken.cluster.outcome import Outcome
 
     restore = process_state()
     num_trained = join(attachment, Joined("launcher"))

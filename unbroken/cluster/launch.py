@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import msgspec
-from msgspec import Struct, structs
+from msgspec import structs
 
 from unbroken.agent.warm import cancel_warm
 from unbroken.cluster.alerts.outbox import notify
@@ -43,6 +43,7 @@ from unbroken.cluster.leader.endpoint import reports_unfinished
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
 from unbroken.cluster.leader.rendezvous import Rendezvous
+from unbroken.cluster.outcome import Outcome
 from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.given_ranks import CopyPool, RankFound
@@ -53,20 +54,19 @@ from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.cluster.requeue import requeue
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
-from unbroken.core.attachment import ATTACHMENT, attachment_in_force
-from unbroken.core.failures import Failure
-from unbroken.core.floors import warn_of_old_frameworks
-from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
+from unbroken.core.host.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
+from unbroken.core.host.runtime import scratch_directory
+from unbroken.core.interpreter.floors import warn_of_old_frameworks
+from unbroken.core.launch.attachment import ATTACHMENT, attachment_in_force
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import ignore_write_errors
-from unbroken.core.platforms import own_copy
+from unbroken.core.options.settings import early_option
 from unbroken.core.ports import SystemClock, SystemNonces, environment
-from unbroken.core.runtime import scratch_directory
-from unbroken.core.scheduler_job import launch_of_job
-from unbroken.core.settings import early_option
-from unbroken.core.trial import trial_in_force
-from unbroken.core.unprotected import Unprotected
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.scheduler.platforms import own_copy
+from unbroken.core.scheduler.scheduler_job import launch_of_job
 from unbroken.diagnosis.causes import Surrender
-from unbroken.planner.launches import LaunchRecorder
+from unbroken.reporting.launches import LaunchRecorder
 from unbroken.worker import head_start
 from unbroken.worker.attach.plugins import export_plugins
 from unbroken.worker.attach.trainings import next_directory
@@ -83,35 +83,6 @@ STANDBY_COST = (
     "each hot standby takes one more copy of the model and the optimizer state, on a worker's "
     "device"
 )
-
-
-class Outcome(Struct, frozen=True, kw_only=True):
-    """How a launch ended.
-
-    `exit_code` is the launcher's, `worker_exit_codes` those of the workers that failed last, by
-    global rank.
-
-    `log_dir` is where the workers' output and error files and the list of failures are, or None if
-    nothing failed. `end_signal` is the signal that stopped the job, and `committed` the newest
-    committed step then, if known. `evicted` lists the parts left out. `is_spare` means that this
-    node had no ranks at the end, and `node_index` is its index otherwise.
-    """
-
-    exit_code: int
-    reason: str
-    restarts: int = 0
-    seconds: float = 0
-    worker_exit_codes: dict[int, int] = {}
-    failures: tuple[Failure, ...] = ()
-    log_dir: str | None = None
-    directory: str | None = None
-    end_signal: str | None = None
-    committed: int | None = None
-    evicted: tuple[str, ...] = ()
-    unprotected: Unprotected | None = None
-    gave_up: Surrender | None = None
-    is_spare: bool = False
-    node_index: int | None = None
 
 
 def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:

@@ -15,10 +15,10 @@ from torch.distributed.rendezvous import rendezvous
 
 from unbroken.cluster.device_check import check_own_device
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.core.hosts import node_name
-from unbroken.core.many_keys import get_many
+from unbroken.core.host.hosts import node_name
+from unbroken.core.options.settings import find_file, gather, read_file
 from unbroken.core.ports import environment
-from unbroken.core.settings import find_file, gather, read_file
+from unbroken.core.protocol.many_keys import get_many
 from unbroken.health.files import write_json
 from unbroken.health.job.diagnosis import good_rates
 from unbroken.health.job.preflight import RESULT_VARIABLE, DeviceResult, judge_preflight

@@ -4,7 +4,7 @@ preemption.
 
 from __future__ import annotations
 
-from unbroken.core.slurm_stop import job_id, scontrol, stop_cause
+from unbroken.core.scheduler.slurm_stop import job_id, scontrol, stop_cause
 
 _WHY_NOT = {
     "cancelled": "it was cancelled",

@@ -26,10 +26,10 @@ import psutil
 
 from unbroken.compat.torchrun import node_range
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.devices import VARIABLES
 from unbroken.core.errors import GaveUp, Refused
+from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.ports import Clock
-from unbroken.core.runtime import runtime_directory
+from unbroken.core.restarts.devices import VARIABLES
 
 PORTS = range(20000, 30000)
 """Below the ephemeral ports. The step's id selects one, so that jobs can share a node."""

@@ -8,7 +8,7 @@ from unbroken.cluster.alerts.delivery import Destination
 from unbroken.cluster.alerts.outbox import notify
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.core.errors import NoCheckpoint, Refused
-from unbroken.core.events import GAVE_UP
+from unbroken.core.journal.events import GAVE_UP
 from unbroken.core.ports import Clock
 from unbroken.diagnosis.causes import Surrender
 from unbroken.health.job.alerts import Alert

@@ -1,3 +1,1 @@
-"""Records, messages, errors, limits, OS calls and fault injection; `codec` and `order` hold the
-pure arithmetic.
-"""
+"""What all other packages build on, by subject. None of it imports torch."""

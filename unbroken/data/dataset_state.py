@@ -31,7 +31,7 @@ import torch
 from torch.utils.data import Dataset
 
 from unbroken.core.errors import EnvironmentChanged
-from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import INEXACT_RESUME
 from unbroken.core.log import logger
 from unbroken.data.attribute_history import (
     ABSENT,

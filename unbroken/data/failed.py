@@ -14,7 +14,7 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import get_worker_info
 from torch.utils.data._utils import fetch as fetching
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 
 
 class FailedBatch:

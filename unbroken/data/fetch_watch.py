@@ -16,8 +16,8 @@ from typing import Any, Protocol
 
 from torch.utils.data._utils import fetch as fetching
 
-from unbroken.core.meter import metered
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.meter import metered
+from unbroken.core.interpreter.patches import Patch
 
 _NO_DATA = (".py", ".pyc")
 _SYSTEM_FOLDERS = ("/proc/", "/sys/")

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from unbroken.core.leaving import leave_request
-from unbroken.core.meter import metered, unmetered_next
+from unbroken.core.interpreter.meter import metered, unmetered_next
+from unbroken.core.launch.leaving import leave_request
 from unbroken.data.positioned import STREAM, PositionedLoader, warn_of_other_samples, with_live_host
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.packing import decode, encode

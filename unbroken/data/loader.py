@@ -18,12 +18,12 @@ from numpy.typing import NDArray
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 from typing_extensions import Unpack
 
+from unbroken.core.options.values import as_int
 from unbroken.core.order import units as order_units
 from unbroken.core.order.ledger import describe, lists
 from unbroken.core.order.streams import sample_seed, stream_seed
 from unbroken.core.order.units import SampleOrder
 from unbroken.core.ports import environment
-from unbroken.core.values import as_int
 from unbroken.data.foreign import FIX, IndexedLoader, StatefulLoader, plain_batches
 from unbroken.data.mixed import Mixed, as_parts, check_dataset, unkeyed
 from unbroken.data.source import (

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec import msgpack
 
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state.flatten import flatten, has_state, view
 from unbroken.state.packing import SCALARS, decode, encode
 from unbroken.state.rebuild import rebuild

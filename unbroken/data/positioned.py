@@ -20,7 +20,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from unbroken.core.errors import EnvironmentChanged
-from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import INEXACT_RESUME
 from unbroken.data.failed import tolerant_iterator
 from unbroken.data.order_state import OrderState
 from unbroken.data.positioned_batches import PositionedBatches

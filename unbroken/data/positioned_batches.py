@@ -33,8 +33,8 @@ from msgspec import Struct
 from torch.utils.data import BatchSampler
 
 from unbroken.core.errors import EnvironmentChanged
-from unbroken.core.inexact import INEXACT_RESUME
-from unbroken.core.meter import metered
+from unbroken.core.interpreter.meter import metered
+from unbroken.core.journal.inexact import INEXACT_RESUME
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.dataset_state import Attributes
 from unbroken.data.epoch_order import Dealer, Record

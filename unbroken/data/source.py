@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from unbroken.compat.python import add_note
-from unbroken.core.os import die_with_parent, heed_only
+from unbroken.core.host.os import die_with_parent, heed_only
 from unbroken.core.ports import stop_signals
 
 Grade = Literal["exact", "equal-world-size", "order-only"]

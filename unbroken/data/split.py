@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import INEXACT_RESUME
 
 _LABELS = {
     "batch": "batch size",

@@ -12,8 +12,8 @@ from contextlib import closing
 from typing import Any
 
 from unbroken.core.limits import MAX_UNITS
+from unbroken.core.options.values import as_int
 from unbroken.core.order.streams import stream_seed
-from unbroken.core.values import as_int
 from unbroken.data.foreign import StatefulLoader
 from unbroken.data.source import Grade, Unit, kept_streams, seed_streams
 

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.failures import HANGS, OUTAGES, CauseKind, Failure, describe
-from unbroken.core.os import HANG_EXIT_CODE
+from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.restarts.failures import HANGS, OUTAGES, CauseKind, Failure, describe
 from unbroken.diagnosis.error_rules import (
     LOADER_FAULT,
     LOCKED_MEMORY,

@@ -27,7 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.errors import Damaged
-from unbroken.core.pickles import describe_pickle
+from unbroken.core.interpreter.pickles import describe_pickle
 from unbroken.diagnosis.stacks import Frame, script_line
 
 MAX_GROUPS = 16

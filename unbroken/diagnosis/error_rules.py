@@ -9,8 +9,8 @@ import errno
 import re
 from typing import NamedTuple
 
-from unbroken.core.corruption import SILENT_CORRUPTION
-from unbroken.core.failures import CauseKind, Part
+from unbroken.core.journal.corruption import SILENT_CORRUPTION
+from unbroken.core.restarts.failures import CauseKind, Part
 
 
 class Rule(NamedTuple):

@@ -11,7 +11,7 @@ import re
 import traceback
 from typing import NamedTuple
 
-from unbroken.core.failures import CauseKind, Part
+from unbroken.core.restarts.failures import CauseKind, Part
 from unbroken.diagnosis import error_rules as rules
 from unbroken.diagnosis.stacks import Stack, is_in
 from unbroken.diagnosis.tracebacks import Link, parse_chain, parse_traceback

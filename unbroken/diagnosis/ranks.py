@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from unbroken.core.rank_ranges import ranges_of
+from unbroken.core.protocol.rank_ranges import ranges_of
 
 MAX_RUNS = 4
 

@@ -11,7 +11,7 @@ import os
 import secrets
 from pathlib import Path
 
-from unbroken.core import cgroups
+from unbroken.core.host import cgroups
 
 LACK_S = 86400.0
 """A restart this long after the last lack of memory takes slots in memory again.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from unbroken.core.hosts import own_node_name
+from unbroken.core.host.hosts import own_node_name
 from unbroken.core.ports import Clock, unix_time
 from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder

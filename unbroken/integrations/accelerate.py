@@ -28,7 +28,7 @@ from typing_extensions import Unpack
 
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.core.errors import Refused
-from unbroken.core.frames import is_break
+from unbroken.core.interpreter.frames import is_break
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.hooks import length_of

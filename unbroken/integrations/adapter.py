@@ -40,9 +40,9 @@ from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 from typing_extensions import Self
 
 from unbroken.core.codec.metrics import with_valid_names
-from unbroken.core.meter import METER, decorated, metered, unmetered
+from unbroken.core.interpreter.meter import METER, decorated, metered, unmetered
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.order.ledger import UNKNOWN_UNIT
-from unbroken.core.patches import Patch
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.kept_batch import KeptBatch

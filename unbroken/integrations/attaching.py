@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.attachment import attachment_in_force
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
 from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.versions import SHORTCUTS_BELOW, untested_for_shortcuts

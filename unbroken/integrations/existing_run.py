@@ -16,8 +16,8 @@ from unbroken.agent.client import ask_agent
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.checkpoint.reader import read_commit
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.log import logger
-from unbroken.core.records import MAIN_LINEAGE
 from unbroken.data.kept_batch import KEPT_BATCH, StepSplit
 from unbroken.integrations.named_checkpoints import NamedCheckpoint
 from unbroken.state.rebuild import rebuild
@@ -25,10 +25,10 @@ from unbroken.store.heads import Head, Heads, free_name, holds_run, read_heads, 
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import absolute, tier_at
 from unbroken.training.config import Options, RunConfig, configure
-from unbroken.training.recovery.attempts import attempt, opened_so_far
-from unbroken.training.recovery.going_back import current_head, may_go_back, on_branch, switch_to
-from unbroken.training.recovery.moved_folder import earlier_folder
-from unbroken.training.recovery.relaunch import begin_anew_if_untrained
+from unbroken.training.launches.attempts import attempt, opened_so_far
+from unbroken.training.launches.going_back import current_head, may_go_back, on_branch, switch_to
+from unbroken.training.launches.moved_folder import earlier_folder
+from unbroken.training.launches.relaunch import begin_anew_if_untrained
 
 _BATCH_SIZES = "/loader/split/batch", "/options/data/batch"
 """Where a checkpoint holds the batch size: once it has changed, and when the run was created."""

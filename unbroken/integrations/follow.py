@@ -22,11 +22,11 @@ import torch.distributed as dist
 from typing_extensions import Unpack
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.frames import is_break
+from unbroken.core.interpreter.frames import is_break
+from unbroken.core.interpreter.meter import metered
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
-from unbroken.core.meter import metered
 from unbroken.core.order.ledger import UNKNOWN_UNIT
-from unbroken.core.trial import trial_in_force
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.loader_graph import ids_below
@@ -39,6 +39,7 @@ from unbroken.integrations.unprotected_run import UnprotectedRun
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
+from unbroken.training.launches.attempts import attempt
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.carried import CarriedVariables
 from unbroken.training.own_loops.controls import Controls
@@ -46,7 +47,6 @@ from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loops.held.roots import calling_code
 from unbroken.training.own_loops.own_anomalies import Overflows
 from unbroken.training.own_loops.updates import Updates
-from unbroken.training.recovery.attempts import attempt
 
 MAX_ITERATIONS = 2000
 """No script is expected to accumulate the gradients of so many iterations."""

@@ -13,7 +13,7 @@ from typing import NoReturn
 import msgspec
 import torch.distributed as dist
 
-from unbroken.core.leaving import LeaveRequest, OwnCheckpoint, leave_request
+from unbroken.core.launch.leaving import LeaveRequest, OwnCheckpoint, leave_request
 from unbroken.core.log import logger
 from unbroken.integrations.adapter import Adapter
 from unbroken.store.tiers.choose import absolute

@@ -15,8 +15,8 @@ from typing import Any
 
 from unbroken.compat.private_names import missing_names
 from unbroken.core.errors import MissingNames, Refused, describe
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
-from unbroken.core.trial import trial_in_force
 from unbroken.worker.attach.trainings import has_run
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.job_files.own_checkpoints import train_without_run

@@ -15,9 +15,9 @@ from datetime import timedelta
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from unbroken.core.failures import FINAL_EXIT_CODES
-from unbroken.core.optional_part import OptionalPart, warn_of
-from unbroken.core.trial import trial_in_force
+from unbroken.core.interpreter.optional_part import OptionalPart, warn_of
+from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.restarts.failures import FINAL_EXIT_CODES
 from unbroken.integrations.existing_run import start_record
 from unbroken.training.collectives.turned_off import STORE_WAIT_S
 from unbroken.training.config import Options, configure

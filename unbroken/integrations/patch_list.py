@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from msgspec import Struct
 
 from unbroken.core.errors import describe
-from unbroken.core.patches import applied_patches
+from unbroken.core.interpreter.patches import applied_patches
 from unbroken.worker.attach import import_hooks
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from unbroken.core.trial import PROGRESS
+from unbroken.core.launch.trial import PROGRESS
 from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from unbroken.core.errors import MissingExtra, MissingNames, Refused
-from unbroken.core.floors import FLOORS, installed, numbers, require_floor
+from unbroken.core.interpreter.floors import FLOORS, installed, numbers, require_floor
 
 Version = tuple[int, ...]
 

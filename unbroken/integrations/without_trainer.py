@@ -7,10 +7,10 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.attachment import Attachment, attachment_in_force
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import Attachment, attachment_in_force
 from unbroken.core.log import logger
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.placeholder import expect_training
 from unbroken.worker.attach.trainings import has_trained

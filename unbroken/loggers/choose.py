@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from unbroken.core.errors import MissingExtra
-from unbroken.core.values import as_choice
+from unbroken.core.options.values import as_choice
 from unbroken.loggers.sink import Sink
 
 LogTo = str | Sink | Sequence[str | Sink] | None

@@ -13,10 +13,10 @@ import itertools
 import threading
 from dataclasses import replace
 
-from unbroken.core import progress
 from unbroken.core.errors import Refused, SaveFailed, describe
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import failpoint
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.readable import progress
 from unbroken.loggers.choose import JSON_LINES, Target, make
 from unbroken.loggers.rows import Rows
 from unbroken.loggers.sink import RunInfo, Sink

@@ -17,9 +17,15 @@ from msgspec import Struct
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import Damaged, Refused
-from unbroken.core.events import METRICS
+from unbroken.core.journal.events import METRICS
+from unbroken.core.journal.records import (
+    MAIN_LINEAGE,
+    EventRecord,
+    Generation,
+    RootRecord,
+    StepRecord,
+)
 from unbroken.core.ports import Tier
-from unbroken.core.records import MAIN_LINEAGE, EventRecord, Generation, RootRecord, StepRecord
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalTail
 from unbroken.store.logs.log import reach

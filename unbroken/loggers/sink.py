@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.loggers.rows import Row
 from unbroken.store.tiers.choose import local_folder
 

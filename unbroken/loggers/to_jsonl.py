@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from unbroken.core.errors import Damaged, Refused
-from unbroken.core.os import sync_directory, try_lock, unlock
+from unbroken.core.host.os import sync_directory, try_lock, unlock
 from unbroken.core.ports import SystemNonces
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo

@@ -20,7 +20,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
-from unbroken.core.os import try_lock
+from unbroken.core.host.os import try_lock
 from unbroken.core.ports import Clock, SystemClock, unix_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.loggers.rows import Row

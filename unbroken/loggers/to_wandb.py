@@ -16,7 +16,7 @@ from typing import Any
 import wandb
 from wandb.proto.wandb_internal_pb2 import Record  # type: ignore[attr-defined]
 
-from unbroken.core.os import orphans
+from unbroken.core.host.os import orphans
 from unbroken.core.ports import Clock, SystemClock, environment
 from unbroken.loggers.recordio import leveldb_records
 from unbroken.loggers.rows import Row

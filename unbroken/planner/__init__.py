@@ -1,4 +1,4 @@
-"""Time accounting, the cost model and the simulator.
+"""The cost model and the simulator.
 
 This package returns advice and never acts on a run.
 """

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from unbroken.core.dates import date_parser
-from unbroken.core.intervals import to_seconds
+from unbroken.core.options.intervals import to_seconds
+from unbroken.core.readable.dates import date_parser
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
 from unbroken.planner.tables import Row, read_rows, read_text

@@ -10,8 +10,8 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 
-from unbroken.core.dates import date_parser
-from unbroken.core.intervals import to_seconds
+from unbroken.core.options.intervals import to_seconds
+from unbroken.core.readable.dates import date_parser
 from unbroken.planner.faults import MAX_FAULTS, Fault, Trace
 from unbroken.planner.formulas import DAY_S
 from unbroken.planner.hostlists import expand_hosts

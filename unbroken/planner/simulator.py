@@ -14,9 +14,9 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec import Struct
 
-from unbroken.core import progress
-from unbroken.core.failures import Failure
-from unbroken.core.restart_policy import DEFAULT_OPTIONS, decide
+from unbroken.core.readable import progress
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import DEFAULT_OPTIONS, decide
 from unbroken.planner.faults import (
     Fault,
     Trace,

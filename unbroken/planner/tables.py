@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from unbroken.core.text import decode, delimiters, read_file
+from unbroken.core.readable.text import decode, delimiters, read_file
 from unbroken.planner.quantities import to_money
 
 MAX_FILE_BYTES = 32 << 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from unbroken.core.intervals import Interval
+from unbroken.core.options.intervals import Interval
 from unbroken.planner.formulas import DAY_S, best_interval_s, expected_ettr
 from unbroken.planner.quantities import duration
 from unbroken.planner.scenario import PRESETS

@@ -12,7 +12,7 @@ import tempfile
 import psutil
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.os import NETWORK_FILE_SYSTEMS, available_memory_bytes, memory_file
+from unbroken.core.host.os import NETWORK_FILE_SYSTEMS, available_memory_bytes, memory_file
 from unbroken.snapshot.slots import HEADROOM, RESERVE_BYTES, Slot
 
 LOCAL_DISK_SHARE = 0.5

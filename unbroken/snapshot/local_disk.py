@@ -23,13 +23,13 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.amounts import size
 from unbroken.core.errors import Damaged, UnbrokenError
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.os import sync_directory, try_lock
+from unbroken.core.host.os import sync_directory, try_lock
+from unbroken.core.journal.records import STAGED_ONCE, Placed, SlotIndex
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.core.records import STAGED_ONCE, Placed, SlotIndex
-from unbroken.core.wear import DAY_S
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.readable.amounts import size
+from unbroken.core.readable.wear import DAY_S
 from unbroken.snapshot.allocator import LOCAL_DISK_SHARE
 from unbroken.snapshot.memory_source import MemorySource
 from unbroken.snapshot.node_snapshot import Staged

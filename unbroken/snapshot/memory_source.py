@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple, Protocol
 
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
-from unbroken.core.ownership import Layout, ShardMap, shard_key
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import Layout, ShardMap, shard_key
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from xxhash import xxh3_128
 
 from unbroken.core.errors import Damaged
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.slots import Slot, checksum
 
 

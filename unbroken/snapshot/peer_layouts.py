@@ -13,8 +13,8 @@ import msgspec
 
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.ownership import Layout, ShardMap
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.tensors.ownership import Layout, ShardMap
 from unbroken.snapshot.memory_source import Source
 from unbroken.snapshot.slots import Slot
 

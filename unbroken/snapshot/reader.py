@@ -9,12 +9,12 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from unbroken.core.boxes import Box
 from unbroken.core.codec.digest import state_root
 from unbroken.core.errors import CheckFailed, Damaged
-from unbroken.core.ownership import Layout, ShardMap, shard_piece
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import Layout, ShardMap, shard_piece
 from unbroken.snapshot.memory_source import Entry, Key, MemorySource, Source
 from unbroken.store.packs.stored_state import StoredState
 

@@ -26,9 +26,9 @@ import numpy as np
 from xxhash import xxh3_128, xxh3_128_hexdigest
 
 from unbroken.core.errors import Refused, describe
-from unbroken.core.hosts import TLS_VARIABLE, is_loopback, listen, node_timeout_s
+from unbroken.core.host.hosts import TLS_VARIABLE, is_loopback, listen, node_timeout_s
+from unbroken.core.host.os import yield_to_others
 from unbroken.core.limits import REPLY_TIMEOUT_S
-from unbroken.core.os import yield_to_others
 from unbroken.core.ports import environment
 
 BLOCK_BYTES = 4 << 20

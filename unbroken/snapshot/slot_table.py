@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import NUM_SLOTS
-from unbroken.core.messages import NeedSlots, SlotSource
-from unbroken.core.step_point import StepPoint
+from unbroken.core.protocol.messages import NeedSlots, SlotSource
 from unbroken.snapshot.allocator import create_slot
 from unbroken.snapshot.slots import HEADER_BYTES, Slot
 

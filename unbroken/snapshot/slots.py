@@ -24,13 +24,13 @@ import msgspec
 from blake3 import blake3
 from xxhash import xxh3_128, xxh3_128_digest
 
-from unbroken.core.alignment import ALIGN_BYTES
 from unbroken.core.errors import Damaged, UnbrokenError
+from unbroken.core.host.os import available_memory_bytes, fill_memory, map_pages
+from unbroken.core.journal.records import SlotIndex
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES
-from unbroken.core.os import available_memory_bytes, fill_memory, map_pages
 from unbroken.core.ports import Buffer
-from unbroken.core.records import SlotIndex
-from unbroken.core.step_point import StepPoint
+from unbroken.core.tensors.alignment import ALIGN_BYTES
 
 State = Literal["free", "writing", "ready", "draining"]
 

@@ -23,10 +23,10 @@ import numpy as np
 from msgspec import Struct
 
 from unbroken.core.errors import Damaged, Unreadable
-from unbroken.core.hosts import node_timeout_s
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.ownership import Layout
+from unbroken.core.host.hosts import node_timeout_s
 from unbroken.core.ports import Buffer, SystemClock
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.tensors.ownership import Layout
 from unbroken.snapshot.memory_source import Entry, Key, MemorySource, name_of
 from unbroken.snapshot.signed_http import HttpClient, HttpServer, RemoteError, tls_context
 from unbroken.snapshot.slot_table import SnapshotId

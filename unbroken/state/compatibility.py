@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import UNSET
 
 from unbroken.core.errors import LayoutMismatch
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state import unportable
 from unbroken.state.flatten import Item
 from unbroken.state.rebuild import Pieces, rebuild

@@ -13,7 +13,7 @@ import torch
 from msgspec import UNSET, structs
 from xxhash import xxh3_64_hexdigest
 
-from unbroken.core.records import CONSTANT, Piece
+from unbroken.core.journal.records import CONSTANT, Piece
 from unbroken.state import tensors
 from unbroken.state.flatten import Item
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from unbroken.core.boxes import Box
+from unbroken.core.tensors.boxes import Box
 from unbroken.state.flatten import Item
 from unbroken.state.model_state import ModelState
 from unbroken.state.optimizer_state import OptimizerState

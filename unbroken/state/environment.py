@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from unbroken.compat.pytorch import current_accelerator, device_count
-from unbroken.core import os as host
+from unbroken.core.host import os as host
 from unbroken.core.ports import environment
 
 _PACKAGES = ("torch", "numpy", "blake3", "msgspec", "unbroken")

@@ -15,10 +15,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from torch import nn
 
-from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import sharded, zero3
 from unbroken.state.flatten import ALIAS, Item
 from unbroken.state.rebuild import Pieces

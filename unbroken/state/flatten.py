@@ -11,8 +11,8 @@ import msgspec
 import torch
 from msgspec import UNSET, Struct, UnsetType, structs
 
+from unbroken.core.journal.records import OPAQUE, Layer, Piece, Role, Scope
 from unbroken.core.limits import MAX_DEPTH, MAX_PIECES, MAX_POINTER_CHARS
-from unbroken.core.records import OPAQUE, Layer, Piece, Role, Scope
 from unbroken.state import generators, pointers, scalars, sharded, structured, tensors, wrappers
 
 DICTS: dict[type, str] = {dict: "py:dict", OrderedDict: "py:OrderedDict", Counter: "py:Counter"}

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 
 from unbroken.core.errors import Damaged
+from unbroken.core.interpreter.pickles import Global, Made, Table, describe_pickle
 from unbroken.core.log import logger
-from unbroken.core.pickles import Global, Made, Table, describe_pickle
 
 OPT_IN_VARIABLE = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 

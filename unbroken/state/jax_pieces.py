@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 
 from unbroken.core.codec.items import ITEM_BYTES
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 
 MARKER = "/#jax"
 """A recorded piece that marks a checkpoint as a pytree and describes its environment.

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from msgspec import UNSET
 
-from unbroken.core.boxes import Box
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import sharded, tensors
 from unbroken.state.flatten import Item
 

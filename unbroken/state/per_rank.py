@@ -16,8 +16,8 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from unbroken.core.errors import Damaged, LayoutMismatch
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 from unbroken.state.flatten import Item, flatten
 
 POINTER = "/per_rank"

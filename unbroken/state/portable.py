@@ -35,7 +35,7 @@ import numpy as np
 import torch
 
 from unbroken.core.errors import MissingExtra
-from unbroken.core.records import StoredPiece
+from unbroken.core.journal.records import StoredPiece
 from unbroken.state import (
     generators,
     peft_adapters,

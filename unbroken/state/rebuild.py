@@ -13,9 +13,9 @@ import msgspec
 import torch
 
 from unbroken.core.errors import Damaged, LayoutMismatch
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import MAX_DEPTH
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 from unbroken.state import generators, pointers, scalars, structured, tensors
 from unbroken.state.flatten import ALIAS, DEQUE, DICTS, LISTS, OBJECT, SETS
 

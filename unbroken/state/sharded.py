@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.boxes import Box, whole
+from unbroken.core.tensors.boxes import Box, whole
 from unbroken.state.walks import walked_once
 
 _boxes: dict[Any, list[Box]] = {}

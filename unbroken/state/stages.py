@@ -17,8 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.core.errors import LayoutMismatch
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 from unbroken.state.flatten import ALIAS, Item
 from unbroken.state.rebuild import Pieces
 from unbroken.state.rng import RngState

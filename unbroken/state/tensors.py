@@ -20,7 +20,7 @@ import msgspec
 import numpy as np
 import torch
 
-from unbroken.core.floors import require_torch
+from unbroken.core.interpreter.floors import require_torch
 
 require_torch()  # every entry point that uses torch imports this module
 

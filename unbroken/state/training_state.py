@@ -32,11 +32,11 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from unbroken.core.boxes import Box
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import local_shards, names, pointers, settings, sharded, structured
 from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from unbroken.core.boxes import Box
+from unbroken.core.tensors.boxes import Box
 
 _shards: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 """By the id of their parameter.

@@ -33,8 +33,8 @@ import re
 from typing import NamedTuple
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import MAX_POINTER_CHARS
-from unbroken.core.records import MAIN_LINEAGE
 
 RUN = "run.json"
 WRITER = "writer.json"

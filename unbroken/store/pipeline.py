@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from unbroken.compat.python import finished
-from unbroken.core import cgroups
+from unbroken.core.host import cgroups
 from unbroken.core.ports import environment
 
 A = TypeVar("A")

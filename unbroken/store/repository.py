@@ -14,8 +14,7 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, NoCheckpoint, Permanent, Transient
-from unbroken.core.ports import Buffer, Clock, Nonces, SystemNonces, Tier
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CheckpointIndex,
     CommitEntry,
     CondemnEntry,
@@ -29,6 +28,7 @@ from unbroken.core.records import (
     StoredPiece,
     Writer,
 )
+from unbroken.core.ports import Buffer, Clock, Nonces, SystemNonces, Tier
 from unbroken.store import paths
 from unbroken.store.commits.audit import VerifyReport, verify
 from unbroken.store.commits.catalog import Catalog, condemned_objects, manifests_of

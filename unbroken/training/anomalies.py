@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple, get_args
 import numpy as np
 
 from unbroken.core.limits import MAX_SKIPPED_WINDOWS
-from unbroken.core.values import as_choice, as_int
+from unbroken.core.options.values import as_choice, as_int
 
 NanAction = Literal["skip", "stop", "ignore"]
 SpikeAction = Literal["warn", "skip", "rollback"]

@@ -24,13 +24,13 @@ import torch
 from msgspec import Struct
 from torch.utils._pytree import keystr, tree_flatten_with_path
 
-from unbroken.core.bad_steps import SKIPPABLE, Skip, StepError, covering, refusal, repeated
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, StoreError, UnbrokenError
-from unbroken.core.failures import HEARSAY, Moment, fingerprint
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
 from unbroken.core.ports import Tier, environment
+from unbroken.core.restarts.bad_steps import SKIPPABLE, Skip, StepError, covering, refusal, repeated
+from unbroken.core.restarts.failures import HEARSAY, Moment, fingerprint
 from unbroken.data.failed import FailedBatch
 from unbroken.diagnosis.error_rules import SHARED_MEMORY
 from unbroken.diagnosis.errors import kind_of_exception, original_error

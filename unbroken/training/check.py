@@ -29,8 +29,8 @@ from msgspec.structs import replace
 from unbroken.checkpoint.archive import open as open_run
 from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed
+from unbroken.core.launch.trial import TRIAL, Course, Trial
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.trial import TRIAL, Course, Trial
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from unbroken.checkpoint.archive import open as open_run
 from unbroken.checkpoint.diff import Difference
-from unbroken.core.rounding import is_rounding
+from unbroken.core.tensors.rounding import is_rounding
 from unbroken.training.recomputed import CLOSE_STEPS
 
 _TRAINED = ("/model/parameters", "/model/buffers", "/optimizer/state")

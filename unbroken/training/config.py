@@ -19,7 +19,9 @@ from msgspec.structs import replace
 
 from unbroken.checkpoint.importing.spec import StartFrom, check_start_from
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.core.intervals import Interval, to_interval, to_interval_or_both, to_steps
+from unbroken.core.journal.records import MAIN_LINEAGE, Best, Keep
+from unbroken.core.launch.replay import Replay, replay_in_force
+from unbroken.core.launch.trial import Trial, trial_in_force
 from unbroken.core.limits import (
     COLLECTIVE_TIMEOUT_S,
     EVAL_TIMEOUT_S,
@@ -30,11 +32,8 @@ from unbroken.core.limits import (
     MAX_UNITS,
     MIN_HANG_TIMEOUT_S,
 )
-from unbroken.core.order.streams import check_seed
-from unbroken.core.ports import environment, whole_environment
-from unbroken.core.records import MAIN_LINEAGE, Best, Keep
-from unbroken.core.replay import Replay, replay_in_force
-from unbroken.core.settings import (
+from unbroken.core.options.intervals import Interval, to_interval, to_interval_or_both, to_steps
+from unbroken.core.options.settings import (
     Found,
     Table,
     boolean,
@@ -50,8 +49,9 @@ from unbroken.core.settings import (
     told_strange,
     whole,
 )
-from unbroken.core.trial import Trial, trial_in_force
-from unbroken.core.values import as_choice
+from unbroken.core.options.values import as_choice
+from unbroken.core.order.streams import check_seed
+from unbroken.core.ports import environment, whole_environment
 from unbroken.loggers.choose import JSON_LINES, LogTo, Target, targets
 from unbroken.planner.tuning import AutoInterval
 from unbroken.state.discovery.selected import Variables, parse_variables

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import cached_property
 
 from unbroken.agent.client import AgentClient
-from unbroken.core.messages import Status, StatusReply
+from unbroken.core.protocol.messages import Status, StatusReply
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.recovery.nodes import Nodes
-from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.settings import RunSettings
 from unbroken.training.stream_probe import stream_probe
+from unbroken.training.watchdog_client import WatchdogClient
 from unbroken.worker.link import LauncherLink, launcher_link
 
 

@@ -11,10 +11,10 @@ from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
 
-from unbroken.core.messages import Plan
+from unbroken.core.protocol.messages import Plan
 from unbroken.data.split import SplitChange
 from unbroken.training.collectives.exchange import Exchange
-from unbroken.training.recovery.relaunch import JobComparison, JobFacts
+from unbroken.training.launches.relaunch import JobComparison, JobFacts
 
 
 class ExternalSource(ABC):

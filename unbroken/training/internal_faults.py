@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from types import TracebackType
 
 from unbroken.core.errors import StepLost, UnbrokenError
-from unbroken.core.optional_part import PACKAGE
+from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.ports import failpoint
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.training.collectives.exchange import ExchangeFailed

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.messages import Plan
 from unbroken.core.order.ledger import SKIPS
+from unbroken.core.protocol.messages import Plan
 from unbroken.data.loader import Source
 from unbroken.state import environment as facts
 from unbroken.state import peft_adapters, sharded
@@ -19,8 +19,8 @@ from unbroken.state.walks import unchanging
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
 from unbroken.training.differences.comparison import Differences
+from unbroken.training.once import Once
 from unbroken.training.progress import Counters
-from unbroken.training.recovery.once import Once
 
 
 class LiveState:

@@ -13,7 +13,7 @@ from torch.optim.optimizer import (
 )
 from torch.utils.hooks import RemovableHandle
 
-from unbroken.core.meter import metered
+from unbroken.core.interpreter.meter import metered
 
 F = TypeVar("F", bound=Callable[..., Any])
 

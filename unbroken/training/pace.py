@@ -21,8 +21,8 @@ from types import FrameType
 import torch
 
 from unbroken.agent.heartbeat import Heartbeat, Phase
-from unbroken.core.pace import Pace
 from unbroken.core.ports import Clock, environment
+from unbroken.core.protocol.pace import Pace
 from unbroken.training.collectives.transport import own_transport
 from unbroken.worker import link
 

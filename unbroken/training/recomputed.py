@@ -12,13 +12,13 @@ from collections.abc import Iterable, Sequence
 
 from unbroken.core.codec.losses import from_bits
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.events import ROLLBACK
-from unbroken.core.inexact import INEXACT_RESUME
-from unbroken.core.messages import Plan
+from unbroken.core.journal.events import ROLLBACK
+from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.order.ledger import UNKNOWN_PART, fold_digests, units_differ
 from unbroken.core.ports import Clock, Tier
-from unbroken.core.records import EventRecord, StepRecord
-from unbroken.core.rounding import FORWARD_TOLERANCE, TOLERANCE, are_close
+from unbroken.core.protocol.messages import Plan
+from unbroken.core.tensors.rounding import FORWARD_TOLERANCE, TOLERANCE, are_close
 from unbroken.store.logs.journal import read_ends
 from unbroken.training.progress import Applied
 

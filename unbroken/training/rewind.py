@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import LARGE_BYTES, fingerprints
 from unbroken.snapshot.slots import Hashes
 from unbroken.state.tensors import Placed

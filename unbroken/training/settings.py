@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import torch
 
-from unbroken.core.policy_options import PolicyOptions
+from unbroken.core.options.policy_options import PolicyOptions
 from unbroken.core.ports import Clock
 from unbroken.training.config import RunConfig
 

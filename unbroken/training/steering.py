@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from unbroken.cluster.advisor import Request
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
 from unbroken.core.ports import unix_time, whole_environment
+from unbroken.core.protocol.messages import Plan
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.planner.steering import RECENT_FAILURES, Decision, Situation
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval
 from unbroken.store.tiers.choose import absolute, local_folder
+from unbroken.training.launches.attempts import attempt
 from unbroken.training.progress import Counters
-from unbroken.training.recovery.attempts import attempt
 from unbroken.training.settings import RunSettings
 from unbroken.training.timing import Timings
 

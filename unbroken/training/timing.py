@@ -13,15 +13,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from unbroken.agent.heartbeat import Heartbeat, Phase
-from unbroken.core.os import process_age_s
+from unbroken.core.host.os import process_age_s
 from unbroken.core.ports import Clock, environment
-from unbroken.core.scheduler_job import job_facts
+from unbroken.core.scheduler.scheduler_job import job_facts
 from unbroken.data.loader import Source
 from unbroken.planner.tuning import Observed
 from unbroken.training.connections import Connections
 from unbroken.training.external_source import ExternalSource
-from unbroken.training.recovery.attempts import attempt
-from unbroken.training.recovery.recorded_launch import has_compared_inputs
+from unbroken.training.launches.attempts import attempt
+from unbroken.training.launches.recorded_launch import has_compared_inputs
 from unbroken.training.settings import RunSettings
 from unbroken.worker.attach.shown_command import own_command
 from unbroken.worker.standby.parking import was_standby

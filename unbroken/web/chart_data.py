@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from unbroken.core.log import terminal_safe
 from unbroken.health.job.reports import JobHealth
-from unbroken.planner.ledger import Incident
-from unbroken.planner.timeline import to_unix
+from unbroken.reporting.ledger import Incident
+from unbroken.reporting.timeline import to_unix
 from unbroken.web.sections import describe
 from unbroken.web.series import Curve, Points, columns, within
 from unbroken.web.telemetry import SHOWN, Telemetry

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from unbroken.core.spikes import SpikeRecord
-from unbroken.planner.ledger import COLUMNS, Incident, Ledger
+from unbroken.core.journal.spikes import SpikeRecord
 from unbroken.planner.quantities import duration
+from unbroken.reporting.ledger import COLUMNS, Incident, Ledger
 from unbroken.web.markup import Child, Html, tag
 from unbroken.web.series import Curve, Points, columns
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
-from unbroken.core.events import DAMAGED, DIVERGED, POISONED, SAVE_FAILED
+from unbroken.core.journal.events import DAMAGED, DIVERGED, POISONED, SAVE_FAILED
 from unbroken.health.job.reports import DATA_REMEDY
-from unbroken.planner.concerns import KINDS, Concern, status_concerns
 from unbroken.planner.formulas import HOUR_S
-from unbroken.planner.ledger import Ledger
 from unbroken.planner.quantities import duration
-from unbroken.planner.status import Status
-from unbroken.planner.timeline import to_unix
+from unbroken.reporting.concerns import KINDS, Concern, status_concerns
+from unbroken.reporting.ledger import Ledger
+from unbroken.reporting.status import Status
+from unbroken.reporting.timeline import to_unix
 from unbroken.web.view import Node, View
 
 STALE_S = 60.0

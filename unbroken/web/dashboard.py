@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from unbroken.core.amounts import counted
-from unbroken.planner.concerns import Concern
+from unbroken.core.readable.amounts import counted
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import Money, duration
-from unbroken.planner.status import Status
-from unbroken.planner.timeline import to_unix, to_utc
+from unbroken.reporting.concerns import Concern
+from unbroken.reporting.status import Status
+from unbroken.reporting.timeline import to_unix, to_utc
 from unbroken.web.concerns import concerns_of, state_of
 from unbroken.web.markup import Child, Html, card, document, table, tag
 from unbroken.web.node_sections import link_section, node_section, worst_first

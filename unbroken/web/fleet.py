@@ -13,7 +13,7 @@ from msgspec import structs
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
-from unbroken.planner.run_folders import find_runs
+from unbroken.reporting.run_folders import find_runs
 from unbroken.store.heads import locate
 from unbroken.web.view import View
 from unbroken.web.watcher import Options, Watcher

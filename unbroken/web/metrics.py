@@ -13,13 +13,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
-from unbroken.core.lag import LagCause
 from unbroken.core.log import terminal_safe
+from unbroken.core.protocol.lag import LagCause
 from unbroken.health.network.links import LinkState
-from unbroken.planner.concerns import KINDS
 from unbroken.planner.formulas import HOUR_S
-from unbroken.planner.ledger import Kind
-from unbroken.planner.status import State, Status
+from unbroken.reporting.concerns import KINDS
+from unbroken.reporting.ledger import Kind
+from unbroken.reporting.status import State, Status
 from unbroken.web.concerns import concerns_of
 from unbroken.web.overview import overview_of
 from unbroken.web.series import LOSS

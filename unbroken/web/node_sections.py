@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from statistics import median
 
-from unbroken.core.amounts import counted
+from unbroken.core.readable.amounts import counted
 from unbroken.health.network.links import Link
 from unbroken.planner.quantities import Money, duration
 from unbroken.web.charts import legend

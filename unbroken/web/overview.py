@@ -11,10 +11,10 @@ from typing import Literal
 
 from msgspec import Struct
 
-from unbroken.planner.concerns import KINDS, Concern
 from unbroken.planner.formulas import HOUR_S
-from unbroken.planner.ledger import CAUSES, Incident, Ledger
 from unbroken.planner.quantities import Money, duration
+from unbroken.reporting.concerns import KINDS, Concern
+from unbroken.reporting.ledger import CAUSES, Incident, Ledger
 from unbroken.web.concerns import concerns_of, state_of
 from unbroken.web.view import View
 

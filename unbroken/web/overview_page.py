@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from unbroken.planner.ledger import CAUSES
 from unbroken.planner.quantities import Money
+from unbroken.reporting.ledger import CAUSES
 from unbroken.web import overview as tables
 from unbroken.web.dashboard import HEADLINES
 from unbroken.web.fleet import key_of

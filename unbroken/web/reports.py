@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from unbroken.planner.simulator import Simulation
-from unbroken.planner.summaries import sweep_rows
+from unbroken.reporting.summaries import sweep_rows
 from unbroken.web.charts import Axis, coordinates, legend, percent, plot
 from unbroken.web.markup import card, document, table, tag
 from unbroken.web.sections import (

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from unbroken.planner.ledger import CAUSES, Incident
 from unbroken.planner.quantities import Money, duration
-from unbroken.planner.summaries import cause_rows, cost_lines, pause_lines
+from unbroken.reporting.ledger import CAUSES, Incident
+from unbroken.reporting.summaries import cause_rows, cost_lines, pause_lines
 from unbroken.web.charts import curve_chart, legend, percent, timeline_chart
 from unbroken.web.markup import Child, Html, card, table, tag
 from unbroken.web.view import History

@@ -15,8 +15,8 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from unbroken.core.codec import metrics
-from unbroken.core.events import METRICS
-from unbroken.core.records import BeginRecord, EventRecord, Record, StepRecord
+from unbroken.core.journal.events import METRICS
+from unbroken.core.journal.records import BeginRecord, EventRecord, Record, StepRecord
 
 LOSS, STEP_TIME = "loss", "step time (s)"
 MAX_SERIES = 64

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from unbroken.core.errors import MissingExtra
-from unbroken.core.hosts import is_loopback
+from unbroken.core.host.hosts import is_loopback
 from unbroken.core.ports import Clock, unix_time
 from unbroken.web.chart_data import (
     FIRST_CHARTS,

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from unbroken.health.files import node_directory
-from unbroken.planner.timeline import to_unix
+from unbroken.reporting.timeline import to_unix
 from unbroken.web.series import Points
 
 SHOWN = {

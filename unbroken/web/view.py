@@ -8,18 +8,18 @@ from statistics import fmean
 import numpy as np
 from msgspec import Struct
 
-from unbroken.core.records import EventRecord
-from unbroken.core.vector_clock import ClockEntry
+from unbroken.core.journal.records import EventRecord
+from unbroken.core.protocol.vector_clock import ClockEntry
 from unbroken.health.job.readings import Readings
 from unbroken.health.job.reports import JobHealth
 from unbroken.health.network.links import Link
 from unbroken.health.records import Finding
-from unbroken.planner.budget import Cost
-from unbroken.planner.commands import Commands
 from unbroken.planner.formulas import HOUR_S
-from unbroken.planner.ledger import Ledger
 from unbroken.planner.quantities import Money
-from unbroken.planner.status import Status
+from unbroken.reporting.budget import Cost
+from unbroken.reporting.commands import Commands
+from unbroken.reporting.ledger import Ledger
+from unbroken.reporting.status import Status
 from unbroken.web.series import Curve, Points, curve_of
 
 STALL_S = 300.0

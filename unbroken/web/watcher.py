@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.errors import NoCheckpoint, UnbrokenError
-from unbroken.core.events import (
+from unbroken.core.journal.events import (
     CONTINUED,
     COPY_FAILED,
     COPY_REFUSED,
@@ -25,19 +25,19 @@ from unbroken.core.events import (
     POISONED,
     SAVE_FAILED,
 )
+from unbroken.core.journal.records import MAIN_LINEAGE, EventRecord
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, unix_time
-from unbroken.core.records import MAIN_LINEAGE, EventRecord
 from unbroken.health.files import NODES
 from unbroken.health.job.reports import read_health
-from unbroken.planner.budget import cost_of
-from unbroken.planner.clocks import memory_clock
-from unbroken.planner.commands import commands_of
-from unbroken.planner.launches import Launch, launch_status, ledger_of, read_launches
-from unbroken.planner.ledger import Ledger, ledger_from
 from unbroken.planner.quantities import Money
-from unbroken.planner.status import Status, read_status, status_before_run
-from unbroken.planner.timeline import (
+from unbroken.reporting.budget import cost_of
+from unbroken.reporting.clocks import memory_clock
+from unbroken.reporting.commands import commands_of
+from unbroken.reporting.launches import Launch, launch_status, ledger_of, read_launches
+from unbroken.reporting.ledger import Ledger, ledger_from
+from unbroken.reporting.status import Status, read_status, status_before_run
+from unbroken.reporting.timeline import (
     Attempt,
     AttemptReader,
     has_steps,

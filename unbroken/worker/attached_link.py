@@ -12,7 +12,7 @@ import socket
 import msgspec
 from msgspec import Struct, field
 
-from unbroken.core.os import short_socket_path
+from unbroken.core.host.os import short_socket_path
 
 PLACEHOLDER = "UNBROKEN_PLACEHOLDER"
 """The pid of the nearest placeholder above a process. See `attach/placeholder.py`."""

@@ -25,7 +25,7 @@ from unbroken.core.errors import (
     StepLost,
     UnbrokenError,
 )
-from unbroken.core.optional_part import PACKAGE
+from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.ports import environment
 from unbroken.diagnosis.batch import describe_batch
 from unbroken.worker import stages

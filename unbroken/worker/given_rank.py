@@ -12,8 +12,8 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment
 from unbroken.worker.attach.import_hooks import PLUGINS
 from unbroken.worker.link import Ranked, tell

@@ -23,8 +23,8 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
-from unbroken.core.attachment import without_bootstrap
-from unbroken.core.preload import server_environment
+from unbroken.core.launch.attachment import without_bootstrap
+from unbroken.core.launch.preload import server_environment
 
 ROOM_FOR_TITLES = 4096
 """Padding, so that process titles overwrite the command line and not the environment, which

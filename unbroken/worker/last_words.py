@@ -14,7 +14,7 @@ import zlib
 from types import TracebackType
 from typing import Any
 
-from unbroken.core.os import DUMP_SIGNAL, destination
+from unbroken.core.host.os import DUMP_SIGNAL, destination
 from unbroken.core.ports import environment
 
 STACK_SUFFIX = ".stack"

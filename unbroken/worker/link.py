@@ -19,12 +19,12 @@ from typing import BinaryIO, Literal
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.failures import Moment
-from unbroken.core.messages import Note
-from unbroken.core.os import short_socket_path
-from unbroken.core.pace import Pace
+from unbroken.core.host.os import short_socket_path
 from unbroken.core.ports import environment
-from unbroken.core.silence import Transport
+from unbroken.core.protocol.messages import Note
+from unbroken.core.protocol.pace import Pace
+from unbroken.core.restarts.failures import Moment
+from unbroken.core.restarts.silence import Transport
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.health.records import Finding
 from unbroken.worker.attached_link import own_placeholder

@@ -16,8 +16,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.installed import is_in_site_packages
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.installed import is_in_site_packages
+from unbroken.core.interpreter.patches import Patch
 
 _LIBRARY_FOLDERS = (
     os.path.join(sysconfig.get_path("stdlib"), ""),

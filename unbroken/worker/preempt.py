@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
 
+from unbroken.core.host.os import die_with_parent
 from unbroken.core.log import on_own_line
-from unbroken.core.os import die_with_parent
 from unbroken.core.ports import Clock, environment, stop_signals
 from unbroken.diagnosis.ranks import name_ranks
 from unbroken.worker.link import ATTEMPT_VARIABLE, Ask, Launch, Stopped, tell

@@ -15,15 +15,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.host.runtime import runtime_directory
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.launch.attachment import attachment_in_force
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.platforms import own_copy
+from unbroken.core.options.settings import early_option
 from unbroken.core.ports import environment
-from unbroken.core.runtime import runtime_directory
-from unbroken.core.settings import early_option
-from unbroken.core.trial import trial_in_force
+from unbroken.core.scheduler.platforms import own_copy
 from unbroken.worker.attach.placeholder import is_training_program
 from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
 from unbroken.worker.attached_link import ask, own_placeholder

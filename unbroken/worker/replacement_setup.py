@@ -14,8 +14,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from unbroken.core.patches import Patch
-from unbroken.core.policy_options import policy_in_force
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.options.policy_options import policy_in_force
 from unbroken.core.ports import environment, temporary_environment
 from unbroken.worker.link import ATTEMPT_VARIABLE, REPLACED_VARIABLE
 from unbroken.worker.standby.parking import parking

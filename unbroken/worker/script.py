@@ -17,9 +17,14 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from unbroken.compat.python import HAS_SAFE_PATH
-from unbroken.core.attachment import ATTACHMENT, Attachment, add_bootstrap, attachment_in_force
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.os import die_with_parent, is_alive
+from unbroken.core.host.os import die_with_parent, is_alive
+from unbroken.core.launch.attachment import (
+    ATTACHMENT,
+    Attachment,
+    add_bootstrap,
+    attachment_in_force,
+)
 from unbroken.core.ports import environment
 from unbroken.worker import head_start, recording, stages
 from unbroken.worker.attach.placeholder import fork_program

@@ -23,9 +23,9 @@ from multiprocessing.process import BaseProcess
 from types import FrameType
 from typing import Any, cast
 
-from unbroken.core.attachment import ATTACHMENT
-from unbroken.core.os import HANG_EXIT_CODE
-from unbroken.core.patches import Patch
+from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.ports import environment, stop_signals, temporary_environment
 from unbroken.worker import recording
 from unbroken.worker.exits import report_error, report_exit, uncatchable

@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 
-from unbroken.core.mounts import guard_folders, mounts
+from unbroken.core.host.mounts import guard_folders, mounts
 from unbroken.core.ports import SystemClock
 from unbroken.diagnosis.evidence import Sample, examine, take_sample
 from unbroken.diagnosis.stacks import current_stack

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import torch
 
 from bench.overhead.snapshot_counts import Counter
-from unbroken.core.boxes import Box
-from unbroken.core.ownership import shard_piece
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import shard_piece
 from unbroken.snapshot.capture import row_sums
 from unbroken.snapshot.capture.copying import LARGE_BYTES, Replicas, SlotLayout, is_frozen
 from unbroken.snapshot.capture.frozen_checks import FrozenChecks

@@ -18,7 +18,7 @@ from unittest import mock
 import numpy as np
 import torch
 
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture import staging
 from unbroken.snapshot.capture.staging import BUFFER_BYTES, Ring, Transfer
 from unbroken.store.pipeline import side_by_side

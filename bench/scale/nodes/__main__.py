@@ -15,7 +15,7 @@ import os
 import sys
 
 from bench.scale.nodes.meter import NODES_PER_RACK, TIMEOUT_S
-from unbroken.core.hosts import NODE_TIMEOUT_VARIABLE
+from unbroken.core.host.hosts import NODE_TIMEOUT_VARIABLE
 
 PARTS = {"coordinator": "bench.scale.nodes.agents", "leader": "bench.scale.nodes.launchers"}
 

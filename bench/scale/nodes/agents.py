@@ -47,10 +47,10 @@ from unbroken.agent.secret import read_secret
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.placement import Placement
-from unbroken.core import messages as m
+from unbroken.core.journal.records import Keep, Piece
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import Keep, Piece
+from unbroken.core.protocol import messages as m
 from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.snapshot.transfer import SnapshotServer
 from unbroken.store.packs.parts import Part

@@ -23,10 +23,10 @@ from unbroken.cluster.leader.mailbox import VERSION, FollowerMailbox
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import LeaderRole, poll_interval_s, serve
 from unbroken.cluster.leader.rules import Rules
-from unbroken.core.failures import Failure
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 from unbroken.core.ports import SystemClock
-from unbroken.core.restart_policy import Options
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import Options
 
 CONFIG = {
     "unbroken version": "0.1.0",

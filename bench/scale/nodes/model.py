@@ -13,10 +13,10 @@ from typing import NamedTuple
 from bench.scale.nodes.meter import RANKS_PER_NODE
 from unbroken.checkpoint.placement import Placement, holdings_of, size_of
 from unbroken.checkpoint.protocol import Holdings
-from unbroken.core.boxes import Box
+from unbroken.core.journal.records import Piece, StoredPiece
 from unbroken.core.limits import LEAF_BYTES
-from unbroken.core.ownership import DIGEST_BYTES, Layout, Tiling, shard_piece
-from unbroken.core.records import Piece, StoredPiece
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import DIGEST_BYTES, Layout, Tiling, shard_piece
 
 NODES_PER_REPLICA = 8
 LAYERS, WIDTH, HIDDEN, KV_WIDTH, VOCABULARY = 80, 8192, 28672, 1024, 128256

@@ -15,7 +15,7 @@ from tests.rigs.journals import journal
 from tests.rigs.nodes import Cluster, signal_all
 from tests.rigs.paths import ROOT
 from tests.rigs.torture_runs import SCRIPT, reference
-from unbroken.planner.ledger import read_ledger
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

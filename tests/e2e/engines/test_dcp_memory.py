@@ -17,7 +17,7 @@ from tests.rigs.ranks import environments, run_ranks
 from tests.rigs.waiting import wait_for_exit
 from tests.rigs.warm import WarmProcess, start_python
 from unbroken.agent.channel import connect
-from unbroken.core.messages import Hello
+from unbroken.core.protocol.messages import Hello
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

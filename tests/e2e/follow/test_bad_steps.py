@@ -12,7 +12,7 @@ from tests.rigs.attached import Job
 from tests.scripts import bad_data
 from tests.scripts.bad_data import FAULTS, Samples
 from tests.scripts.plain_loops import bits
-from unbroken.planner.ledger import read_ledger
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

@@ -19,7 +19,7 @@ from tests.rigs.struck import kills, launch
 from tests.rigs.tiny_run import Tiny
 from tests.scripts.followed_run import follow, train
 from unbroken.agent.client import AgentClient
-from unbroken.core.records import StepRecord
+from unbroken.core.journal.records import StepRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

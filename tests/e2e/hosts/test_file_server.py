@@ -56,7 +56,7 @@ def test_I13_a_spare_replaces_a_leader_that_has_lost_its(tmp_path, plain, lost):
 
 FIND_REPLACED_FOLDER = """
 import os, sys, time
-from unbroken.core.os import look_up_again
+from unbroken.core.host.os import look_up_again
 
 folder, looks_again = sys.argv[1:]
 while not os.path.isdir(folder):

@@ -7,7 +7,7 @@ import pytest
 
 from tests.rigs.attached import UNMODIFIED, Job
 from unbroken.cluster.launcher.evidence import WEDGED_S
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("runtime")]
 

@@ -22,7 +22,7 @@ from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_for_exit, wait_until
 from tests.rigs.warm import search_path
 from unbroken.cli.app import app
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 
 THREE = ("--nproc-per-node", "3")
 

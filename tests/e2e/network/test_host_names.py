@@ -45,7 +45,7 @@ def test_I13_two_such_hosts_train_with_the_manuals_command(tmp_path, whole, subn
 
 HOST_GROUP = """
 import sys, torch, torch.distributed as dist
-from unbroken.core.hosts import interface_between_hosts, own_ipv4
+from unbroken.core.host.hosts import interface_between_hosts, own_ipv4
 from unbroken.training.collectives.connection import new_host_group
 
 rank, store = int(sys.argv[1]), dist.FileStore(sys.argv[2])

@@ -20,7 +20,7 @@ from tests.rigs.hosts import PATH
 from tests.rigs.nodes import Cluster
 from tests.rigs.warm import search_path
 from unbroken.health.verdicts import NodeVerdict
-from unbroken.planner.ledger import read_ledger
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 

@@ -23,7 +23,7 @@ from tests.rigs.paths import ROOT
 from tests.rigs.torture_runs import SCRIPT, reference
 from tests.rigs.warm import search_path
 from unbroken.cluster.leader.endpoint import lease_at
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

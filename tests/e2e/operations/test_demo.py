@@ -14,7 +14,7 @@ import pytest
 from unbroken.checkpoint.certificate.certify import certify
 from unbroken.cli.demo.plan import plan_faults
 from unbroken.cli.demo.story import PHASES, read_accounts
-from unbroken.core.faults import read_strikes
+from unbroken.core.launch.faults import read_strikes
 from unbroken.health.drains import read_drains
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -18,7 +18,7 @@ import pytest
 
 from tests.rigs.waiting import wait_for_exit, wait_until
 from unbroken.checkpoint.certificate.certify import certify
-from unbroken.core.os import descendants
+from unbroken.core.host.os import descendants
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

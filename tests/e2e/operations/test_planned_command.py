@@ -9,7 +9,7 @@ import unbroken
 from tests.rigs.nodes import Node
 from tests.rigs.plans import planned, split_command
 from tests.rigs.ports import reserve_port
-from unbroken.core.intervals import to_interval
+from unbroken.core.options.intervals import to_interval
 from unbroken.training.config import RUN
 
 pytestmark = pytest.mark.long

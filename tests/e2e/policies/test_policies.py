@@ -336,7 +336,7 @@ def test_a_shadow_finds_wrong_gradients_and_weights_before_the_update(
 
 
 DROP_UNITS = """
-from unbroken.core.policy_options import PolicyOptions
+from unbroken.core.options.policy_options import PolicyOptions
 from unbroken.core.order.deal import Deal
 run._policy.options = PolicyOptions(compensate={compensation!r})
 run._policy.deal = lambda step, regular: Deal(regular.units, dropped={units}) if step == 5 else regular

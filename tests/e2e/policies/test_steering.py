@@ -9,7 +9,7 @@ import pytest
 
 import unbroken
 from tests.rigs.tiny_run import loss_of, open_run, train
-from unbroken.core.records import EventRecord
+from unbroken.core.journal.records import EventRecord
 from unbroken.health.files import job_directory, write_json
 from unbroken.health.job.reports import SUMMARY_FILE, JobHealth
 from unbroken.health.records import Finding

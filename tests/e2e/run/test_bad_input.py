@@ -34,7 +34,7 @@ from tests.rigs.tiny_run import (
 )
 from tests.rigs.warm import WarmProcess
 from unbroken.core.errors import SaveWarning
-from unbroken.core.os import hostname
+from unbroken.core.host.os import hostname
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import FORMAT, seal
 from unbroken.store.tiers.disk import DiskTier

@@ -100,7 +100,7 @@ def test_a_request_to_stop_ends_the_step_commits_and_exits_0(
 def _steps(directory: Path) -> int:
     """Steps committed or journalled durably so far, or that the agent knows of."""
     from unbroken.agent.channel import connect
-    from unbroken.core.messages import Hello, Status, StatusReply, Welcome
+    from unbroken.core.protocol.messages import Hello, Status, StatusReply, Welcome
 
     try:
         channel = connect(str(directory), start=False)

@@ -12,8 +12,8 @@ from tests.rigs.launch import finish
 from tests.rigs.tiny_run import commits, loss_of, open_run
 from tests.rigs.torture_runs import launch, reference
 from tests.rigs.waiting import wait_until
-from unbroken.core.messages import Rules, Status, StatusReply
 from unbroken.core.ports import arm
+from unbroken.core.protocol.messages import Rules, Status, StatusReply
 from unbroken.training.snapshots import memory_schedule
 
 

@@ -10,7 +10,7 @@ import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.faulty_cluster import Step
 from tests.rigs.forked_ranks import engine
-from unbroken.planner.ledger import read_ledger
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

@@ -35,7 +35,7 @@ from tests.rigs.tiny_run import (
 from tests.rigs.torture_runs import launch, reference
 from tests.rigs.waiting import kill, wait_until
 from unbroken.cli.app import app
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 from unbroken.store.tiers.choose import tier_at
 
 pytest.importorskip("obstore", reason="obstore is not installed: pip install 'unbroken[object]'")

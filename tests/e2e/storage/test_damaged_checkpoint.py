@@ -25,7 +25,7 @@ from tests.rigs.tiny_run import (
     train,
 )
 from unbroken.core.errors import Damaged, Unreadable
-from unbroken.core.records import CommitEntry, CondemnEntry, Manifest
+from unbroken.core.journal.records import CommitEntry, CondemnEntry, Manifest
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

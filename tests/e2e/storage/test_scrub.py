@@ -12,7 +12,7 @@ import pytest
 
 import unbroken
 from tests.rigs.tiny_run import commits, flip, loss_of, open_run, own_pack
-from unbroken.core.records import EventRecord
+from unbroken.core.journal.records import EventRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import configure

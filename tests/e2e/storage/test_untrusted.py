@@ -34,8 +34,8 @@ from unbroken.core.errors import (
     NoCheckpoint,
     UnbrokenError,
 )
+from unbroken.core.journal.records import ChunkRef, Extent, Manifest, ManifestRef
 from unbroken.core.ports import SystemNonces
-from unbroken.core.records import ChunkRef, Extent, Manifest, ManifestRef
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import FORMAT, unseal
 from unbroken.store.tiers.disk import DiskTier
@@ -299,7 +299,7 @@ def test_an_unknown_field_is_passed_over(folder: Path) -> None:
     rewritten(folder / "run.json", lambda envelope: envelope.update(flavour="new"))
     assert unbroken.open(folder).steps()[-1].step == 2
     raw = (folder / "run.json").read_bytes()
-    from unbroken.core.records import RunFacts
+    from unbroken.core.journal.records import RunFacts
 
     facts = unseal("run", raw, RunFacts, "run.json")
     assert facts.run_id == unbroken.open(folder).facts.run_id

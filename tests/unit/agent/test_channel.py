@@ -25,10 +25,10 @@ from unbroken.agent.channel import (
 )
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.host.os import memory_file, wait_any
 from unbroken.core.limits import MAX_MESSAGE_BYTES, REPLY_TIMEOUT_S
-from unbroken.core.messages import Hello, Note, Slots, Status, Welcome
-from unbroken.core.os import memory_file, wait_any
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import Hello, Note, Slots, Status, Welcome
 
 
 @pytest.fixture

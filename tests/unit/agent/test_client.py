@@ -16,7 +16,9 @@ from unbroken.agent.channel import Channel
 from unbroken.agent.client import AgentClient, AgentLost, raise_error
 from unbroken.core import errors
 from unbroken.core.errors import SaveWarning, StepLost
-from unbroken.core.messages import (
+from unbroken.core.host.os import memory_file
+from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import (
     Bye,
     Committed,
     Error,
@@ -30,8 +32,6 @@ from unbroken.core.messages import (
     Verdict,
     Welcome,
 )
-from unbroken.core.os import memory_file
-from unbroken.core.ports import SystemClock
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ import pytest
 
 from tests.rigs.fake_trainer import FakeJob, hang_up, open_run, status
 from tests.rigs.waiting import wait_until
-from unbroken.core import messages as m
-from unbroken.core.step_point import StepPoint
+from unbroken.core.journal.step_point import StepPoint
+from unbroken.core.protocol import messages as m
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ import pytest
 from unbroken.agent.folder import RunFolder
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.errors import Damaged, Permanent, Refused
-from unbroken.core.messages import Begin, Opened
+from unbroken.core.journal.records import StepRecord
 from unbroken.core.ports import SystemClock, SystemNonces, arm
-from unbroken.core.records import StepRecord
+from unbroken.core.protocol.messages import Begin, Opened
 from unbroken.store.logs.journal import first_chain, read_journal
 
 APPEND = "store.journal.before_append"

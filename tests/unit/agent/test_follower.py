@@ -17,12 +17,12 @@ from tests.rigs.hosts import require
 from tests.rigs.waiting import kill, wait_until
 from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket
 from unbroken.agent.secret import read_secret
-from unbroken.core import messages as m
 from unbroken.core.codec.digest import digest
+from unbroken.core.host.os import is_alive
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import EXIT_TIMEOUT_S, LINGER_S
-from unbroken.core.os import is_alive
 from unbroken.core.ports import SystemClock
-from unbroken.core.step_point import StepPoint
+from unbroken.core.protocol import messages as m
 from unbroken.store.packs.stored_state import StoredState
 
 pytestmark = pytest.mark.long

@@ -14,7 +14,7 @@ from unbroken.core.limits import (
     HANG_PATIENCE,
     STEP_TIMEOUT_S,
 )
-from unbroken.core.silence import Transport
+from unbroken.core.restarts.silence import Transport
 from unbroken.diagnosis.collectives import Call
 from unbroken.diagnosis.evidence import Evidence
 

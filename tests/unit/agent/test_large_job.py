@@ -25,13 +25,13 @@ from unbroken.agent.repeats import Repeats
 from unbroken.checkpoint.committer import root_record
 from unbroken.checkpoint.placement import holdings_of, place
 from unbroken.checkpoint.protocol import Holdings, Ticket
-from unbroken.core import messages as m
-from unbroken.core.boxes import Box
+from unbroken.core.journal.records import Generation, Piece
 from unbroken.core.limits import MAX_NODES, MAX_RANKS
-from unbroken.core.ownership import Layout, ShardMap, disagreements, shard_key, shard_piece
-from unbroken.core.rank_ranges import name_ranks
-from unbroken.core.records import Generation, Piece
-from unbroken.core.vector_clock import ClockEntry, newest_positions
+from unbroken.core.protocol import messages as m
+from unbroken.core.protocol.rank_ranges import name_ranks
+from unbroken.core.protocol.vector_clock import ClockEntry, newest_positions
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import Layout, ShardMap, disagreements, shard_key, shard_piece
 from unbroken.snapshot.memory_source import Entry
 from unbroken.snapshot.slot_table import SnapshotId
 

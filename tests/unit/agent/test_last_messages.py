@@ -12,8 +12,8 @@ from tests.rigs import threaded_agents
 from unbroken.agent.client import AgentClient
 from unbroken.agent.coordinator import Coordinator
 from unbroken.core.errors import Refused
-from unbroken.core.messages import Dismiss, Hello, Status
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import Dismiss, Hello, Status
 from unbroken.training.session.step_journal import StepJournal
 
 

@@ -13,9 +13,9 @@ from unbroken.agent import network
 from unbroken.agent.network import CoordinatorSocket, FollowerSocket
 from unbroken.agent.peer_messages import CopyPart, Directive, Inventory
 from unbroken.core.errors import Refused
-from unbroken.core.hosts import Timeouts
-from unbroken.core.messages import SnapshotPart
+from unbroken.core.host.hosts import Timeouts
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.snapshot.slot_table import SnapshotId
 
 

@@ -25,9 +25,9 @@ from unbroken.agent.persist import Persister, Poisoned, persist
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.errors import CheckFailed, Damaged, SaveFailed, Transient, describe
-from unbroken.core.messages import Begin, Failed, NeedSlots, Opened, Rules
+from unbroken.core.journal.records import EventRecord, RootRecord, SlotIndex, StepRecord
 from unbroken.core.ports import SystemClock, SystemNonces, arm
-from unbroken.core.records import EventRecord, RootRecord, SlotIndex, StepRecord
+from unbroken.core.protocol.messages import Begin, Failed, NeedSlots, Opened, Rules
 from unbroken.health.network.routes import Routes
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.snapshot.slots import Slot

@@ -16,9 +16,9 @@ from unbroken.agent.network import FollowerSocket
 from unbroken.agent.peer_messages import Directive, Inventory, LocalSnapshot, Prepare, Task
 from unbroken.agent.persist import Outcome
 from unbroken.agent.registry import RESTART_S, SnapshotRegistry
-from unbroken.core import messages as m
+from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import EventRecord, StepRecord
+from unbroken.core.protocol import messages as m
 from unbroken.snapshot.slot_table import SnapshotId
 
 JUDGE = SimpleNamespace(alarm=None, facts=dict)

@@ -17,9 +17,9 @@ from unbroken.agent import replication as copies
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.replication import Copier
 from unbroken.core.errors import Permanent
-from unbroken.core.messages import Begin, Opened, Rules
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
-from unbroken.core.records import EventRecord
+from unbroken.core.protocol.messages import Begin, Opened, Rules
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.tiers.choose import tier_at
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unbroken.agent.retry_votes import VERDICT_TIMEOUT_S, Decision, RetryVotes
 from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
-from unbroken.core.messages import Refuse
+from unbroken.core.protocol.messages import Refuse
 
 ALL = {0, 1, 2}
 

@@ -6,7 +6,7 @@ import pytest
 
 from unbroken.agent.peer_copy import divert, pair_up
 from unbroken.agent.peer_messages import CopyPart
-from unbroken.core.messages import SnapshotPart
+from unbroken.core.protocol.messages import SnapshotPart
 
 
 def parts_in(domains):

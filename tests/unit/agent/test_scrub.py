@@ -13,8 +13,8 @@ import pytest
 from tests.rigs.store_run import FACTS, WRITER, StillClock, Trainer, opened, start
 from unbroken.agent import scrub
 from unbroken.agent.scrub import BYTES_PER_S, Finding, Scrub
+from unbroken.core.journal.records import Keep
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import Keep
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

@@ -14,7 +14,7 @@ import pytest
 from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel, address, connect, listen
 from unbroken.agent.server import MAX_OUTBOX, Client, Server
-from unbroken.core.messages import Bye, Hello, Message, Note, Status, Welcome
+from unbroken.core.protocol.messages import Bye, Hello, Message, Note, Status, Welcome
 
 HELLO = Hello(role="worker", pid=1, rank=0, world_size=1)
 

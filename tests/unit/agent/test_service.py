@@ -28,8 +28,8 @@ from tests.rigs.fake_trainer import (
     steps,
 )
 from tests.rigs.waiting import kill, wait_until
-from unbroken.core import messages as m
-from unbroken.core.records import Writer
+from unbroken.core.journal.records import Writer
+from unbroken.core.protocol import messages as m
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.lease import WriterLease
 
@@ -439,7 +439,7 @@ def test_a_second_live_job_is_refused_and_told_who_holds_the_run(directory: str)
     code = f"""
 import os, sys, time
 from unbroken.agent.channel import connect
-from unbroken.core import messages as m
+from unbroken.core.protocol import messages as m
 from unbroken.agent.channel import connect
 channel = connect({directory!r}, True)
 channel.send(m.Hello(role="worker", pid=os.getpid(), rank=0, world_size=1))

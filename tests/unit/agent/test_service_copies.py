@@ -27,8 +27,8 @@ from tests.rigs.fake_trainer import (
 )
 from tests.rigs.tiny_run import flip
 from tests.rigs.waiting import kill, wait_until
-from unbroken.core import messages as m
-from unbroken.core.records import GenerationEntry, LogEntry
+from unbroken.core.journal.records import GenerationEntry, LogEntry
+from unbroken.core.protocol import messages as m
 from unbroken.store.logs.log import Log
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -32,10 +32,10 @@ from tests.rigs.fake_trainer import (
 )
 from tests.rigs.waiting import wait_for_exit, wait_until
 from unbroken.agent.channel import address, connect, log_path
-from unbroken.core import messages as m
+from unbroken.core.host.os import is_alive
+from unbroken.core.journal.records import Best, EventRecord, Keep
 from unbroken.core.limits import LINGER_S
-from unbroken.core.os import is_alive
-from unbroken.core.records import Best, EventRecord, Keep
+from unbroken.core.protocol import messages as m
 
 
 @pytest.fixture
@@ -334,7 +334,7 @@ def test_only_the_drain_yields_to_training(directory: str) -> None:
 def test_a_dead_worker_is_noticed_although_its_child_holds_the_socket(directory: str) -> None:
     code = f"""
 import os, time
-from unbroken.core import messages as m
+from unbroken.core.protocol import messages as m
 from unbroken.agent.channel import connect
 channel = connect({directory!r}, True)
 channel.send(m.Hello(role="worker", pid=os.getpid(), rank=0, world_size=1))

@@ -4,7 +4,7 @@ import pytest
 
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.core.errors import Permanent
-from unbroken.core.records import EventRecord, Generation, RootRecord
+from unbroken.core.journal.records import EventRecord, Generation, RootRecord
 from unbroken.store import paths
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.tiers.disk import DiskTier

@@ -21,15 +21,15 @@ from unbroken.agent.hang_judge import HangJudge
 from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core.errors import StoreError, UnbrokenError
+from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import HEARTBEAT_S, MIN_HANG_TIMEOUT_S
-from unbroken.core.messages import Hello, Watch
-from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import EventRecord
+from unbroken.core.protocol.messages import Hello, Watch
 
 RANK = """
 import os, sys, time
-from unbroken.core.os import heed_watchdog
+from unbroken.core.host.os import heed_watchdog
 from unbroken.agent.heartbeat import Heartbeat, Phase
 fd = int(sys.argv[1])
 heartbeat = Heartbeat(time.monotonic)
@@ -182,7 +182,8 @@ def test_a_process_that_does_not_end_by_itself_is_killed(bench: Bench) -> None:
     bench.rank(
         0,
         1,
-        "import signal; from unbroken.core.os import ignore_watchdog; ignore_watchdog(fd);" + STUCK,
+        "import signal; from unbroken.core.host.os import ignore_watchdog; ignore_watchdog(fd);"
+        + STUCK,
     )
     bench.look_until(lambda: None not in bench.codes)
     assert bench.codes == [-9]

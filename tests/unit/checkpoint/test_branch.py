@@ -15,8 +15,8 @@ from tests.rigs.synthetic_run import interrupted
 from unbroken.checkpoint.branch import Branch, list_lineages, make_branch
 from unbroken.checkpoint.certificate.certify import certify
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Refused, Transient
+from unbroken.core.journal.records import BranchEntry
 from unbroken.core.ports import SystemClock, SystemNonces, arm
-from unbroken.core.records import BranchEntry
 from unbroken.store import paths
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.logs.log import Log

@@ -13,7 +13,7 @@ import pytest
 
 from tests.rigs.store_run import Trainer, load, newest_good, part, start
 from unbroken.core.errors import Damaged, NoCheckpoint, UnbrokenError
-from unbroken.core.records import CommitEntry
+from unbroken.core.journal.records import CommitEntry
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -146,7 +146,7 @@ def test_elements_that_lie_across_extents_are_compared_whole(cuts: list[int]) ->
     """Another writer may cut a piece anywhere, on each side elsewhere."""
     from unbroken.checkpoint import diff
     from unbroken.core.codec.digest import digest
-    from unbroken.core.records import ChunkRef, Extent, Manifest, Piece, StoredPiece
+    from unbroken.core.journal.records import ChunkRef, Extent, Manifest, Piece, StoredPiece
     from unbroken.store.packs.packs import Read
 
     a = np.arange(5, dtype=np.float32)

@@ -26,10 +26,10 @@ from tests.rigs.writing_nodes import (
     tensor,
 )
 from unbroken.checkpoint.node_state import NodeState
-from unbroken.core.boxes import Box
 from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import CheckFailed, Damaged, Fenced, SaveFailed, Transient
-from unbroken.core.records import CheckpointIndex, LogEntry, Piece, ShardRef
+from unbroken.core.journal.records import CheckpointIndex, LogEntry, Piece, ShardRef
+from unbroken.core.tensors.boxes import Box
 from unbroken.store import paths
 from unbroken.store.copies.copying import Carrier
 from unbroken.store.copies.repair import repair

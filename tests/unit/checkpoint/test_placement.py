@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from unbroken.checkpoint.placement import holdings_of, place
-from unbroken.core.ownership import Tiling
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
+from unbroken.core.tensors.ownership import Tiling
 
 LAYER = (
     [(8192, 8192)] * 2 + [(1024, 8192)] * 2 + [(28672, 8192)] * 2 + [(8192, 28672)] + [(8192,)] * 2

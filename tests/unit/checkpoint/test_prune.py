@@ -15,9 +15,9 @@ from tests.rigs.states import s, whole
 from tests.rigs.store_run import CountedNonces, drifting, load, opened, start, whole_value
 from unbroken.checkpoint.prune import Pruning
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused
-from unbroken.core.os import boot_id, hostname
+from unbroken.core.host.os import boot_id, hostname
+from unbroken.core.journal.records import Writer
 from unbroken.core.ports import SystemNonces
-from unbroken.core.records import Writer
 from unbroken.store import paths
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.packs.deltas import Encoding

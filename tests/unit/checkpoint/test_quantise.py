@@ -32,8 +32,8 @@ from unbroken.checkpoint.compact import compact
 from unbroken.checkpoint.remove import remove_lineage
 from unbroken.core.codec.planes import QUANTISED, QUANTISED_DIFFERENCE
 from unbroken.core.errors import Damaged, Fenced, NewerFormat, NoCheckpoint, Refused
+from unbroken.core.journal.records import CommitEntry, Keep, Loss, Piece
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import CommitEntry, Keep, Loss, Piece
 from unbroken.store import sealed
 from unbroken.store.commits import quantise as module
 from unbroken.store.commits.retention import judge

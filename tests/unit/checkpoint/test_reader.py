@@ -17,7 +17,7 @@ from tests.rigs.store_run import (
 )
 from unbroken.checkpoint.reader import commit_times, exactly, newest_good
 from unbroken.core.errors import Damaged, NoCheckpoint
-from unbroken.core.records import CommitEntry
+from unbroken.core.journal.records import CommitEntry
 from unbroken.store.repository import Repository
 
 

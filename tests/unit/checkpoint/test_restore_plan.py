@@ -6,8 +6,14 @@ import pytest
 
 from unbroken.checkpoint.restore_plan import Key, MemoryCut, Resume, choose, lineage
 from unbroken.core.errors import NoCheckpoint, Refused
-from unbroken.core.messages import SlotSource
-from unbroken.core.records import CommitEntry, CondemnEntry, Generation, LogState, ManifestRef
+from unbroken.core.journal.records import (
+    CommitEntry,
+    CondemnEntry,
+    Generation,
+    LogState,
+    ManifestRef,
+)
+from unbroken.core.protocol.messages import SlotSource
 
 ROOT = "0" * 64
 

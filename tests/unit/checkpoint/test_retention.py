@@ -22,11 +22,11 @@ from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
 from tests.rigs.waiting import wait_until
 from unbroken.agent.folder import RunFolder
 from unbroken.core.errors import LayoutMismatch, Refused, SaveFailed
-from unbroken.core.intervals import parse_interval
+from unbroken.core.journal.records import Keep
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.messages import Rules
+from unbroken.core.options.intervals import parse_interval
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import Keep
+from unbroken.core.protocol.messages import Rules
 from unbroken.store import paths
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

@@ -21,7 +21,7 @@ from tests.rigs.waiting import kill
 from tests.rigs.warm import run_python
 from unbroken.agent.channel import connect
 from unbroken.core.errors import Fenced, LayoutMismatch, NoCheckpoint, Refused
-from unbroken.core.messages import Hello
+from unbroken.core.protocol.messages import Hello
 from unbroken.store.logs.lease import WriterLease
 
 CHECKOUT = Path(__file__).parents[3]

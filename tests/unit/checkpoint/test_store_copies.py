@@ -273,8 +273,8 @@ def test_repair_works_with_the_copy_of_a_store(folder: Path, url: str) -> None:
 
 OTHER_RANK = """
 import os, shutil, sys, time
-from unbroken.core.os import boot_id, hostname
-from unbroken.core.records import Writer
+from unbroken.core.host.os import boot_id, hostname
+from unbroken.core.journal.records import Writer
 from unbroken.store.logs.lease import WriterLease
 copy, folder = sys.argv[1:]
 lease = WriterLease.acquire(folder, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))

@@ -30,8 +30,8 @@ from unbroken.core.errors import (
     SaveFailed,
     UnbrokenError,
 )
+from unbroken.core.journal.records import Writer
 from unbroken.core.ports import arm
-from unbroken.core.records import Writer
 
 DEADLINE_S = 30.0
 

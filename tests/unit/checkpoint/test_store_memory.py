@@ -17,7 +17,7 @@ from tests.rigs.growth import assert_linear
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.restoring import from_disk
 from tests.rigs.store_run import WRITER, StillClock, part, start
-from unbroken.core.messages import Plan
+from unbroken.core.protocol.messages import Plan
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

@@ -20,7 +20,7 @@ from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.states import s, whole
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, opened, start, steps
 from unbroken.core.errors import SaveFailed, Transient
-from unbroken.core.records import Keep
+from unbroken.core.journal.records import Keep
 from unbroken.store.repository import Repository
 from unbroken.store.tiers import disk
 from unbroken.store.tiers.retry import RetryTier

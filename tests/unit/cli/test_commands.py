@@ -15,8 +15,8 @@ from tests.rigs.commands import run_command
 from tests.rigs.synthetic_run import interrupted, uninterrupted
 from tests.rigs.warm import CHECKOUT
 from unbroken import __version__
-from unbroken.core.os import boot_id, hostname
-from unbroken.core.records import Writer
+from unbroken.core.host.os import boot_id, hostname
+from unbroken.core.journal.records import Writer
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.tiers.disk import DiskTier
 

@@ -16,7 +16,7 @@ import pytest
 
 from tests.rigs.synthetic_run import interrupted
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.core.build import build_id
+from unbroken.core.interpreter.build import build_id
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import RUN
 

@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 
 import unbroken
 from unbroken.cli.app import app
-from unbroken.core.intervals import to_seconds, to_steps
+from unbroken.core.journal.records import Best
 from unbroken.core.log import logger
-from unbroken.core.records import Best
-from unbroken.core.settings import read_file
+from unbroken.core.options.intervals import to_seconds, to_steps
+from unbroken.core.options.settings import read_file
 from unbroken.training.config import configure
 
 

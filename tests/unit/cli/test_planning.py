@@ -19,7 +19,7 @@ from tests.rigs.plans import planned, split_command
 from tests.rigs.timed_run import TimedRun
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parse
-from unbroken.planner import status as planner_status
+from unbroken.reporting import status as planner_status
 from unbroken.training.config import configure
 
 GOLDEN = sorted((Path(__file__).parents[2] / "golden").glob("v*/run"))

@@ -15,7 +15,7 @@ import unbroken
 from unbroken.cli import progress as display
 from unbroken.cli.app import app
 from unbroken.cli.output import say_on_own_line, seconds
-from unbroken.core import progress
+from unbroken.core.readable import progress
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ from tests.rigs.store_run import drifting, start, steps
 from tests.rigs.warm import run_python
 from tests.unit.cli.test_commands import json_of, unbroken
 from unbroken.cli.disk_use import folder_bytes
-from unbroken.core.amounts import size
-from unbroken.core.os import boot_id, hostname
+from unbroken.core.host.os import boot_id, hostname
+from unbroken.core.journal.records import Writer
 from unbroken.core.ports import SystemNonces
-from unbroken.core.records import Writer
+from unbroken.core.readable.amounts import size
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.tiers.disk import DiskTier

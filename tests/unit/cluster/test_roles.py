@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from unbroken.cluster.leader import roles
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 
 
 def test_a_follower_notices_a_leader_that_exits_while_it_connects(monkeypatch):

@@ -11,9 +11,9 @@ from torch.utils.data import DataLoader
 
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, root_cause
-from unbroken.core.cgroups import oom_kills
-from unbroken.core.failures import Failure
-from unbroken.core.restart_policy import Options, decide
+from unbroken.core.host.cgroups import oom_kills
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import Options, decide
 from unbroken.diagnosis import batch
 from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.diagnosis.errors import kind_of

@@ -15,8 +15,8 @@ from torch._utils import ExceptionWrapper
 
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, is_mistake, root_cause
-from unbroken.core.bad_steps import SKIPPABLE
-from unbroken.core.failures import Failure
+from unbroken.core.restarts.bad_steps import SKIPPABLE
+from unbroken.core.restarts.failures import Failure
 from unbroken.diagnosis.causes import Cause
 from unbroken.diagnosis.errors import kind_of_exception, read_error
 from unbroken.diagnosis.hangs import Late

@@ -2,8 +2,8 @@
 
 import pytest
 
-from unbroken.core.failures import Failure
-from unbroken.core.restart_policy import Options, decide
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import Options, decide
 from unbroken.diagnosis.causes import Cause, Surrender, restart_line
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.rigs.trailed_job import plain, train
 from unbroken.cluster.launcher.shortages import GIVEN_BACK, Shortages
-from unbroken.core import cgroups
+from unbroken.core.host import cgroups
 from unbroken.core.ports import SystemClock
 from unbroken.health.low_memory import LACK_S, has_run_out
 from unbroken.worker.link import Launch, Opened

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from unbroken.core.os import wait_any
+from unbroken.core.host.os import wait_any
 from unbroken.health.network.links import WINDOW, Link, judge, rank
 from unbroken.health.network.probe import Probe, ProbeListener, measure
 from unbroken.health.network.prober import Contact, Prober, neighbours

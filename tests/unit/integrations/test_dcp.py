@@ -35,8 +35,8 @@ from tests.rigs.tiny_run import commits, flip, packs_of
 from unbroken.checkpoint import dcp_folder
 from unbroken.cli.app import app
 from unbroken.core.errors import CheckpointWarning, Fenced, Refused
+from unbroken.core.journal.records import Writer
 from unbroken.core.ports import arm
-from unbroken.core.records import Writer
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
 from unbroken.store.logs.lease import WriterLease
 

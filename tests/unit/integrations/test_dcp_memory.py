@@ -16,7 +16,7 @@ import unbroken
 from tests.rigs.tiny_run import commits, flip, place_of
 from tests.rigs.waiting import kill, wait_until
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint, Refused, SaveFailed
-from unbroken.core.messages import Status, StatusReply
+from unbroken.core.protocol.messages import Status, StatusReply
 from unbroken.integrations import dcp_memory, dcp_session
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
 from unbroken.store.repository import Repository

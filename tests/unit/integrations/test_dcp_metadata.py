@@ -25,7 +25,7 @@ from tests.rigs.memory import at_most
 from unbroken.checkpoint import dcp_folder, dcp_state
 from unbroken.checkpoint.dcp_state import DcpState, decode_index
 from unbroken.core.errors import Damaged
-from unbroken.core.records import ShardRef, StateIndex, TensorEntry, ValueEntry
+from unbroken.core.journal.records import ShardRef, StateIndex, TensorEntry, ValueEntry
 from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.integrations.dcp.metadata import index_of, metadata_of
 from unbroken.store.repository import Repository

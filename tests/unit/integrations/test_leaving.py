@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import unbroken
-from unbroken.core.leaving import LEAVE, LeaveRequest, OwnCheckpoint
+from unbroken.core.launch.leaving import LEAVE, LeaveRequest, OwnCheckpoint
 from unbroken.core.log import logger
 from unbroken.integrations import huggingface, leaving, lightning
 from unbroken.integrations.lightning.own_checkpoint import NO_RANDOM_STATE

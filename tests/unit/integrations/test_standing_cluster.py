@@ -6,10 +6,10 @@ import socket
 import msgspec
 
 from unbroken.cluster.launcher.progress import ProgressMonitor
-from unbroken.core.attachment import ATTACHMENT, BOOTSTRAP, Attachment
-from unbroken.core.cgroups import Limits
-from unbroken.core.events import RECOVERY
-from unbroken.core.os import USABLE_MEMORY, available_memory_bytes, short_socket_path
+from unbroken.core.host.cgroups import Limits
+from unbroken.core.host.os import USABLE_MEMORY, available_memory_bytes, short_socket_path
+from unbroken.core.journal.events import RECOVERY
+from unbroken.core.launch.attachment import ATTACHMENT, BOOTSTRAP, Attachment
 from unbroken.core.ports import SystemClock
 from unbroken.integrations.ray.driver import Driver
 from unbroken.integrations.ray.standing import job_variables
@@ -57,7 +57,8 @@ def test_the_launcher_follows_a_run_whose_agents_are_elsewhere(links, tmp_path):
 
 def test_memory_above_rays_limit_is_not_available(monkeypatch):
     monkeypatch.setattr(
-        "unbroken.core.os.memory_limits", lambda: Limits(memory_bytes=1000, memory_free_bytes=200)
+        "unbroken.core.host.os.memory_limits",
+        lambda: Limits(memory_bytes=1000, memory_free_bytes=200),
     )
     assert available_memory_bytes() == 200
     monkeypatch.setenv(USABLE_MEMORY, "0.95")

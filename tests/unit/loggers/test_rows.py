@@ -13,8 +13,8 @@ from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.synthetic_run import SyntheticRun, interrupted
 from unbroken.core.codec import metrics
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.journal.records import EventRecord, RunFacts
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import EventRecord, RunFacts
 from unbroken.loggers.rows import Row, Rows
 from unbroken.store.repository import Repository
 

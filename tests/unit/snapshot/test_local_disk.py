@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from tests.rigs.fake_trainer import pieces_of
 from unbroken.agent.channel import agent_environment
 from unbroken.core.errors import Damaged, UnbrokenError
-from unbroken.core.messages import NeedSlots, SnapshotPart
-from unbroken.core.records import SlotIndex
+from unbroken.core.journal.records import SlotIndex
+from unbroken.core.protocol.messages import NeedSlots, SnapshotPart
 from unbroken.snapshot import local_disk
 from unbroken.snapshot.local_disk import LocalDisk
 from unbroken.snapshot.memory_source import MemorySource

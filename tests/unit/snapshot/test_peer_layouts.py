@@ -8,10 +8,10 @@ import pytest
 from tests.rigs.fake_trainer import pieces_of
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import SnapshotPart
-from unbroken.core.ownership import Layout
+from unbroken.core.journal.records import Piece, SlotIndex
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import Piece, SlotIndex
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.tensors.ownership import Layout
 from unbroken.snapshot.peer_layouts import Layouts, layout_id
 from unbroken.snapshot.slot_table import SlotTable
 

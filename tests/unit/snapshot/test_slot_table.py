@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.messages import SlotSource
-from unbroken.core.records import SlotIndex
+from unbroken.core.journal.records import SlotIndex
+from unbroken.core.protocol.messages import SlotSource
 from unbroken.snapshot.slot_table import SlotTable
 from unbroken.snapshot.slots import Slot
 

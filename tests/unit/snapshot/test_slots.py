@@ -11,8 +11,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from unbroken.core.errors import Damaged
-from unbroken.core.os import memory_file
-from unbroken.core.records import Piece, Placed, SlotIndex
+from unbroken.core.host.os import memory_file
+from unbroken.core.journal.records import Piece, Placed, SlotIndex
 from unbroken.snapshot.slots import ALIGN_BYTES, HEADER_BYTES, Slot, pick, slot_bytes
 
 PIECES = (

@@ -15,11 +15,11 @@ from unbroken.agent import node_memory, peer_copy
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_copy import Buffers, complete_set, copy_part, divert, pair_up
 from unbroken.agent.peer_messages import CopyPart
-from unbroken.core.boxes import whole
 from unbroken.core.errors import Damaged, Refused, UnbrokenError, Unreadable
-from unbroken.core.messages import SnapshotPart
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import Piece
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.tensors.boxes import whole
 from unbroken.health.network.routes import Routes
 from unbroken.snapshot import signed_http, transfer
 from unbroken.snapshot.memory_source import Key, MemorySource

@@ -5,10 +5,10 @@ import random
 import pytest
 
 from unbroken.agent.receipts import node_state
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import CHUNK_BYTES
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.snapshot.memory_source import MemorySource
 from unbroken.snapshot.node_snapshot import Staged, Verifier
 from unbroken.snapshot.slots import checksum

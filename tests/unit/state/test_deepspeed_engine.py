@@ -13,8 +13,8 @@ from torch import nn
 
 from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.importing.into_deepspeed import _elements
-from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.errors import Refused
+from unbroken.core.tensors.boxes import Box, misfit, whole
 from unbroken.state import zero3
 from unbroken.state.deepspeed import partitions
 from unbroken.state.deepspeed.engine import DeepSpeedView

@@ -15,9 +15,9 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 
 from tests.rigs.fake_world import fake_world
 from tests.rigs.step_rank import CPU, raw
-from unbroken.core.boxes import Box
 from unbroken.core.errors import LayoutMismatch
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import sharded
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState

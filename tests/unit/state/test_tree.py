@@ -19,8 +19,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import MAX_DEPTH
-from unbroken.core.records import Piece
 from unbroken.state import pointers
 from unbroken.state.tree import Item, flatten, rebuild, write_item
 

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from unbroken.core.errors import Damaged, LayoutMismatch
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state.restore import match_names
 from unbroken.state.tree import LoadReport, flatten, load_into, write_item
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from unbroken.core.errors import Damaged
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state.select import assemble, pointer_of, select
 from unbroken.state.tree import Pieces, flatten, load_into, write_item
 

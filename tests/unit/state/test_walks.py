@@ -5,7 +5,7 @@ import gc
 import pytest
 from torch import nn
 
-from unbroken.core.garbage import without_collections
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.state import names
 from unbroken.state.walks import unchanging
 

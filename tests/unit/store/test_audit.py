@@ -17,8 +17,8 @@ from tests.rigs.store_run import (
     state,
 )
 from unbroken.core.errors import Damaged, NewerFormat
+from unbroken.core.journal.records import RootRecord
 from unbroken.core.limits import CHUNK_BYTES
-from unbroken.core.records import RootRecord
 from unbroken.store import paths
 from unbroken.store.repository import Repository
 

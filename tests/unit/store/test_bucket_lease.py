@@ -7,7 +7,7 @@ import pytest
 from tests.rigs.memory_tier import MemoryTier
 from tests.unit.store.test_lease import VirtualClock, me
 from unbroken.core.errors import Fenced, Transient
-from unbroken.core.hosts import ROUND_VARIABLE
+from unbroken.core.host.hosts import ROUND_VARIABLE
 from unbroken.store.logs import lease as leases
 from unbroken.store.logs.lease import BucketLease
 from unbroken.store.repository import Repository

@@ -10,7 +10,7 @@ import pytest
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, flipped, part, start, state
 from unbroken.core.errors import Transient
-from unbroken.core.records import CommitEntry, CondemnEntry, LogState, Manifest, ManifestRef
+from unbroken.core.journal.records import CommitEntry, CondemnEntry, LogState, Manifest, ManifestRef
 from unbroken.store.commits.catalog import Catalog, condemned_objects
 from unbroken.store.logs.journal import first_chain
 from unbroken.store.logs.log import Key, Log

@@ -23,7 +23,7 @@ from tests.rigs.store_run import (
     whole_value,
 )
 from unbroken.core.errors import Fenced, Transient
-from unbroken.core.records import CommitEntry, Generation, Keep, LogState
+from unbroken.core.journal.records import CommitEntry, Generation, Keep, LogState
 from unbroken.store import paths
 from unbroken.store.commits.collect import withdrawn
 from unbroken.store.packs.parts import Part

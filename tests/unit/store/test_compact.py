@@ -30,8 +30,8 @@ from tests.rigs.store_run import (
     whole_value,
 )
 from unbroken.core.errors import Damaged, Fenced
+from unbroken.core.journal.records import Keep
 from unbroken.core.ports import arm
-from unbroken.core.records import Keep
 from unbroken.store import paths
 from unbroken.store.commits.compact import Compactor, Plan, survey
 from unbroken.store.logs.log import Log

@@ -36,8 +36,8 @@ from tests.rigs.store_run import (
 )
 from unbroken.checkpoint.branch import make_branch
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, NoCheckpoint, Refused
+from unbroken.core.journal.records import LogState
 from unbroken.core.ports import Buffer, Tier, arm
-from unbroken.core.records import LogState
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.copies.copying import (

@@ -14,7 +14,7 @@ from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
 from unbroken.core.codec.planes import IDENTITY, Unpacked
 from unbroken.core.errors import Damaged, NewerFormat
-from unbroken.core.records import CommitEntry, Piece, RootRecord
+from unbroken.core.journal.records import CommitEntry, Piece, RootRecord
 from unbroken.store import paths, sealed
 from unbroken.store.packs import loading
 from unbroken.store.packs.deltas import Encoding

@@ -17,7 +17,7 @@ from tests.rigs.store_run import WRITER, StillClock, Trainer, load, manifest_of,
 from unbroken.core.codec.finite import poison
 from unbroken.core.codec.halves import RULE_FOR, halve
 from unbroken.core.errors import Damaged, NewerFormat, Unsound
-from unbroken.core.records import Derivation, Extent, Manifest, Piece, StoredPiece
+from unbroken.core.journal.records import Derivation, Extent, Manifest, Piece, StoredPiece
 from unbroken.store import paths, sealed
 from unbroken.store.commits.audit import verify
 from unbroken.store.copies.copying import Carrier

@@ -17,7 +17,7 @@ from tests.rigs.store_run import (
     with_objects,
 )
 from unbroken.core.errors import Fenced, Transient
-from unbroken.core.records import CommitEntry, Generation
+from unbroken.core.journal.records import CommitEntry, Generation
 from unbroken.store.repository import Repository
 
 CLOCK = StillClock()

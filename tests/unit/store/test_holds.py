@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unbroken.core.records import CommitEntry, ManifestRef
+from unbroken.core.journal.records import CommitEntry, ManifestRef
 from unbroken.store.logs.holds import Hold, Holds
 
 

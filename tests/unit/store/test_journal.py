@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from tests.rigs.memory import at_most
 from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.errors import Damaged, NewerFormat, Permanent, UnbrokenError
+from unbroken.core.journal.records import BeginRecord, EventRecord, Record, StepRecord
 from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
 from unbroken.core.ports import Buffer
-from unbroken.core.records import BeginRecord, EventRecord, Record, StepRecord
 from unbroken.store.logs import journal
 from unbroken.store.logs.journal import JournalWriter, durable_head, first_chain, read_journal
 

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from tests.rigs.memory import at_most
 from tests.rigs.store_run import part
 from unbroken.core.codec.digest import digest
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import CHUNK_BYTES, LEAF_BYTES, SMALL_PIECE_BYTES
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 from unbroken.store.packs import layout
 from unbroken.store.packs.layout import Layout
 from unbroken.store.packs.parts import Part

@@ -18,8 +18,8 @@ import pytest
 
 from tests.rigs.store_child import in_child, suicide
 from unbroken.core.errors import Fenced, Refused
-from unbroken.core.os import boot_id, hostname
-from unbroken.core.records import Writer
+from unbroken.core.host.os import boot_id, hostname
+from unbroken.core.journal.records import Writer
 from unbroken.store.logs import lease as leases
 from unbroken.store.logs.lease import WriterLease
 
@@ -226,8 +226,8 @@ def test_a_forked_child_does_not_keep_a_released_lease(tmp_path: Path) -> None:
 
 _ACQUIRE = """
 import sys, os
-from unbroken.core.records import Writer
-from unbroken.core.os import hostname, boot_id
+from unbroken.core.journal.records import Writer
+from unbroken.core.host.os import hostname, boot_id
 from unbroken.store.logs.lease import WriterLease
 WriterLease.acquire(sys.argv[1], Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")).release()
 """  # noqa: E501

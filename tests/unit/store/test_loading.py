@@ -15,9 +15,9 @@ import pytest
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import manifest_of, part, start
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Manifest, StoredPiece
 from unbroken.core.limits import CHUNK_BYTES
 from unbroken.core.ports import Tier
-from unbroken.core.records import Manifest, StoredPiece
 from unbroken.store.packs.loading import AHEAD_BYTES, OWN_PAGES_BYTES, read_pieces
 from unbroken.store.tiers.disk import DiskTier
 

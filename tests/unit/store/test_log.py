@@ -14,9 +14,7 @@ from hypothesis import strategies as st
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock
 from unbroken.core.errors import Fenced, NewerFormat, Permanent, Transient
-from unbroken.core.limits import LOG_SUMMARY_EVERY
-from unbroken.core.ports import Buffer
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CommitEntry,
     CondemnEntry,
     Entry,
@@ -26,6 +24,8 @@ from unbroken.core.records import (
     LogState,
     PruneEntry,
 )
+from unbroken.core.limits import LOG_SUMMARY_EVERY
+from unbroken.core.ports import Buffer
 from unbroken.store import paths
 from unbroken.store.logs.log import Log, fold, newest_generation, reach, visible
 from unbroken.store.sealed import seal

@@ -23,7 +23,7 @@ from tests.rigs.store_run import (
 )
 from unbroken.core.codec import metrics
 from unbroken.core.errors import Refused
-from unbroken.core.records import BeginRecord, Best, EventRecord, Keep, StepRecord
+from unbroken.core.journal.records import BeginRecord, Best, EventRecord, Keep, StepRecord
 from unbroken.store import paths
 from unbroken.store.commits.logged import LoggedValues, born_with, event_of, rules_in_force
 from unbroken.store.repository import Repository

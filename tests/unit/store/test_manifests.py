@@ -15,8 +15,8 @@ from tests.rigs.memory import at_most
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import load, manifest_of, part, start
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Extent, Manifest, Piece
 from unbroken.core.limits import CHUNK_BYTES
-from unbroken.core.records import Extent, Manifest, Piece
 from unbroken.store import sealed
 from unbroken.store.packs import layout
 from unbroken.store.packs.loading import read_pieces

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from unbroken.core.errors import Permanent, Refused
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import EventRecord
 from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 from unbroken.loggers.to_jsonl import JsonLines

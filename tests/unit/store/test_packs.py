@@ -19,7 +19,7 @@ from tests.rigs.memory import at_most
 from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.codec.digest import digest, text_digest
 from unbroken.core.errors import Damaged, NewerFormat, UnbrokenError
-from unbroken.core.records import ChunkRef
+from unbroken.core.journal.records import ChunkRef
 from unbroken.store.packs import packs
 from unbroken.store.packs.packs import (
     Chunk,

@@ -15,11 +15,11 @@ from tests.rigs.store_child import in_child, suicide
 from tests.rigs.store_run import CountedNonces, load, objects_of, part, start, steps
 from tests.rigs.writing_nodes import Cluster, bytes_of, contents, spread, tensor
 from unbroken.checkpoint import leaves, node_state
-from unbroken.core import ownership
 from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import Damaged, Permanent, Transient
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import SystemNonces, arm
+from unbroken.core.tensors import ownership
 from unbroken.store import paths
 from unbroken.store.commits import writing
 from unbroken.store.packs import layout, packs, parallel_packs

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from unbroken.core.boxes import Box, whole
-from unbroken.core.records import Extent, Piece, StoredPiece
+from unbroken.core.journal.records import Extent, Piece, StoredPiece
+from unbroken.core.tensors.boxes import Box, whole
 from unbroken.store.packs.ranges import cut, join, spans
 
 

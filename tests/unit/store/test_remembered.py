@@ -13,7 +13,7 @@ import pytest
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
 from tests.unit.store.test_deltas import expected, flipped, state, stored_bytes
-from unbroken.core.records import CommitEntry, RootRecord
+from unbroken.core.journal.records import CommitEntry, RootRecord
 from unbroken.store import paths
 from unbroken.store.logs.log import key_of
 from unbroken.store.packs import deltas

@@ -42,8 +42,8 @@ from unbroken.core.errors import (
     Permanent,
     Transient,
 )
+from unbroken.core.journal.records import CommitEntry, Manifest, ManifestRef
 from unbroken.core.ports import Buffer, arm
-from unbroken.core.records import CommitEntry, Manifest, ManifestRef
 from unbroken.store.logs.journal import first_chain
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import seal

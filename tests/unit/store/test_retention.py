@@ -10,7 +10,14 @@ from typing import Any
 
 import pytest
 
-from unbroken.core.records import Best, CommitEntry, CondemnEntry, Generation, Keep, LogState
+from unbroken.core.journal.records import (
+    Best,
+    CommitEntry,
+    CondemnEntry,
+    Generation,
+    Keep,
+    LogState,
+)
 from unbroken.store.commits.retention import CHECKS, judge, rules, told
 from unbroken.store.logs.log import Key
 

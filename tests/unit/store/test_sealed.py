@@ -17,8 +17,8 @@ from tests.rigs.memory import at_most
 from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, NewerFormat, UnbrokenError
+from unbroken.core.journal.records import LogEntry, Manifest, RunFacts
 from unbroken.core.limits import MAX_JSON_BYTES
-from unbroken.core.records import LogEntry, Manifest, RunFacts
 from unbroken.store import sealed
 from unbroken.store.sealed import MAX_RATIO, read_sealed, seal, squeeze, unseal
 

@@ -12,7 +12,7 @@ import pytest
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, start
 from unbroken.core.errors import Damaged
-from unbroken.core.records import Manifest, ManifestRef, Piece
+from unbroken.core.journal.records import Manifest, ManifestRef, Piece
 from unbroken.store.packs.layout import Layout
 from unbroken.store.packs.manifests import check_cut, check_manifest
 from unbroken.store.packs.parts import FINE, Grain, Part

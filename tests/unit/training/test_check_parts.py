@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.core.trial import PROGRESS, Trial
+from unbroken.core.launch.trial import PROGRESS, Trial
 from unbroken.training.check_files import different_files, read_contents
 from unbroken.training.session.trial_course import TrialCourse
 from unbroken.worker.job_files.check import ChangedFiles

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from unbroken.core.intervals import Interval, parse_interval
 from unbroken.core.limits import KEEP_NEWEST
+from unbroken.core.options.intervals import Interval, parse_interval
 from unbroken.loggers.choose import Target
 from unbroken.training.config import Options, RunConfig, configure
 

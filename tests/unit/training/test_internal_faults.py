@@ -14,9 +14,9 @@ from tests.rigs import threaded_agents
 from tests.rigs.agent_end import HandClock
 from tests.rigs.journals import events
 from unbroken.core.errors import GaveUp, StepLost
-from unbroken.core.intervals import Interval
+from unbroken.core.launch.trial import TRIAL, Trial
+from unbroken.core.options.intervals import Interval
 from unbroken.core.ports import SystemClock
-from unbroken.core.trial import TRIAL, Trial
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.session import session
 from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule

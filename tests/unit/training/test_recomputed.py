@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from unbroken.core.codec.losses import bits
-from unbroken.core.records import StepRecord
+from unbroken.core.journal.records import StepRecord
 from unbroken.training import recomputed
 from unbroken.training.progress import Applied
 

@@ -15,13 +15,13 @@ from unbroken.agent.peer_copy import pair_up, unreplicated
 from unbroken.agent.peer_messages import Report, Task, Write
 from unbroken.checkpoint.placement import holdings_of, place
 from unbroken.checkpoint.protocol import Receipt, Ticket
-from unbroken.core.boxes import Box
 from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.core.journal.records import Generation, ManifestRef, Piece, StoredPiece
 from unbroken.core.limits import LEAF_BYTES, MAX_MESSAGE_BYTES, PACK_BYTES
-from unbroken.core.messages import Begin, SnapshotPart
 from unbroken.core.order.schedule import Schedule, stages_of
-from unbroken.core.ownership import DIGEST_BYTES, Layout, ShardMap, Tiling, shard_key
-from unbroken.core.records import Generation, ManifestRef, Piece, StoredPiece
+from unbroken.core.protocol.messages import Begin, SnapshotPart
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import DIGEST_BYTES, Layout, ShardMap, Tiling, shard_key
 from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.snapshot.memory_source import Entry
 from unbroken.snapshot.slot_table import SnapshotId

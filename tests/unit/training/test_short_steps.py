@@ -10,7 +10,7 @@ from tests.rigs.journals import events, journal
 from tests.rigs.short_steps import count_as_short, meet_every
 from tests.rigs.trailed_job import build, forward, plain, train, update
 from unbroken.core.order.ledger import units_differ
-from unbroken.planner.ledger import read_ledger
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.own_loops import step_report

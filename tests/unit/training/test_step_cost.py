@@ -10,8 +10,8 @@ import torch
 from tests.rigs.scripts_in_process import Script
 from tests.rigs.short_steps import count_as_short, meet_every
 from tests.rigs.trailed_job import train
-from unbroken.core.meter import METER
-from unbroken.core.optional_part import PACKAGE
+from unbroken.core.interpreter.meter import METER
+from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.snapshots.free_cores import FreeCores
 

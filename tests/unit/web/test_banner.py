@@ -5,12 +5,12 @@ import pytest
 
 from tests.rigs.large_job import ECC, HOT, write_health
 from tests.rigs.timed_run import TimedRun
-from unbroken.core.corruption import Corruption
+from unbroken.core.journal.corruption import Corruption
 from unbroken.health.drains import Drain
 from unbroken.health.job.reports import JobHealth, RankTimes
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import NodeVerdict
-from unbroken.planner.status import Status
+from unbroken.reporting.status import Status
 from unbroken.web.concerns import concerns_of
 from unbroken.web.dashboard import dashboard_page
 from unbroken.web.view import View

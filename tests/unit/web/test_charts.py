@@ -13,14 +13,14 @@ from tests.rigs.monitors import MonitoredJob, placement
 from tests.rigs.timed_run import TimedRun
 from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.reviewer import Reviewer
+from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import EventRecord, StepRecord
 from unbroken.health.files import job_directory
 from unbroken.health.job.readings import node_readings
 from unbroken.health.job.reports import NodeReport, RankTimes, read_health
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import Device, Sample
-from unbroken.planner.timeline import to_utc
+from unbroken.reporting.timeline import to_utc
 from unbroken.web.chart_data import COLUMNS, FIRST_CHARTS, MetricChoice, metric_panel, rank_panel
 from unbroken.web.charts import curve_chart
 from unbroken.web.dashboard import dashboard_page

@@ -13,11 +13,11 @@ from tests.rigs.many_runs import MARKUP, write_run
 from tests.rigs.timed_run import TimedRun
 from unbroken.cli import many_runs
 from unbroken.cli.app import app
-from unbroken.core.board import Board, Waiting
 from unbroken.core.ports import SystemClock
-from unbroken.planner import run_folders
-from unbroken.planner.board import write_board
-from unbroken.planner.run_folders import find_runs
+from unbroken.core.restarts.board import Board, Waiting
+from unbroken.reporting import run_folders
+from unbroken.reporting.board import write_board
+from unbroken.reporting.run_folders import find_runs
 from unbroken.store.logs.journal import read_outline
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.object import ObjectTier

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from tests.rigs.large_job import large_job
 from tests.rigs.waiting import wait_until
 from unbroken.cli.app import app
-from unbroken.core.hosts import dashboard_token
+from unbroken.core.host.hosts import dashboard_token
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money
 from unbroken.web.markup import ASSETS

@@ -11,11 +11,11 @@ import pytest
 
 from tests.rigs.large_job import ECC, HOT, write_health
 from tests.rigs.timed_run import TimedRun
-from unbroken.core.corruption import Corruption
-from unbroken.planner.commands import Change
-from unbroken.planner.launches import Launch, Round
-from unbroken.planner.ledger import read_ledger
+from unbroken.core.journal.corruption import Corruption
 from unbroken.planner.quantities import Money
+from unbroken.reporting.commands import Change
+from unbroken.reporting.launches import Launch, Round
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store import paths
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.web.concerns import concerns_of

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from unbroken.cluster.pool.links import WorkerLinks
-from unbroken.core.os import short_socket_path
+from unbroken.core.host.os import short_socket_path
 from unbroken.worker import link as link_module
 from unbroken.worker.link import Ask, Ended, LauncherLink, Notice, Opened, Report, tell
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from unbroken.agent.rescue.record_file import StepPart
-from unbroken.core.rescue_messages import Held
-from unbroken.core.step_point import StepPoint
+from unbroken.core.journal.step_point import StepPoint
+from unbroken.core.protocol.rescue_messages import Held
 
 
 class Assignment(NamedTuple):

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from unbroken.agent.rescue.record_file import Record, RecordFile
 from unbroken.core.limits import RESCUE_ANSWER_S
-from unbroken.core.rescue_messages import Address, Pair
+from unbroken.core.protocol.rescue_messages import Address, Pair
 from unbroken.snapshot.signed_http import HttpClient, HttpServer, RemoteError, tls_context
 
 

@@ -26,12 +26,13 @@ from unbroken.agent.rescue.record_file import RecordFile, StepPart
 from unbroken.agent.server import Client, Server
 from unbroken.agent.watchdog import EventSink
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.events import NOT_RESCUED, RESCUED
+from unbroken.core.journal.events import NOT_RESCUED, RESCUED
+from unbroken.core.journal.records import EventRecord
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import RESCUE_ANSWER_S, RESCUE_S, WARD_SILENT_S
-from unbroken.core.messages import Message, NeedSlots, Slots
 from unbroken.core.ports import Clock
-from unbroken.core.records import EventRecord
-from unbroken.core.rescue_messages import (
+from unbroken.core.protocol.messages import Message, NeedSlots, Slots
+from unbroken.core.protocol.rescue_messages import (
     Borrow,
     Enlist,
     Give,
@@ -42,7 +43,6 @@ from unbroken.core.rescue_messages import (
     Recorded,
     Rescue,
 )
-from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.slot_table import SlotTable
 from unbroken.snapshot.slots import Slot
 

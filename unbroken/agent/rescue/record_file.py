@@ -17,8 +17,8 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Raw, Struct
 
-from unbroken.core.os import memory_file
-from unbroken.core.step_point import StepPoint
+from unbroken.core.host.os import memory_file
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.snapshot.slots import checksum
 
 MAX_RECORD_BYTES = 15 << 20

@@ -34,15 +34,22 @@ from unbroken.checkpoint.certificate.history import (
     records_steps,
 )
 from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
-from unbroken.core import progress
-from unbroken.core.corruption import Corruption
 from unbroken.core.errors import Damaged
-from unbroken.core.events import START
-from unbroken.core.inexact import INEXACT_RESUME, is_inexact
+from unbroken.core.journal.corruption import Corruption
+from unbroken.core.journal.events import START
+from unbroken.core.journal.inexact import INEXACT_RESUME, is_inexact
+from unbroken.core.journal.records import (
+    BranchEntry,
+    Change,
+    CommitEntry,
+    CondemnEntry,
+    LogState,
+    Loss,
+)
+from unbroken.core.journal.rescues import RescueOutcome, outcome_of
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.ports import Tier
-from unbroken.core.records import BranchEntry, Change, CommitEntry, CondemnEntry, LogState, Loss
-from unbroken.core.rescues import RescueOutcome, outcome_of
+from unbroken.core.readable import progress
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.log import is_exact

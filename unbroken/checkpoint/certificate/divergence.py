@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
+from unbroken.core.journal.records import RootRecord, StepRecord
 from unbroken.core.order.ledger import units_differ
-from unbroken.core.records import RootRecord, StepRecord
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.log import branch_of, reach
 from unbroken.store.repository import Repository

@@ -19,10 +19,10 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.checkpoint.certificate.samples import ExpectedUnits
-from unbroken.core import rescues
-from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import Damaged, NoCheckpoint
-from unbroken.core.events import (
+from unbroken.core.journal import rescues
+from unbroken.core.journal.corruption import Corruption, collect
+from unbroken.core.journal.events import (
     APPROXIMATED,
     CONTINUED,
     DIVERGED,
@@ -33,8 +33,7 @@ from unbroken.core.events import (
     START,
     UNCHECKED,
 )
-from unbroken.core.order.ledger import fold_digests
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     BeginRecord,
     BranchEntry,
     CommitEntry,
@@ -45,6 +44,7 @@ from unbroken.core.records import (
     RootRecord,
     StepRecord,
 )
+from unbroken.core.order.ledger import fold_digests
 from unbroken.store import paths
 from unbroken.store.logs.journal import first_chain, read_journal
 from unbroken.store.logs.log import branch_of, reach

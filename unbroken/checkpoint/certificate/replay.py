@@ -15,8 +15,7 @@ from msgspec import Struct
 
 from unbroken.core.codec.losses import NO_LOSS
 from unbroken.core.errors import Damaged
-from unbroken.core.order.ledger import fold_digests
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     BeginRecord,
     CommitEntry,
     Generation,
@@ -24,7 +23,8 @@ from unbroken.core.records import (
     RootRecord,
     StepRecord,
 )
-from unbroken.core.replay import Parted
+from unbroken.core.launch.replay import Parted
+from unbroken.core.order.ledger import fold_digests
 from unbroken.store import paths
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.logs.log import reach

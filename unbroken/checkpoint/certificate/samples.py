@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import StoredPiece
 from unbroken.core.order.ledger import SKIPS, digests, parse, unit_digest
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.order.skips import Skips
 from unbroken.core.order.units import SampleOrder, part
 from unbroken.core.ports import Buffer
-from unbroken.core.records import StoredPiece
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 

@@ -20,10 +20,10 @@ import torch
 from unbroken.checkpoint.importing.deferred import DeferredTensor, loaded
 from unbroken.checkpoint.importing.files import member, printable, read_bytes, size_of
 from unbroken.checkpoint.importing.torch_file import read_torch_bytes
-from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.interpreter.pickles import Global, Made, Table, describe_pickle, everything
 from unbroken.core.limits import MAX_PIECES
-from unbroken.core.pickles import Global, Made, Table, describe_pickle, everything
+from unbroken.core.tensors.boxes import Box, misfit, whole
 from unbroken.state import tensors
 
 METADATA = ".metadata"

@@ -22,8 +22,8 @@ import torch
 from unbroken.checkpoint.importing.deferred import DeferredTensor, loaded
 from unbroken.checkpoint.importing.files import member, read_bytes
 from unbroken.checkpoint.importing.torch_file import read_torch_file
-from unbroken.core.boxes import Box, whole
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused
+from unbroken.core.tensors.boxes import Box, whole
 
 _MODEL = re.compile(r"(?:zero_pp_rank_(\d{1,6})_)?mp_rank_(\d{1,4})_model_states\.pt")
 _OPTIM = re.compile(r"(?:bf16_|fp16_)?zero_pp_rank_(\d{1,6})_mp_rank_(\d{1,4})_optim_states\.pt")

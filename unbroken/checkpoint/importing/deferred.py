@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_map_only
 
-from unbroken.core.boxes import Box, whole
+from unbroken.core.tensors.boxes import Box, whole
 from unbroken.state import tensors
 
 

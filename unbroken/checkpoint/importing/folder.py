@@ -11,10 +11,10 @@ from typing import Any
 from msgspec import Struct
 
 from unbroken.checkpoint.writer import CheckpointWriter
-from unbroken.core import progress
 from unbroken.core.errors import Refused
-from unbroken.core.os import sync_directory
+from unbroken.core.host.os import sync_directory
 from unbroken.core.ports import Clock, Nonces, failpoint
+from unbroken.core.readable import progress
 from unbroken.store.packs.parts import AnyPart
 from unbroken.store.tiers.disk import DiskTier
 

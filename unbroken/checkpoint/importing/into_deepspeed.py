@@ -14,7 +14,7 @@ import torch
 
 from unbroken.checkpoint.importing.optimizers import Unfit, fitted
 from unbroken.checkpoint.importing.weights import Live, Pairing
-from unbroken.core.boxes import Box
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import zero3
 from unbroken.state.deepspeed.engine import EXTRAS_KEY, DeepSpeedView
 from unbroken.state.deepspeed.partitions import Partition, Segment

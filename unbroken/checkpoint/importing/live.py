@@ -27,11 +27,11 @@ from unbroken.checkpoint.importing.parts import Parts, understand
 from unbroken.checkpoint.importing.random_states import as_streams
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.checkpoint.importing.weights import Live, pair
-from unbroken.core.boxes import whole
 from unbroken.core.errors import Damaged, LayoutMismatch, Refused
-from unbroken.core.ownership import shard_piece
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import whole
+from unbroken.core.tensors.ownership import shard_piece
 from unbroken.state import local_shards, sharded
 from unbroken.state.deepspeed.engine import DeepSpeedView
 from unbroken.state.restore import differences, load_into, load_optimizer

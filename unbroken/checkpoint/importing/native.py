@@ -15,9 +15,9 @@ from unbroken.checkpoint.dcp_state import is_dcp
 from unbroken.checkpoint.dcp_tree import DcpTree
 from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.reference import chosen
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged, ForeignFolder, NoCheckpoint
-from unbroken.core.records import CommitEntry, Loss, Piece
+from unbroken.core.journal.records import CommitEntry, Loss, Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import portable, tensors
 from unbroken.state.rebuild import raw
 from unbroken.state.select import assemble

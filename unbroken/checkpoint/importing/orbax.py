@@ -18,10 +18,10 @@ from msgspec import Struct
 from unbroken.checkpoint.importing.files import member, read_json, short_name
 from unbroken.checkpoint.importing.folder import Imported, new_folder, write_folder
 from unbroken.core.errors import Damaged, MissingExtra, NoCheckpoint, Refused
+from unbroken.core.host.os import available_memory_bytes
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import MAX_DEPTH, MAX_POINTER_CHARS
-from unbroken.core.os import available_memory_bytes
 from unbroken.core.ports import Clock, Nonces
-from unbroken.core.records import Piece
 from unbroken.state import pointers, scalars
 from unbroken.state.jax_pieces import KEY, array_piece, container, marker
 from unbroken.store.packs.parts import AnyPart, LatePart, Part

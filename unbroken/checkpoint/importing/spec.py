@@ -11,7 +11,7 @@ from typing import Any, Literal, get_args
 
 from msgspec import Struct
 
-from unbroken.core.values import as_choice, as_int
+from unbroken.core.options.values import as_choice, as_int
 
 Part = Literal["model", "optimizer", "scheduler", "scaler", "extras", "rng"]
 PARTS: tuple[str, ...] = get_args(Part)

@@ -30,8 +30,16 @@ from unbroken.checkpoint.importing.values import (
     ValueBuilder,
 )
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.interpreter.pickles import (
+    Elsewhere,
+    Global,
+    Made,
+    Table,
+    describe_pickle,
+    everything,
+    inner,
+)
 from unbroken.core.limits import MAX_JSON_BYTES
-from unbroken.core.pickles import Elsewhere, Global, Made, Table, describe_pickle, everything, inner
 from unbroken.state import tensors
 
 MAGIC = b"PK\x03\x04"

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from unbroken.core.pickles import Elsewhere, Global, Made, Table
+from unbroken.core.interpreter.pickles import Elsewhere, Global, Made, Table
 from unbroken.state.tensors import DTYPES
 
 _STORAGES = {

@@ -10,9 +10,9 @@ import typer
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.cli.progress import Display, showing_progress
-from unbroken.core import progress
 from unbroken.core.errors import MissingExtra
-from unbroken.core.floors import require_torch
+from unbroken.core.interpreter.floors import require_torch
+from unbroken.core.readable import progress
 
 if TYPE_CHECKING:
     from unbroken.cli.demo.narrator import Told
@@ -42,7 +42,7 @@ def command(
         require_torch()
         from unbroken.cli.demo.main import DemoResult, run_demo
         from unbroken.cli.demo.policies import PolicyDemoResult, run_policy_demo
-        from unbroken.core.policy_options import POLICIES
+        from unbroken.core.options.policy_options import POLICIES
 
         if (name := policy.lower()) not in POLICIES:
             raise ValueError(f"--policy {policy!r}: choose one of {', '.join(POLICIES)}")

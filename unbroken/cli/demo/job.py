@@ -21,8 +21,8 @@ import psutil
 
 from unbroken.cli.demo.narrator import Tell, Told
 from unbroken.core.errors import GaveUp
-from unbroken.core.faults import Fault, Struck, read_strikes
-from unbroken.core.os import is_alive, processes_with, signal_process
+from unbroken.core.host.os import is_alive, processes_with, signal_process
+from unbroken.core.launch.faults import Fault, Struck, read_strikes
 from unbroken.core.ports import SystemClock, whole_environment
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -33,7 +33,7 @@ TAIL_BYTES = 4000
 
 _STEP_LINE = re.compile(rb"step (\d+) loss (\S+)\n")
 _DIE_WITH_DEMO = (
-    "import os, sys; from unbroken.core.os import die_with_parent; die_with_parent(); "
+    "import os, sys; from unbroken.core.host.os import die_with_parent; die_with_parent(); "
     "os.execv(sys.argv[1], sys.argv[1:])"
 )
 _USER_SETTINGS = ("UNBROKEN_", "PET_", "SLURM")

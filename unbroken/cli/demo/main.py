@@ -26,12 +26,12 @@ from unbroken.cli.demo.story import (
     read_accounts,
     spread,
 )
-from unbroken.core.amounts import counted
-from unbroken.core.corruption import Corruption
-from unbroken.core.events import CAPTURED
-from unbroken.planner.budget import Cost, cost_of
-from unbroken.planner.ledger import read_ledger
+from unbroken.core.journal.corruption import Corruption
+from unbroken.core.journal.events import CAPTURED
+from unbroken.core.readable.amounts import counted
 from unbroken.planner.quantities import Money
+from unbroken.reporting.budget import Cost, cost_of
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.web.view import History

@@ -6,7 +6,7 @@ import random
 
 from msgspec import Struct
 
-from unbroken.core.faults import Fault
+from unbroken.core.launch.faults import Fault
 
 INTERVAL_STEPS = 5
 """Steps between snapshots."""

@@ -17,8 +17,8 @@ from unbroken.cli.demo.main import claim_lines, require_empty, train_reference
 from unbroken.cli.demo.narrator import Tell, Told
 from unbroken.cli.demo.plan import MOMENTS
 from unbroken.core.errors import GaveUp
-from unbroken.core.faults import Fault, Struck
-from unbroken.planner.ledger import read_ledger
+from unbroken.core.launch.faults import Fault, Struck
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

@@ -24,12 +24,12 @@ from unbroken.cli.demo.story import (
     read_accounts,
     recovery_from,
 )
-from unbroken.core.corruption import Corruption, collect
-from unbroken.core.events import RECOVERY
-from unbroken.core.faults import Fault, Struck, record_strike
+from unbroken.core.journal.corruption import Corruption, collect
+from unbroken.core.journal.events import RECOVERY
+from unbroken.core.launch.faults import Fault, Struck, record_strike
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.health.drains import read_drains, read_roster
-from unbroken.planner.board import read_board
+from unbroken.reporting.board import read_board
 
 STEPS_BETWEEN_FAULTS = 2 * INTERVAL_STEPS
 HEALTH_INTERVAL_S = 1

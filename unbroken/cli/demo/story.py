@@ -16,11 +16,11 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.history import History
 from unbroken.core.errors import Damaged
-from unbroken.core.events import RECOVERY, RESCUED, START
-from unbroken.core.faults import Struck
-from unbroken.core.records import BeginRecord, EventRecord, Record, StepRecord
-from unbroken.planner.ledger import Ledger
-from unbroken.planner.timeline import to_unix
+from unbroken.core.journal.events import RECOVERY, RESCUED, START
+from unbroken.core.journal.records import BeginRecord, EventRecord, Record, StepRecord
+from unbroken.core.launch.faults import Struck
+from unbroken.reporting.ledger import Ledger
+from unbroken.reporting.timeline import to_unix
 from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 

@@ -10,9 +10,9 @@ import typer
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.cli.planning import print_rows
 from unbroken.cli.progress import showing_progress
-from unbroken.core.amounts import size
 from unbroken.core.errors import MissingExtra
-from unbroken.core.floors import require_torch
+from unbroken.core.interpreter.floors import require_torch
+from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
     from unbroken.cli.selftest.main import JobResult, SelfTestResult

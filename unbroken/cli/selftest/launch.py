@@ -20,9 +20,9 @@ import psutil
 from unbroken.cli.demo.job import TAIL_BYTES, Job
 from unbroken.cli.selftest.workload import MARK, Report
 from unbroken.cluster.pool.leftovers import Leftovers
-from unbroken.core import progress
 from unbroken.core.errors import GaveUp
-from unbroken.core.os import signal_process
+from unbroken.core.host.os import signal_process
+from unbroken.core.readable import progress
 from unbroken.worker.link import Occupied
 
 WARM_UP_SHARE = 0.1

@@ -22,12 +22,12 @@ from unbroken.cli.selftest.result_file import write_result
 from unbroken.cli.selftest.workload import MARK, Workload, memory_bytes
 from unbroken.cluster.device_check import usable_accelerator
 from unbroken.compat.pytorch import device_count
-from unbroken.core.amounts import size
 from unbroken.core.errors import CheckFailed, GaveUp
-from unbroken.core.floors import numbers
+from unbroken.core.host.os import available_memory_bytes
+from unbroken.core.interpreter.floors import numbers
 from unbroken.core.limits import NUM_SLOTS
-from unbroken.core.os import available_memory_bytes
-from unbroken.core.rounding import is_rounding
+from unbroken.core.readable.amounts import size
+from unbroken.core.tensors.rounding import is_rounding
 
 CPU_RANKS = 3
 """A sum of two numbers has only one order, so two ranks would prove less."""

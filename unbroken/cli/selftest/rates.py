@@ -12,7 +12,7 @@ from functools import partial
 import torch
 from msgspec import Struct
 
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.snapshot.capture.staging import BUFFER_BYTES, Ring, Transfer, ring_threads
 from unbroken.snapshot.capture.streams import copy_stream

@@ -13,10 +13,10 @@ import msgspec
 import torch
 
 from unbroken import __version__
-from unbroken.core.build import build_id
-from unbroken.core.cgroups import memory_limits
-from unbroken.core.floors import FLOORS, installed
-from unbroken.core.os import host_memory_bytes, hostname
+from unbroken.core.host.cgroups import memory_limits
+from unbroken.core.host.os import host_memory_bytes, hostname
+from unbroken.core.interpreter.build import build_id
+from unbroken.core.interpreter.floors import FLOORS, installed
 from unbroken.core.ports import whole_environment
 from unbroken.state.environment import hardware, versions
 from unbroken.worker.attach.shown_command import HIDDEN

@@ -12,10 +12,10 @@ from collections.abc import Iterable
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Fenced, StoreError
-from unbroken.core.os import boot_id, hostname, try_lock
+from unbroken.core.host.os import boot_id, hostname, try_lock
+from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.ports import Clock, unix_time
-from unbroken.core.runtime import runtime_directory
-from unbroken.planner.timeline import to_unix
+from unbroken.reporting.timeline import to_unix
 from unbroken.store.logs.lease import read_lease
 from unbroken.store.tiers.choose import identity_of
 

@@ -13,15 +13,15 @@ from pathlib import Path
 from msgspec import structs
 
 from unbroken.cluster.attached import second_launch
-from unbroken.cluster.attached.numbering import Numbering, identity
-from unbroken.cluster.attached.runs import RunNote, Runs, run_is_finished
-from unbroken.core.attachment import Attachment
 from unbroken.core.errors import Refused
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.os import descendants, is_alive
+from unbroken.core.host.os import descendants, is_alive
+from unbroken.core.host.runtime import runtime_directory
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.launch.attachment import Attachment
+from unbroken.core.options.settings import early_option
 from unbroken.core.ports import Clock, unix_time, whole_environment
-from unbroken.core.runtime import runtime_directory
-from unbroken.core.settings import early_option
+from unbroken.same_training.numbering import Numbering, identity
+from unbroken.same_training.runs import RunNote, Runs, run_is_finished
 from unbroken.store.tiers.choose import local_folder
 from unbroken.worker import attached_link as messages
 from unbroken.worker.attached_link import Answer

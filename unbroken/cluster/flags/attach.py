@@ -15,9 +15,9 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec import structs
 
 from unbroken.cluster.slurm import Step, current_step, is_placed, undecided_step
-from unbroken.core.attachment import Attachment
-from unbroken.core.platforms import own_copy
+from unbroken.core.launch.attachment import Attachment
 from unbroken.core.ports import whole_environment
+from unbroken.core.scheduler.platforms import own_copy
 from unbroken.store.tiers.choose import absolute
 
 MEETING = (

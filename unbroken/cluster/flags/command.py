@@ -22,22 +22,22 @@ from unbroken.cluster.leader.endpoint import Endpoint, endpoint_of, leaves_on_si
 from unbroken.cluster.slurm import PORTS, Step, fill_flags, undecided_step
 from unbroken.cluster.without_torchrun import CommandConfig, bare_parser
 from unbroken.compat.torchrun import distributed, newer_option, node_range, worker_count
-from unbroken.core.attachment import Attachment
-from unbroken.core.devices import VARIABLES, Devices, visible
 from unbroken.core.errors import Refused
-from unbroken.core.hosts import Timeouts
-from unbroken.core.platforms import Copy
-from unbroken.core.policy_options import (
+from unbroken.core.host.hosts import Timeouts
+from unbroken.core.launch.attachment import Attachment
+from unbroken.core.options.policy_options import (
     COMPENSATIONS,
     POLICIES,
     WITHOUT_RUN,
     PolicyOptions,
     policy_options,
 )
-from unbroken.core.policy_options import SETTINGS as POLICY_SETTINGS
+from unbroken.core.options.policy_options import SETTINGS as POLICY_SETTINGS
+from unbroken.core.options.settings import Found, find_file, gather, read_file
 from unbroken.core.ports import whole_environment
-from unbroken.core.restart_policy import Options
-from unbroken.core.settings import Found, find_file, gather, read_file
+from unbroken.core.restarts.devices import VARIABLES, Devices, visible
+from unbroken.core.restarts.restart_policy import Options
+from unbroken.core.scheduler.platforms import Copy
 from unbroken.worker.link import Ranked
 
 if TYPE_CHECKING:

@@ -8,12 +8,11 @@ from contextlib import suppress
 from typing import Any
 
 from unbroken.cluster.health.options import SETTINGS as HEALTH_SETTINGS
-from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
-from unbroken.core.intervals import to_seconds
+from unbroken.core.host.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from unbroken.core.limits import GRACE_S
-from unbroken.core.policy_options import SETTINGS as POLICY_SETTINGS
-from unbroken.core.restart_policy import OUTAGE_S
-from unbroken.core.settings import (
+from unbroken.core.options.intervals import to_seconds
+from unbroken.core.options.policy_options import SETTINGS as POLICY_SETTINGS
+from unbroken.core.options.settings import (
     Setting,
     Table,
     choice,
@@ -23,6 +22,7 @@ from unbroken.core.settings import (
     read_file,
     whole,
 )
+from unbroken.core.restarts.restart_policy import OUTAGE_S
 
 MAX_HOT_STANDBYS = 64
 

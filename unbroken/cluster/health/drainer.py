@@ -22,10 +22,10 @@ from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.preemption import NoticeReader
 from unbroken.cluster.health.schedulers import SCHEDULERS
 from unbroken.core.errors import describe
-from unbroken.core.events import HEALTH
+from unbroken.core.journal.events import HEALTH
 from unbroken.core.log import logger
-from unbroken.core.messages import Note
 from unbroken.core.ports import Clock, unix_time
+from unbroken.core.protocol.messages import Note
 from unbroken.health import drains
 from unbroken.health.drains import Drain, Launcher
 from unbroken.health.files import node_directory, read_json, read_new_json, write_json

@@ -12,8 +12,8 @@ from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import node_name
-from unbroken.core.os import hostname
+from unbroken.core.host.hosts import node_name
+from unbroken.core.host.os import hostname
 from unbroken.core.ports import SystemNonces
 
 if TYPE_CHECKING:

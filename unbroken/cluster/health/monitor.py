@@ -17,14 +17,14 @@ from msgspec.structs import asdict, replace
 from unbroken.agent.client import ask_agent
 from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.reviewer import LOST, Reviewer
-from unbroken.core import unprotected
 from unbroken.core.errors import MissingExtra
-from unbroken.core.failures import Failure
+from unbroken.core.host.os import HANG_EXIT_CODE
 from unbroken.core.log import logger
-from unbroken.core.messages import StatusReply
-from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock, unix_time
-from unbroken.core.unprotected import Unprotected
+from unbroken.core.protocol import unprotected
+from unbroken.core.protocol.messages import StatusReply
+from unbroken.core.protocol.unprotected import Unprotected
+from unbroken.core.restarts.failures import Failure
 from unbroken.health.collectors.sampler import collect, node_collectors
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.indicators import INDICATORS

@@ -16,9 +16,8 @@ from msgspec import Struct
 
 from unbroken.cluster.alerts.delivery import Destination
 from unbroken.cluster.alerts.services import SERVICES, is_url, resolve
-from unbroken.core.failures import Failure
-from unbroken.core.intervals import to_seconds
-from unbroken.core.settings import (
+from unbroken.core.options.intervals import to_seconds
+from unbroken.core.options.settings import (
     Found,
     Setting,
     boolean,
@@ -28,6 +27,7 @@ from unbroken.core.settings import (
     settings_of,
     whole,
 )
+from unbroken.core.restarts.failures import Failure
 from unbroken.health.files import NODES
 from unbroken.store.tiers.choose import is_object
 

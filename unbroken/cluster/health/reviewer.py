@@ -19,11 +19,11 @@ from unbroken.agent.client import ask_agent
 from unbroken.cluster.alerts.outbox import notify
 from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.schedulers import SCHEDULERS, cordon
-from unbroken.core.events import HEALTH
+from unbroken.core.journal.events import HEALTH
 from unbroken.core.log import logger
-from unbroken.core.messages import Note
 from unbroken.core.ports import Clock, unix_time
-from unbroken.core.unprotected import Unprotected
+from unbroken.core.protocol.messages import Note
+from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.health import drains
 from unbroken.health.files import read_json, write_json
 from unbroken.health.job.alerts import Alert, AlertHistory, decide

@@ -10,15 +10,15 @@ from msgspec import to_builtins
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.leader.job_state import JobState, NodeState
-from unbroken.core.board import Board, Waiting
-from unbroken.core.events import RECOVERY
-from unbroken.core.failures import Failure, Move, describe
-from unbroken.core.isolation import excluded
-from unbroken.core.messages import Posted
+from unbroken.core.journal.events import RECOVERY
 from unbroken.core.ports import Clock, unix_time
+from unbroken.core.protocol.messages import Posted
+from unbroken.core.restarts.board import Board, Waiting
+from unbroken.core.restarts.failures import Failure, Move, describe
+from unbroken.core.restarts.isolation import excluded
 from unbroken.diagnosis.causes import Cause
-from unbroken.planner.board import RENEW_S, advanced
-from unbroken.planner.launches import LaunchRecorder
+from unbroken.reporting.board import RENEW_S, advanced
+from unbroken.reporting.launches import LaunchRecorder
 
 NO_RUN_WARNING = (
     "WARNING: the script had not opened an unbroken run, and is restarted from its first line. "

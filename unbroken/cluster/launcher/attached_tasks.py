@@ -21,7 +21,7 @@ from unbroken.cluster.leader.roles import serve
 from unbroken.cluster.slurm import Step
 from unbroken.compat.torchrun import distributed
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 from unbroken.core.ports import Clock
 
 POLL_S = 0.1

@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from unbroken.core.board import Board
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Clock, unix_time
+from unbroken.core.restarts.board import Board
 from unbroken.health.job.alerts import Alert
-from unbroken.planner.board import RENEW_S, advanced, write_board
+from unbroken.reporting.board import RENEW_S, advanced, write_board
 from unbroken.store.tiers.choose import tier_at
 
 CLOSE_S = 2.0

@@ -26,11 +26,11 @@ from unbroken.cluster.launcher.root_cause import (
 )
 from unbroken.cluster.pool.links import Attempt
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.bad_steps import SKIPPABLE
-from unbroken.core.cgroups import oom_kills
-from unbroken.core.failures import FINAL_EXIT_CODES, HANGS, OUTAGES, Failure
-from unbroken.core.os import HANG_EXIT_CODE
+from unbroken.core.host.cgroups import oom_kills
+from unbroken.core.host.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
+from unbroken.core.restarts.bad_steps import SKIPPABLE
+from unbroken.core.restarts.failures import FINAL_EXIT_CODES, HANGS, OUTAGES, Failure
 from unbroken.diagnosis.error_rules import NO_SPACE
 from unbroken.diagnosis.hangs import Late
 

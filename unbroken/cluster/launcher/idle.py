@@ -18,7 +18,7 @@ from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.placement import excluded_nodes
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.errors import GaveUp
-from unbroken.core.hosts import is_loopback
+from unbroken.core.host.hosts import is_loopback
 
 LOOPBACK_ONLY = (
     ". Only this host can reach that address. For nodes on other hosts, give node 0 the address "

@@ -13,9 +13,9 @@ from unbroken.cluster.launcher.surroundings import Surroundings
 from unbroken.cluster.leader.job_state import Idleness, JobState
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.attachment import attachment_in_force
-from unbroken.core.os import HANG_EXIT_CODE, descendants, process_facts
-from unbroken.core.usage import TransferMeter, cpu_seconds, waits_for_file_server
+from unbroken.core.host.os import HANG_EXIT_CODE, descendants, process_facts
+from unbroken.core.host.usage import TransferMeter, cpu_seconds, waits_for_file_server
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.diagnosis.hangs import Late, diagnose
 from unbroken.diagnosis.ranks import subject

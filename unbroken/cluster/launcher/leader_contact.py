@@ -12,8 +12,8 @@ from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.membership import remembered
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.failures import Failure
-from unbroken.core.pace import Pace
+from unbroken.core.protocol.pace import Pace
+from unbroken.core.restarts.failures import Failure
 from unbroken.diagnosis.causes import restart_line
 
 

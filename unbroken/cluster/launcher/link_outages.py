@@ -11,10 +11,10 @@ from msgspec.structs import asdict
 
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.leader.job_state import JobState, NodeState, Silence
-from unbroken.core.events import LINK_DOWN
-from unbroken.core.messages import Fallback
+from unbroken.core.journal.events import LINK_DOWN
 from unbroken.core.ports import Clock
-from unbroken.core.silence import LinkDown
+from unbroken.core.protocol.messages import Fallback
+from unbroken.core.restarts.silence import LinkDown
 
 REPEAT_S = 5.0
 """The agent may have been replaced since it was told."""

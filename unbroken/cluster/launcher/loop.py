@@ -31,10 +31,10 @@ from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.forked import ServerLost
 from unbroken.cluster.pool.replacement import WorkerReplacer
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.attachment import attachment_in_force
 from unbroken.core.errors import Refused
-from unbroken.core.failures import OUTAGES, Failure
-from unbroken.core.os import HANG_EXIT_CODE, wait_any
+from unbroken.core.host.os import HANG_EXIT_CODE, wait_any
+from unbroken.core.launch.attachment import attachment_in_force
+from unbroken.core.restarts.failures import OUTAGES, Failure
 from unbroken.diagnosis.causes import Cause
 from unbroken.worker.attached_link import Waiting, ask
 from unbroken.worker.link import Notice

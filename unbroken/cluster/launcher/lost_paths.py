@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from unbroken.core.failures import Failure
-from unbroken.core.mounts import mounts, not_mounted
+from unbroken.core.host.mounts import mounts, not_mounted
+from unbroken.core.restarts.failures import Failure
 from unbroken.worker.link import Launch
 
 _PATH = re.compile(r"""[^\s'"`:,()\[\]\0]*/[^\s'"`:,()\[\]\0]*""")

@@ -18,7 +18,7 @@ from unbroken.cluster.pool.forked import ForkedProcess, ServerLost
 from unbroken.cluster.pool.orphans import wait_for_exits
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Process, WorkerPool
-from unbroken.core.attachment import ATTACHMENT
+from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.ports import Clock
 from unbroken.health.files import read_json
 from unbroken.worker.forkserver.server import Order

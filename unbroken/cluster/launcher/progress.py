@@ -17,10 +17,12 @@ from msgspec import Struct
 from unbroken.agent.client import AGENT_ERRORS, AgentClient
 from unbroken.cluster.launcher.signals import SignalInbox
 from unbroken.cluster.pool.links import WorkerLinks
-from unbroken.core import unprotected
-from unbroken.core.events import EventType, Open
+from unbroken.core.host.os import pidfd, wait_any
+from unbroken.core.journal.events import EventType, Open
 from unbroken.core.limits import COPY_TIMEOUT_S, PERSIST_TIMEOUT_S, REPLY_TIMEOUT_S, RESCUE_S
-from unbroken.core.messages import (
+from unbroken.core.ports import SystemClock
+from unbroken.core.protocol import unprotected
+from unbroken.core.protocol.messages import (
     Dismiss,
     Fallback,
     Hello,
@@ -30,10 +32,8 @@ from unbroken.core.messages import (
     Status,
     StatusReply,
 )
-from unbroken.core.os import pidfd, wait_any
-from unbroken.core.ports import SystemClock
-from unbroken.core.rescue_messages import Rescue
-from unbroken.core.unprotected import Unprotected
+from unbroken.core.protocol.rescue_messages import Rescue
+from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.diagnosis.causes import parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.store.logs.lease import read_lease

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from unbroken.cluster.launcher.surroundings import Surroundings
 from unbroken.cluster.pool.leftovers import Leftovers
-from unbroken.core.board import Waiting, subject_of
-from unbroken.core.failures import Failure
-from unbroken.core.restart_policy import RELEASE_S
+from unbroken.core.restarts.board import Waiting, subject_of
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import RELEASE_S
 
 POLL_S = 0.25
 QUIET_S = 2.0

@@ -13,7 +13,10 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.launcher.progress import Progress
-from unbroken.core.failures import (
+from unbroken.core.host.os import HANG_EXIT_CODE, ask_for_stacks
+from unbroken.core.limits import DUMP_WAIT_S
+from unbroken.core.ports import Clock
+from unbroken.core.restarts.failures import (
     FINAL_EXIT_CODES,
     HANGS,
     HEARSAY,
@@ -23,9 +26,6 @@ from unbroken.core.failures import (
     describe,
     fingerprint,
 )
-from unbroken.core.limits import DUMP_WAIT_S
-from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks
-from unbroken.core.ports import Clock
 from unbroken.diagnosis.collectives import Recording, parse_dump_file
 from unbroken.diagnosis.errors import Reading, original_error, read_error, with_kernel_output
 from unbroken.diagnosis.evidence import Evidence, Sample, examine

@@ -10,9 +10,9 @@ from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.devices import Devices
-from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
+from unbroken.core.host.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import Clock
+from unbroken.core.restarts.devices import Devices
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
 
 

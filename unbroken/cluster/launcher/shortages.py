@@ -9,9 +9,9 @@ import re
 
 from unbroken.cluster.launcher.surroundings import Surroundings
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.failures import OUTAGES, Failure
-from unbroken.core.messages import Retrying
 from unbroken.core.ports import unix_time
+from unbroken.core.protocol.messages import Retrying
+from unbroken.core.restarts.failures import OUTAGES, Failure
 from unbroken.diagnosis.error_rules import SHARED_MEMORY
 from unbroken.health.low_memory import LACK_S, LowMemoryMark, has_run_out
 

@@ -18,8 +18,8 @@ from unbroken.cluster.leader.job_state import JobState, StandbyGroup, StandbyPar
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.workers import WorkerPool
-from unbroken.core.os import available_memory_bytes
-from unbroken.core.settings import early_option
+from unbroken.core.host.os import available_memory_bytes
+from unbroken.core.options.settings import early_option
 
 MIN_FREE_SHARE = 0.15
 """Of the host memory that was available at the launch.

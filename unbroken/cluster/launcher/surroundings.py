@@ -12,7 +12,7 @@ from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import SignalInbox
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.ports import Clock
-from unbroken.planner.launches import LaunchRecorder
+from unbroken.reporting.launches import LaunchRecorder
 
 LOOK_INTERVAL_S = 1.0
 """The longest wait between two steps of the loop."""

@@ -31,10 +31,10 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.slurm import TASK_TIMEOUT_S, Step
 from unbroken.compat.torchrun import distributed
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.failures import Failure
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 from unbroken.core.ports import Clock, SystemClock
-from unbroken.core.restart_policy import Options
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import Options
 from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.25

@@ -2,8 +2,8 @@
 
 Start reading at `membership.py`.
 
-For a failure that repeats, start at `core/restart_policy.py` and `core/isolation.py`, which are
-pure. The manual (docs/failures.md#broken-hardware) has the rules.
+For a failure that repeats, start at `restart_policy.py` and `isolation.py` in `core/restarts`,
+which are pure. The manual (docs/failures.md#broken-hardware) has the rules.
 
 1. `cluster/leader/blame.py` finds the root cause among the nodes' reports, and its place. If there
    is none, `node_tests.py` has the nodes tested in pairs.
@@ -12,7 +12,7 @@ pure. The manual (docs/failures.md#broken-hardware) has the rules.
 3. The moves are part of the `JobState`, so they outlive a leader. Each launcher derives its list of
    devices from them.
 4. The launcher of rank 0 posts the wait and the excluded parts in the run folder
-   (`planner/board.py`), where all views read them.
+   (`reporting/board.py`), where all views read them.
 
 A node that is only silent has not failed yet. `silent_nodes.py` decides how long the job waits for
 it, and `beacons.py` whether it is alive.

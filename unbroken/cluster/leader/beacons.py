@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 from unbroken.store.logs.register import Register
 
 MAX_READ = 32

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.cluster.leader.placement import place_of, place_of_worker
-from unbroken.core.failures import FINAL_EXIT_CODES, HEARSAY, NODE_LOST, Failure
-from unbroken.core.os import HANG_EXIT_CODE
+from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.restarts.failures import FINAL_EXIT_CODES, HEARSAY, NODE_LOST, Failure
 
 MAX_CODES = 256
 """Limit on the list of ranks that every launcher receives."""

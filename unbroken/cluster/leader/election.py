@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import Leader
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 from unbroken.store.logs.register import Register, TierRegister
 
 

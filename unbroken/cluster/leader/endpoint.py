@@ -11,9 +11,8 @@ from msgspec import structs
 import unbroken
 from unbroken.cluster.leader.job_state import SCRIPT_ARGUMENT, NodeState
 from unbroken.cluster.leader.rules import Rules
-from unbroken.core.build import build_id
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import (
+from unbroken.core.host.hosts import (
     TLS_VARIABLE,
     Timeouts,
     is_loopback,
@@ -22,9 +21,10 @@ from unbroken.core.hosts import (
     require_job_size,
     require_open_files,
 )
-from unbroken.core.os import hostname
+from unbroken.core.host.os import hostname
+from unbroken.core.interpreter.build import build_id
 from unbroken.core.ports import SystemNonces, environment
-from unbroken.core.scheduler_job import is_batch_job
+from unbroken.core.scheduler.scheduler_job import is_batch_job
 from unbroken.store.logs import etcd
 from unbroken.store.logs.register import Register, TierRegister
 from unbroken.store.tiers.choose import tier_at

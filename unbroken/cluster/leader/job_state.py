@@ -13,10 +13,10 @@ from typing import Literal, NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from unbroken.core.board import Waiting
-from unbroken.core.failures import Failure, Move
-from unbroken.core.pace import Pace
-from unbroken.core.silence import Transport
+from unbroken.core.protocol.pace import Pace
+from unbroken.core.restarts.board import Waiting
+from unbroken.core.restarts.failures import Failure, Move
+from unbroken.core.restarts.silence import Transport
 from unbroken.diagnosis.hangs import Late
 from unbroken.worker.link import Fits, Stage
 

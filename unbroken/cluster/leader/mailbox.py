@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import JobState, Member, NodeState
 from unbroken.core.codec.digest import digest
-from unbroken.core.many_keys import get_many, has_all, set_many
+from unbroken.core.protocol.many_keys import get_many, has_all, set_many
 
 MAX_LISTED_NODES = 256
 """Up to this size, every launcher gets the list of members."""

@@ -21,10 +21,10 @@ from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Member, NodeState, members_of
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import serve
-from unbroken.core.hosts import gloo_interface
-from unbroken.core.interfaces import DEFAULT_GLOO_VARIABLE, GLOO_VARIABLE
+from unbroken.core.host.hosts import gloo_interface
+from unbroken.core.host.interfaces import DEFAULT_GLOO_VARIABLE, GLOO_VARIABLE
 from unbroken.core.ports import Clock
-from unbroken.core.restart_policy import Options
+from unbroken.core.restarts.restart_policy import Options
 
 if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig

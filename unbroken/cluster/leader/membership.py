@@ -29,10 +29,10 @@ from unbroken.cluster.leader.seating import (
 from unbroken.cluster.leader.silent_nodes import judge_silence
 from unbroken.cluster.leader.standby_groups import group_for, in_order, plan_groups
 from unbroken.cluster.leader.standstills import Standstills
-from unbroken.core.board import Waiting, subject_of
 from unbroken.core.errors import GaveUp
-from unbroken.core.failures import Failure
-from unbroken.core.restart_policy import Options, Verdict, decide, exit_code
+from unbroken.core.restarts.board import Waiting, subject_of
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import Options, Verdict, decide, exit_code
 from unbroken.diagnosis.causes import Cause
 
 MAX_HISTORY = 1024

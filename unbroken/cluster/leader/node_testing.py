@@ -13,9 +13,9 @@ from unbroken.cluster.leader.node_tests import NodeTests, has_unknown_place
 from unbroken.cluster.leader.placement import excluded_nodes, moved
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.seating import usable_spares
-from unbroken.core.failures import Failure, Move
-from unbroken.core.isolation import streaks
-from unbroken.core.restart_policy import Options
+from unbroken.core.restarts.failures import Failure, Move
+from unbroken.core.restarts.isolation import streaks
+from unbroken.core.restarts.restart_policy import Options
 
 
 class NodeTesting:

@@ -19,7 +19,7 @@ from unbroken.cluster.leader.job_state import (
     pair_of,
 )
 from unbroken.cluster.leader.placement import place_of, with_workers
-from unbroken.core.failures import Failure, Place
+from unbroken.core.restarts.failures import Failure, Place
 
 MAX_TESTS = 4
 MAX_DOUBTED = 32

@@ -10,9 +10,9 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import JobState, NodeState
-from unbroken.core.devices import after_moves
-from unbroken.core.failures import Move, Place
-from unbroken.core.isolation import Room, excluded
+from unbroken.core.restarts.devices import after_moves
+from unbroken.core.restarts.failures import Move, Place
+from unbroken.core.restarts.isolation import Room, excluded
 
 MAX_CHOICES = 16
 """An experiment tries only a few places."""

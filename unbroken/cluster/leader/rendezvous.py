@@ -22,11 +22,11 @@ from unbroken.cluster.leader.roles import FollowerRole, LeaderRole, Role, serve
 from unbroken.cluster.leader.rules import BEAT_S
 from unbroken.cluster.leader.silent_nodes import missed_leader, should_hold_lease, without_leader
 from unbroken.core.errors import UnbrokenError, describe
-from unbroken.core.hosts import listen, own_addresses
+from unbroken.core.host.hosts import listen, own_addresses
+from unbroken.core.host.os import hostname
 from unbroken.core.log import logger
-from unbroken.core.os import hostname
 from unbroken.core.ports import Clock
-from unbroken.core.restart_policy import Options
+from unbroken.core.restarts.restart_policy import Options
 from unbroken.worker.restarting import StoreThread
 
 

@@ -36,8 +36,8 @@ from unbroken.cluster.leader.mailbox import (
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import BEAT_S, Rules
 from unbroken.compat.torchrun import distributed
-from unbroken.core.hosts import Timeouts, is_loopback, listen
-from unbroken.core.os import raise_open_files_limit, wait_any
+from unbroken.core.host.hosts import Timeouts, is_loopback, listen
+from unbroken.core.host.os import raise_open_files_limit, wait_any
 from unbroken.core.ports import Clock
 from unbroken.worker.restarting import StoreThread
 

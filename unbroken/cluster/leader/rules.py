@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
 
 BEAT_S = 0.5
 MAX_BEATS_PER_S = 8000

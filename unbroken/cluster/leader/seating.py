@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.placement import excluded_nodes, room_for, with_workers
 from unbroken.cluster.leader.roster import Node, Roster
-from unbroken.core.isolation import Room
+from unbroken.core.restarts.isolation import Room
 
 
 def assign(roster: Roster, waiting: list[Node]) -> None:

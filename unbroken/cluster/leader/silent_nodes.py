@@ -15,7 +15,7 @@ from unbroken.cluster.leader.job_state import JobState, NodeState, Silence
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.rules import Rules
 from unbroken.cluster.leader.seating import usable_spares
-from unbroken.core.silence import patience_s
+from unbroken.core.restarts.silence import patience_s
 
 MAX_NAMED = 8
 

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.cluster.leader.placement import place_of, place_of_worker
-from unbroken.core.failures import Move
-from unbroken.core.isolation import Room
-from unbroken.core.pace import Pace
+from unbroken.core.protocol.pace import Pace
+from unbroken.core.restarts.failures import Move
+from unbroken.core.restarts.isolation import Room
 
 SLOW_FACTOR = 1.5
 MIN_LOSS = 0.1

@@ -25,7 +25,7 @@ from unbroken.cluster.leader.job_state import (
 from unbroken.cluster.leader.placement import devices_of, with_workers
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.seating import assign
-from unbroken.core.failures import OUTAGES
+from unbroken.core.restarts.failures import OUTAGES
 
 MAX_LOSS_GROUPS = 4
 """Each takes one more process and device context for every rank."""

@@ -10,7 +10,7 @@ import contextlib
 import os
 from collections.abc import Collection
 
-from unbroken.core.os import descendants, is_alive, processes_with
+from unbroken.core.host.os import descendants, is_alive, processes_with
 
 SET_UP_S = 300.0
 """How long a background program may take to load a trainer. If the script has trained already, it

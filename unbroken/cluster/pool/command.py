@@ -27,7 +27,7 @@ from unbroken.cluster.pool.placeholders import Placeholder, Placeholders, is_res
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Process, Setup, WorkerPool, as_stop_signal
 from unbroken.core.errors import Refused
-from unbroken.core.os import (
+from unbroken.core.host.os import (
     PROCESS_POLL_S,
     exiting_code,
     group_members,

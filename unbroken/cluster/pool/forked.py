@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from unbroken.core.os import adopt_orphans, descendants, pidfd, wait_any
+from unbroken.core.host.os import adopt_orphans, descendants, pidfd, wait_any
+from unbroken.core.launch.preload import Warmed
 from unbroken.core.ports import whole_environment
-from unbroken.core.preload import Warmed
 from unbroken.worker import head_start
 from unbroken.worker.forkserver import imports
 from unbroken.worker.forkserver.server import Extend, Order, Park, StandBy, Standing, Started

@@ -17,11 +17,11 @@ from msgspec import structs
 from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Setup
-from unbroken.core.devices import Devices
-from unbroken.core.hosts import NODE_NAME_VARIABLE
-from unbroken.core.platforms import Copy
+from unbroken.core.host.hosts import NODE_NAME_VARIABLE
 from unbroken.core.ports import Clock, environment
-from unbroken.core.scheduler_job import launch_of_job
+from unbroken.core.restarts.devices import Devices
+from unbroken.core.scheduler.platforms import Copy
+from unbroken.core.scheduler.scheduler_job import launch_of_job
 from unbroken.worker.given_rank import export_hook
 from unbroken.worker.link import ATTEMPT_VARIABLE, Ranked
 

@@ -20,10 +20,10 @@ from unbroken.cluster.pool.forked import END_TIMEOUT_S, ForkedProcess, ForkServe
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.torchrun import arguments
 from unbroken.cluster.without_torchrun import ERROR_FILE
-from unbroken.core.attachment import ATTACHMENT
-from unbroken.core.failures import describe
-from unbroken.core.hosts import ROUND_VARIABLE
-from unbroken.core.os import descendants, kill_group, process_facts
+from unbroken.core.host.hosts import ROUND_VARIABLE
+from unbroken.core.host.os import descendants, kill_group, process_facts
+from unbroken.core.launch.attachment import ATTACHMENT
+from unbroken.core.restarts.failures import describe
 from unbroken.worker.forkserver.server import Order, Park
 from unbroken.worker.link import ATTEMPT_VARIABLE, REPLACED_VARIABLE
 from unbroken.worker.standby.parking import Rules

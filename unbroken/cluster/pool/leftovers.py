@@ -12,8 +12,8 @@ import threading
 from collections import Counter
 from collections.abc import Iterable
 
-from unbroken.core.amounts import size
-from unbroken.core.os import pidfd, wait_any
+from unbroken.core.host.os import pidfd, wait_any
+from unbroken.core.readable.amounts import size
 from unbroken.worker.link import Occupied
 
 ANSWER_S = 5.0

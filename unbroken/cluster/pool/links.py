@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from unbroken.core.failures import Moment
-from unbroken.core.os import peer_credentials, short_socket_path
-from unbroken.core.pace import Pace
-from unbroken.core.platforms import Copy
+from unbroken.core.host.os import peer_credentials, short_socket_path
 from unbroken.core.ports import environment
-from unbroken.core.silence import Transport
+from unbroken.core.protocol.pace import Pace
+from unbroken.core.restarts.failures import Moment
+from unbroken.core.restarts.silence import Transport
+from unbroken.core.scheduler.platforms import Copy
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.worker import attached_link, link
 

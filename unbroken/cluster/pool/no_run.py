@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 
 from unbroken.cluster.pool.links import WorkerLinks
-from unbroken.core.attachment import attachment_in_force
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import Clock
 
 PATIENCE_S = 300.0

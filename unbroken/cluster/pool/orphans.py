@@ -11,7 +11,7 @@ import os
 import signal
 from collections.abc import Collection, Iterable
 
-from unbroken.core.os import descendants, processes_with, signal_process, wait_any
+from unbroken.core.host.os import descendants, processes_with, signal_process, wait_any
 from unbroken.core.ports import Clock
 
 GONE_WITHIN_S = 5.0

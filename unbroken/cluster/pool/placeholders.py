@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 
 from unbroken.core.errors import Refused
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 from unbroken.core.ports import environment
 from unbroken.worker.attached_link import (
     Answer,

@@ -13,7 +13,7 @@ import signal
 
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.limits import STAY_S
-from unbroken.core.policy_options import policy_in_force
+from unbroken.core.options.policy_options import policy_in_force
 from unbroken.core.ports import Clock
 from unbroken.worker.link import Notice, Report
 

@@ -17,8 +17,8 @@ from msgspec import Struct
 
 from unbroken.cluster.without_torchrun import ERROR_FILE, ErrorFiles, LogFiles
 from unbroken.compat.torchrun import newer_option, tail_log
+from unbroken.core.host.mounts import mounts
 from unbroken.core.log import logger
-from unbroken.core.mounts import mounts
 from unbroken.core.ports import environment
 from unbroken.worker.link import ATTEMPT_VARIABLE
 

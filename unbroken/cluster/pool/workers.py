@@ -24,10 +24,17 @@ from unbroken.cluster.pool.output import Output
 from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variables
 from unbroken.cluster.without_torchrun import ERROR_FILE
 from unbroken.compat.torchrun import newer_option, start_process
-from unbroken.core.devices import VARIABLES, Devices
 from unbroken.core.errors import Refused
-from unbroken.core.os import exiting_code, group_members, kill_group, peek_exit, pidfd, wait_any
+from unbroken.core.host.os import (
+    exiting_code,
+    group_members,
+    kill_group,
+    peek_exit,
+    pidfd,
+    wait_any,
+)
 from unbroken.core.ports import Clock, whole_environment
+from unbroken.core.restarts.devices import VARIABLES, Devices
 from unbroken.worker.forkserver.server import Order
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 

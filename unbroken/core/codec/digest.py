@@ -12,9 +12,9 @@ from collections.abc import Iterable, Sequence
 from blake3 import blake3
 from msgspec import UNSET
 
+from unbroken.core.journal.records import OPAQUE, Piece
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import Buffer
-from unbroken.core.records import OPAQUE, Piece
 
 MODULUS = (1 << 40) - 87
 """A prime for hashes that ranks add up. An int64 can hold the sum of 2**23 terms below it."""

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 
 _BLOCK_BYTES = 1 << 20
 """Each block is read twice, so it must fit in the CPU's cache.

@@ -27,8 +27,8 @@ from unbroken.core.codec.quantised import (
     quantise,
     restore,
 )
+from unbroken.core.journal.records import Deviation
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Deviation
 
 LOSSY = frozenset({QUANTISED, QUANTISED_DIFFERENCE})
 """Codecs that do not reproduce the original bytes."""

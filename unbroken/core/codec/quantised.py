@@ -26,8 +26,8 @@ import numpy.typing as npt
 
 from unbroken.core.codec import planes
 from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 
 Scheme = Literal["fp8", "int8", "int7", "int4", "int3"]
 Domain = Literal["plain", "difference", "root", "root_difference"]

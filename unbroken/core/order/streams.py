@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from blake3 import blake3
 
-from unbroken.core.values import as_int
+from unbroken.core.options.values import as_int
 
 _INT_BYTES = 16
 MAX_SEED = 2**64 - 1

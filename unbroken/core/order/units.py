@@ -18,11 +18,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from unbroken.core.limits import MAX_EPOCHS_PER_STEP, MAX_GLOBAL_BATCH, MAX_UNITS
+from unbroken.core.options.values import as_int
 from unbroken.core.order.epochs import Epochs
 from unbroken.core.order.mixture import Interleaving, Part
 from unbroken.core.order.permutation import MAX_SAMPLES
 from unbroken.core.order.streams import check_seed, part_seed
-from unbroken.core.values import as_int
 
 
 def part(total: int, num_parts: int, index: int) -> range:

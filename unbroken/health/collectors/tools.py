@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from urllib.parse import SplitResult, urlsplit
 
-from unbroken.core.os import kill_group, memory_file, wait_any
+from unbroken.core.host.os import kill_group, memory_file, wait_any
 from unbroken.health.formats import dcgm
 from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample
 

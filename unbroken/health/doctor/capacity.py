@@ -6,7 +6,7 @@ import os
 
 from msgspec import Struct
 
-from unbroken.core.os import available_memory_bytes
+from unbroken.core.host.os import available_memory_bytes
 from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk, judge_memory
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from unbroken.core.amounts import size
-from unbroken.core.floors import FLOORS, too_old
-from unbroken.core.hosts import Timeouts
+from unbroken.core.host.hosts import Timeouts
+from unbroken.core.host.nccl import Rdma
+from unbroken.core.host.os import NETWORK_FILE_SYSTEMS
+from unbroken.core.interpreter.floors import FLOORS, too_old
 from unbroken.core.limits import HANG_FLOOR_S, PACK_BYTES
-from unbroken.core.nccl import Rdma
-from unbroken.core.os import NETWORK_FILE_SYSTEMS
+from unbroken.core.readable.amounts import size
 from unbroken.health.doctor.findings import Finding, judged
 
 GIB: Final = 1 << 30

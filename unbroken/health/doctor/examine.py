@@ -11,12 +11,12 @@ from importlib.util import find_spec
 
 from msgspec import Struct
 
-from unbroken.core.cgroups import limits
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.host.cgroups import limits
+from unbroken.core.host.os import available_memory_bytes, host_memory_bytes, hostname
+from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.os import available_memory_bytes, host_memory_bytes, hostname
 from unbroken.core.ports import Clock, environment
-from unbroken.core.runtime import runtime_directory
 from unbroken.health.doctor import checks, probes
 from unbroken.health.doctor.capacity import existing, look_around, space
 from unbroken.health.doctor.findings import Finding

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
-from unbroken.core.amounts import size
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import MissingExtra, StoreError, describe
 from unbroken.core.ports import Clock, Nonces, SystemNonces, Tier
+from unbroken.core.readable.amounts import size
 from unbroken.health.doctor.examine import Report
 from unbroken.health.doctor.findings import Finding, judged
 from unbroken.store.tiers.choose import tier_at

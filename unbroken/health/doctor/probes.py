@@ -20,9 +20,9 @@ from contextlib import contextmanager, suppress
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.os import LocksUnsupported, memory_file, publish, try_lock
+from unbroken.core.host.os import LocksUnsupported, memory_file, publish, try_lock
+from unbroken.core.launch.preload import ONE_THREAD, Warmed
 from unbroken.core.ports import Clock, unix_time, whole_environment
-from unbroken.core.preload import ONE_THREAD, Warmed
 from unbroken.store.tiers.direct import BLOCK_BYTES, BlockWriter
 
 PACKAGES = ("torch", "numpy", "blake3", "msgspec", "rich", "setproctitle", "typer")

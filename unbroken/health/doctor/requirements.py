@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from unbroken.core.amounts import size
 from unbroken.core.limits import NUM_SLOTS
+from unbroken.core.readable.amounts import size
 from unbroken.health.doctor.findings import Finding, judged
 
 

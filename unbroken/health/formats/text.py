@@ -6,7 +6,7 @@ import csv
 import io
 import re
 
-from unbroken.core.text import decode, delimiters, read_file
+from unbroken.core.readable.text import decode, delimiters, read_file
 
 
 def read_text(path: str, max_bytes: int) -> str:

@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from unbroken.core import progress
+from unbroken.core.readable import progress
 from unbroken.health.learning.tables import find_tables, read_table
 from unbroken.health.learning.times import YEAR_2000_S, AmbiguousTimes, TimeUnit
 

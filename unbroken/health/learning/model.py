@@ -15,7 +15,7 @@ import pandas as pd
 from scipy.optimize import minimize
 from scipy.special import expit
 
-from unbroken.core import progress
+from unbroken.core.readable import progress
 from unbroken.health.formats.text import read_text
 from unbroken.health.learning.dataset import (
     KEYS,

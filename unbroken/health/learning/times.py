@@ -7,7 +7,7 @@ from typing import Literal
 
 import pandas as pd
 
-from unbroken.core.dates import date_parser
+from unbroken.core.readable.dates import date_parser
 
 TimeUnit = Literal["seconds", "days"]
 

@@ -17,7 +17,7 @@ import threading
 import time
 from typing import NamedTuple
 
-from unbroken.core.os import wait_any
+from unbroken.core.host.os import wait_any
 
 NUM_DATAGRAMS = 100
 BLOCK_BYTES = 1 << 20

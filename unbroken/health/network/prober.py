@@ -14,7 +14,7 @@ from collections.abc import Mapping
 import psutil
 from msgspec import Struct
 
-from unbroken.core.hosts import is_loopback
+from unbroken.core.host.hosts import is_loopback
 from unbroken.health.network.links import WINDOW, Link, is_unusual, judge, rank
 from unbroken.health.network.probe import Probe, ProbeListener, measure
 from unbroken.health.network.routes import Routes

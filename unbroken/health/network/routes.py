@@ -12,8 +12,8 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from unbroken.core.messages import SnapshotPart
 from unbroken.core.ports import Clock
+from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.health.files import job_directory, read_json
 
 REREAD_S = 20.0

@@ -29,11 +29,11 @@ from unbroken.checkpoint.dcp_folder import Loaded, Shared, shared
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.protocol import Receipt, Ticket
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint
-from unbroken.core.intervals import Interval, parse_interval
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import KEEP_NEWEST
+from unbroken.core.options.intervals import Interval, parse_interval
+from unbroken.core.options.values import as_int
 from unbroken.core.ports import failpoint
-from unbroken.core.records import MAIN_LINEAGE
-from unbroken.core.values import as_int
 from unbroken.integrations.dcp.items import parts_of, planned_holdings
 from unbroken.integrations.dcp.load import fill
 from unbroken.integrations.dcp.location import Place, Url, checked_step, place_of

@@ -15,9 +15,9 @@ from unbroken.checkpoint.dcp_state import state_pointer
 from unbroken.checkpoint.node_state import LazyShard
 from unbroken.checkpoint.placement import holdings_of
 from unbroken.checkpoint.protocol import Holdings
-from unbroken.core.boxes import Box
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import MAX_POINTER_CHARS
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import tensors, wrappers
 from unbroken.state.tensors import host_bytes
 from unbroken.state.tree import Item, flatten, view

@@ -9,10 +9,10 @@ from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPlanner, ReadItem
 
 from unbroken.checkpoint.dcp_state import DcpSource, state_pointer
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import TensorEntry
 from unbroken.core.ports import Buffer
-from unbroken.core.records import TensorEntry
+from unbroken.core.tensors.boxes import Box
 from unbroken.integrations.dcp.select import region_of
 from unbroken.state import tensors, wrappers
 from unbroken.state.tree import rebuild

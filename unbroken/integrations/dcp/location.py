@@ -8,7 +8,7 @@ import os
 import re
 from typing import NamedTuple
 
-from unbroken.core.values import as_int
+from unbroken.core.options.values import as_int
 from unbroken.store.tiers.choose import identity_of, named
 
 Url = str | os.PathLike[str]

@@ -35,8 +35,8 @@ from torch.futures import Future
 
 from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.records import MAIN_LINEAGE
 from unbroken.integrations.dcp import StorageReader, StorageWriter, warn_all
 from unbroken.integrations.dcp.items import items_of
 from unbroken.integrations.dcp.load import fill

@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.metadata import (
 )
 
 from unbroken.checkpoint.dcp_state import INDEX
-from unbroken.core.records import Piece, StateIndex, TensorEntry, ValueEntry
+from unbroken.core.journal.records import Piece, StateIndex, TensorEntry, ValueEntry
 from unbroken.state import tensors
 from unbroken.store.packs.index import on_node
 from unbroken.store.packs.parts import Part

@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
 
 from unbroken.checkpoint.dcp_state import DcpSource, state_pointer
 from unbroken.core.errors import LayoutMismatch
-from unbroken.core.records import TensorEntry
+from unbroken.core.journal.records import TensorEntry
 from unbroken.state.tree import rebuild
 
 _FIRST_GROUP = "param_groups.0.params"

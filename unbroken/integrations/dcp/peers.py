@@ -16,9 +16,9 @@ import torch.distributed as dist
 
 from unbroken.checkpoint.protocol import Ticket
 from unbroken.core.errors import Damaged
-from unbroken.core.ownership import Region
+from unbroken.core.journal.records import Manifest, ManifestRef
 from unbroken.core.ports import Tier
-from unbroken.core.records import Manifest, ManifestRef
+from unbroken.core.tensors.ownership import Region
 from unbroken.store.packs.manifests import load_written
 from unbroken.store.packs.shard_reader import ShardReader
 

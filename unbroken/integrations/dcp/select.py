@@ -18,9 +18,9 @@ from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, ReadIte
 from unbroken.checkpoint import reader
 from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.checkpoint.restore_plan import PassedOver, Unsuitable, read_newest
-from unbroken.core.boxes import Box
 from unbroken.core.errors import NoCheckpoint
-from unbroken.core.records import CommitEntry, TensorEntry
+from unbroken.core.journal.records import CommitEntry, TensorEntry
+from unbroken.core.tensors.boxes import Box
 from unbroken.store.repository import Repository
 
 _MAX_REASONS = 20

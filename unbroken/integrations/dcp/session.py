@@ -33,10 +33,13 @@ from unbroken.core.errors import (
     SaveFailed,
     Unreadable,
 )
-from unbroken.core.events import STAGED
+from unbroken.core.journal.events import STAGED
+from unbroken.core.journal.records import CommitEntry, Keep
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, MAX_DESCRIPTION_CHARS, PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import (
+from unbroken.core.options.settings import find_file, gather, read_file
+from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import (
     Bad,
     Begin,
     Journal,
@@ -47,9 +50,6 @@ from unbroken.core.messages import (
     Status,
     StatusReply,
 )
-from unbroken.core.ports import SystemClock
-from unbroken.core.records import CommitEntry, Keep
-from unbroken.core.settings import find_file, gather, read_file
 from unbroken.integrations.dcp.location import Url
 from unbroken.integrations.dcp.snapshot import DcpSnapshot
 from unbroken.state.tree import Item
@@ -62,7 +62,7 @@ from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.rounds import launch_round
 from unbroken.training.collectives.together import on_rank_0, together
 from unbroken.training.config import RUN, peer_bytes_per_s
-from unbroken.training.recovery.attempts import tell_launcher
+from unbroken.training.launches.attempts import tell_launcher
 from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.recovery.sources import InMemory, open_reader

@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from unbroken.checkpoint.dcp_state import INDEX, decode_index, describes, state_pointer
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.snapshot.reader import SnapshotReader
 
 CACHED_BYTES = 2 << 30

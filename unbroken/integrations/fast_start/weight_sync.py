@@ -22,8 +22,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.integrations.fast_start.zero3_unread import read_all_but
 from unbroken.integrations.versions import untested_for_shortcuts
@@ -31,7 +31,7 @@ from unbroken.store.heads import locate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import Options, configure
-from unbroken.training.recovery.attempts import opened_so_far
+from unbroken.training.launches.attempts import opened_so_far
 
 _LIBRARIES = ("torch.", "transformers.", "peft.", "unbroken.")
 

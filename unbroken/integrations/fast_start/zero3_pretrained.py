@@ -19,10 +19,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.fast_start.weight_sync import all_agree, is_from, without_collective
 from unbroken.integrations.fast_start.zero3_unread import leaving_unread
-from unbroken.training.recovery.attempts import attempt
+from unbroken.training.launches.attempts import attempt
 
 
 @contextlib.contextmanager

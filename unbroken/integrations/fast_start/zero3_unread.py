@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.state import zero3
 
 _unread: dict[int, nn.Parameter] = {}

@@ -18,7 +18,7 @@ from typing import Any
 from unbroken.compat.private_names import missing_names
 from unbroken.compat.transformers import is_split, split_epochs
 from unbroken.core.errors import Refused
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions
 from unbroken.integrations.huggingface.kept_batch import TrainerBatch

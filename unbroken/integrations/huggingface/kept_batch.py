@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from unbroken.core.floors import installed, numbers
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.floors import installed, numbers
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
 from unbroken.data.kept_batch import DealtBatchSampler, KeptBatch, StepSplit
 
 _DEALS_FROM = (4, 56)

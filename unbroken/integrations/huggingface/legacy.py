@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.compat.transformers import HOOK
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.huggingface.loop import TrainerLoop, numbers_in
 from unbroken.integrations.huggingface.state import WRAPPED
 from unbroken.integrations.plain_values import copied, filled

@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
+from unbroken.core.interpreter.meter import metered
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.meter import metered
-from unbroken.core.patches import Patch
 from unbroken.data.failed import loaded
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, Roots, TrainingSetup

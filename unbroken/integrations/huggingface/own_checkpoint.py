@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from unbroken.core.leaving import OwnCheckpoint
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.leaving import OwnCheckpoint
 
 OTHER_SPLIT = (
     "The batch size or the number of ranks has changed during this run. The Trainer derives its "

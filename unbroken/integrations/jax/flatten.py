@@ -17,11 +17,11 @@ import jax
 import numpy as np
 from jax import tree_util
 
-from unbroken.core.boxes import Box, coalesce, whole
 from unbroken.core.codec.items import ITEM_BYTES
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import MAX_DEPTH, MAX_POINTER_CHARS, SMALL_PIECE_BYTES
-from unbroken.core.ownership import shard_piece
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box, coalesce, whole
+from unbroken.core.tensors.ownership import shard_piece
 from unbroken.snapshot.slots import checksum
 from unbroken.state import pointers, scalars
 from unbroken.state.jax_pieces import KEY, WEAK, array_piece, container, is_extended, marker

@@ -24,15 +24,15 @@ from jax import numpy as jnp
 from unbroken.checkpoint.store import Store
 from unbroken.core.codec import metrics as metric_values
 from unbroken.core.errors import Refused, SaveWarning
-from unbroken.core.events import CAPTURED, STOPPED
-from unbroken.core.frames import is_break
-from unbroken.core.intervals import parse_interval
+from unbroken.core.interpreter.frames import is_break
+from unbroken.core.journal.events import CAPTURED, STOPPED
+from unbroken.core.journal.once import check_key
+from unbroken.core.launch.replay import replay_in_force
 from unbroken.core.log import logger
-from unbroken.core.once import check_key
+from unbroken.core.options.intervals import parse_interval
+from unbroken.core.options.settings import find_file, gather, read_file
 from unbroken.core.ports import SystemClock
-from unbroken.core.replay import replay_in_force
-from unbroken.core.scheduler_job import with_stop_cause
-from unbroken.core.settings import find_file, gather, read_file
+from unbroken.core.scheduler.scheduler_job import with_stop_cause
 from unbroken.integrations.jax.flatten import is_key
 from unbroken.integrations.jax.restore import sharding_of
 from unbroken.integrations.jax.run_store import RunStore

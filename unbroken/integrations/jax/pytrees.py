@@ -19,10 +19,10 @@ from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import CheckpointWarning, Damaged, Refused
-from unbroken.core.events import METRICS
-from unbroken.core.ownership import Region
+from unbroken.core.journal.events import METRICS
+from unbroken.core.journal.records import CommitEntry, ManifestRef
 from unbroken.core.ports import Tier
-from unbroken.core.records import CommitEntry, ManifestRef
+from unbroken.core.tensors.ownership import Region
 from unbroken.integrations.jax.flatten import Item, flatten, spell, write_item
 from unbroken.integrations.jax.processes import Processes
 from unbroken.integrations.jax.restore import restore, sharding_of

@@ -17,12 +17,12 @@ from jax import tree_util
 from jax.extend.core.primitives import convert_element_type_p
 
 from unbroken.checkpoint.reader import logical
-from unbroken.core.boxes import Box, coalesce, whole
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged, LayoutMismatch
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import MAX_DEPTH
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box, coalesce, whole
 from unbroken.integrations.jax.flatten import box_of, is_key, spell, token
 from unbroken.state import pointers, scalars
 from unbroken.state.jax_pieces import KEY, NARROW, WEAK

@@ -20,7 +20,6 @@ from unbroken.checkpoint import reader
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.store import Store
 from unbroken.checkpoint.writer import CheckpointWriter, save_failed
-from unbroken.core import unprotected
 from unbroken.core.codec import metrics
 from unbroken.core.codec.losses import loss_bits
 from unbroken.core.errors import (
@@ -31,15 +30,24 @@ from unbroken.core.errors import (
     SaveWarning,
     UnbrokenError,
 )
-from unbroken.core.events import CLOSED, CONTINUED, DIVERGED, METRICS, ONCE, START, UNPROTECTED
-from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.journal.events import (
+    CLOSED,
+    CONTINUED,
+    DIVERGED,
+    METRICS,
+    ONCE,
+    START,
+    UNPROTECTED,
+)
+from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.once import OnceKeys
+from unbroken.core.journal.records import CommitEntry, EventRecord, StepRecord
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.once import OnceKeys
 from unbroken.core.ports import SystemClock, Tier
-from unbroken.core.records import CommitEntry, EventRecord, StepRecord
-from unbroken.core.scheduler_job import job_facts
-from unbroken.core.unprotected import Unprotected
+from unbroken.core.protocol import unprotected
+from unbroken.core.protocol.unprotected import Unprotected
+from unbroken.core.scheduler.scheduler_job import job_facts
 from unbroken.integrations.jax.flatten import environment
 from unbroken.integrations.jax.pytrees import Pytrees
 from unbroken.state.jax_pieces import MARKER

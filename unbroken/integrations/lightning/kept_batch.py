@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.data.kept_batch import DealtBatchSampler, KeptBatch, StepSplit
 from unbroken.integrations.hooks import length_of
 from unbroken.state.deepspeed.engine import is_engine

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from unbroken.core.leaving import OwnCheckpoint
+from unbroken.core.launch.leaving import OwnCheckpoint
 
 NO_RANDOM_STATE = (
     "Lightning's checkpoints hold no random state, unless your module saves it. With dropout or "

@@ -11,7 +11,7 @@ import os
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.named_checkpoints import lightning_step
 from unbroken.worker.job_files.current import job_files
 

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from unbroken.core.errors import LayoutMismatch, SaveWarning
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.lightning import callbacks as builtin

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 
 _WITHOUT_BATCH = {"Callback", "ModelHooks", "ModelCheckpoint", "TQDMProgressBar", "RichProgressBar"}
 """Lightning's classes whose `on_train_batch_end` reads neither the batch nor the outputs, which no

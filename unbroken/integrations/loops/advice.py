@@ -11,7 +11,7 @@ from types import FrameType, ModuleType
 
 from torch.optim import Optimizer
 
-from unbroken.core.installed import is_installed
+from unbroken.core.interpreter.installed import is_installed
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.sites import SOURCES
 

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from unbroken.core.interpreter.meter import metered, unmetered_next
 from unbroken.core.log import logger
-from unbroken.core.meter import metered, unmetered_next
 from unbroken.core.ports import SystemClock
 from unbroken.data.failed import loaded
 from unbroken.diagnosis.errors import kind_of_exception

@@ -12,14 +12,14 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import Refused
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
-from unbroken.core.trial import trial_in_force
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import SOURCES
 from unbroken.training.config import Options, configure
-from unbroken.training.recovery.attempts import attempt
-from unbroken.training.recovery.relaunch import WAYS_ON
+from unbroken.training.launches.attempts import attempt
+from unbroken.training.launches.relaunch import WAYS_ON
 from unbroken.worker.attach.wrapping import process_rank
 
 MAX_NAMED = 50

@@ -15,9 +15,9 @@ from contextlib import AbstractContextManager
 from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
-from unbroken.core.attachment import attachment_in_force
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, has_training_site
 from unbroken.worker.attach.trainings import next_directory

@@ -13,9 +13,9 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
-from unbroken.core.attachment import attachment_in_force
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.rewrite import compile_with_hooks
 from unbroken.integrations.loops.sites import has_training_site

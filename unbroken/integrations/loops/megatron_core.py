@@ -17,8 +17,8 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.patches import Patch
 from unbroken.integrations.adapter import TrainingSetup
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.graph import LoopGraph

@@ -9,7 +9,7 @@ from types import FrameType
 import torch
 from torch.optim import Optimizer
 
-from unbroken.core.optional_part import OptionalPart
+from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.integrations.loops import frames, megatron_core
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.indirect import (

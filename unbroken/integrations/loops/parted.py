@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from unbroken.checkpoint.reader import open_checked
 from unbroken.core.errors import Damaged
-from unbroken.core.records import CommitEntry
+from unbroken.core.journal.records import CommitEntry
 from unbroken.diagnosis.ranks import subject
 from unbroken.integrations.loops.position import decode_position
 from unbroken.state import packing

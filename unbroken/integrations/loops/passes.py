@@ -24,8 +24,8 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.meter import metered, unmetered_next
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.meter import metered, unmetered_next
+from unbroken.core.interpreter.patches import Patch
 from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader

@@ -18,9 +18,9 @@ from collections.abc import Iterable, Iterator
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-from unbroken.core.garbage import without_collections
-from unbroken.core.installed import is_in_site_packages, is_installed
-from unbroken.core.optional_part import PACKAGE
+from unbroken.core.interpreter.garbage import without_collections
+from unbroken.core.interpreter.installed import is_in_site_packages, is_installed
+from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.integrations.loops.sites import ENGINES, Source
 from unbroken.state.discovery.origins import LIBRARIES
 

@@ -21,7 +21,7 @@ import ast
 from types import CodeType
 from typing import Any
 
-from unbroken.core.garbage import without_collections
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.integrations.loops.sites import SOURCES, Source
 
 # Imported at each call, so that the script gets no new variable, and its functions also work in a

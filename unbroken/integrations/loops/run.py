@@ -20,11 +20,11 @@ from torch.optim import Optimizer
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.interpreter.meter import metered
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.log import logger
-from unbroken.core.meter import metered
-from unbroken.core.optional_part import OptionalPart
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
-from unbroken.core.trial import PROGRESS, trial_in_force
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup

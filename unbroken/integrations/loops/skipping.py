@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.passes import LOADERS

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterable
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.trial import trial_in_force
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.integrations.loops.sites import last_name, sources_with
 from unbroken.worker.attach.trainings import nearest_training

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.data.kept_batch import StepSplit
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun

@@ -18,10 +18,10 @@ import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from unbroken.core.host.os import descendants, hostname, is_alive
+from unbroken.core.host.usage import cpu_seconds
 from unbroken.core.limits import DUMP_WAIT_S
-from unbroken.core.os import descendants, hostname, is_alive
 from unbroken.core.ports import SystemClock
-from unbroken.core.usage import cpu_seconds
 from unbroken.diagnosis.stacks import dumped_threads, script_line
 from unbroken.integrations.ray.processes import root_error
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from msgspec import structs
 
-from unbroken.core.attachment import ATTACHMENT, attachment_in_force
-from unbroken.core.os import USABLE_MEMORY
-from unbroken.core.patches import Patch
+from unbroken.core.host.os import USABLE_MEMORY
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import ATTACHMENT, attachment_in_force
 from unbroken.core.ports import environment
 from unbroken.worker.attach.trainings import before_training
 from unbroken.worker.exits import unwrappers

@@ -19,14 +19,14 @@ import ray
 from ray.exceptions import RayError
 
 from unbroken.agent.client import AGENT_ERRORS, AgentClient
-from unbroken.core.attachment import Attachment
 from unbroken.core.errors import Refused, describe
+from unbroken.core.host.os import is_alive, pidfd, short_socket_path, wait_any
+from unbroken.core.host.runtime import scratch_directory
+from unbroken.core.launch.attachment import Attachment
 from unbroken.core.limits import PERSIST_TIMEOUT_S, REPLY_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Dismiss, Hello
-from unbroken.core.os import is_alive, pidfd, short_socket_path, wait_any
 from unbroken.core.ports import SystemClock
-from unbroken.core.runtime import scratch_directory
+from unbroken.core.protocol.messages import Dismiss, Hello
 from unbroken.integrations.ray.actors import on_node, own_node
 from unbroken.integrations.ray.driver import Driver
 from unbroken.worker import attached_link, link

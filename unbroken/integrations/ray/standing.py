@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec import Struct, structs
 
-from unbroken.core.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
-from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
+from unbroken.core.host.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
 from unbroken.core.log import logger
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
+from unbroken.core.options.settings import FILE_VARIABLE, PREFIX, find_file
 from unbroken.core.ports import environment, whole_environment
-from unbroken.core.settings import FILE_VARIABLE, PREFIX, find_file
 from unbroken.integrations.ray.driver import DRIVER, Driver
 from unbroken.worker.attach import trainings
 from unbroken.worker.attach.placeholder import announce_training

@@ -12,11 +12,11 @@ import functools
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.attachment import attachment_in_force
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import logger
-from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment
-from unbroken.core.restart_policy import OUTAGE_S
+from unbroken.core.restarts.restart_policy import OUTAGE_S
 from unbroken.integrations.library_changes import fits_libraries
 from unbroken.worker.attach.trainings import nearest_training, next_directory
 from unbroken.worker.link import ATTEMPT_VARIABLE, Preparing, tell

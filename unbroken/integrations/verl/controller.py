@@ -18,11 +18,11 @@ from typing import Any
 
 import ray
 
-from unbroken.core.attachment import Attachment
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import Attachment
 from unbroken.core.log import logger
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.ray.driver import DRIVER
@@ -34,7 +34,7 @@ from unbroken.integrations.versions import check_version
 from unbroken.state import packing
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import Options, configure
-from unbroken.training.recovery.attempts import launch_id
+from unbroken.training.launches.attempts import launch_id
 from unbroken.worker.attach.trainings import next_directory
 
 LOWEST, UNTESTED = (0, 9), (0, 10)

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.adapter import Origin
 from unbroken.integrations.named_checkpoints import NamedCheckpoint
 

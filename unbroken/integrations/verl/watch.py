@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NoReturn
 
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
 from unbroken.integrations.ray.actors import Actors
 from unbroken.integrations.ray.standstill import Standstill
 from unbroken.integrations.verl.engines import Engines

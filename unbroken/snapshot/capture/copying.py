@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 import torch
 from xxhash import xxh3_128, xxh3_128_digest
 
-from unbroken.core.alignment import places
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.records import STAGED_ONCE, Piece, Placed, SlotIndex
+from unbroken.core.journal.records import STAGED_ONCE, Piece, Placed, SlotIndex
+from unbroken.core.tensors.alignment import places
 from unbroken.snapshot.capture.device_copy import DeviceCopy
 from unbroken.snapshot.capture.reserve import ReservedCopy, copier
 from unbroken.snapshot.capture.row_sums import is_dense

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from unbroken.core.errors import SaveFailed
+from unbroken.core.interpreter.meter import METER
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import PERSIST_TIMEOUT_S
-from unbroken.core.meter import METER
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture import row_sums, staging
 from unbroken.snapshot.capture.row_sums import copy_of_range, flat_bytes, is_dense
 from unbroken.snapshot.capture.staging import Ring, Transfer

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 from unbroken.core.errors import Damaged
-from unbroken.core.records import CONSTANT, Piece
+from unbroken.core.journal.records import CONSTANT, Piece
 from unbroken.snapshot.capture.copying import fingerprints, plan_slot
 from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.slots import Hashes, Slot, slot_bytes

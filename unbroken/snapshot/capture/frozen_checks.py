@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture.copying import SlotLayout
 from unbroken.state.flatten import Item
 

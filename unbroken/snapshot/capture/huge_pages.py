@@ -16,7 +16,7 @@ import mmap
 import os
 import threading
 
-from unbroken.core.os import yield_to_others
+from unbroken.core.host.os import yield_to_others
 
 PAGE_BYTES = 2 << 20
 

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Collection
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.os import map_pages
+from unbroken.core.host.os import map_pages
 from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.slots import Slot
 

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 import torch
 
 from unbroken.compat.pytorch import on_stream
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture.device_copy import DeviceCopy
 from unbroken.snapshot.capture.row_sums import (
     ROW_BYTES,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from typing import NamedTuple, cast
 
+from unbroken.core.journal.records import Piece, SlotIndex
 from unbroken.core.ports import failpoint
-from unbroken.core.records import Piece, SlotIndex
 from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.slots import Contents, Hashes, Slot
 from unbroken.state.flatten import Item

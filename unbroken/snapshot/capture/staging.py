@@ -21,8 +21,8 @@ import torch
 from xxhash import xxh3_128
 
 from unbroken.core.errors import describe
+from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.streams import SharedStream, enter_side_thread
 from unbroken.store.pipeline import MAX_CPU_THREADS, rank_cores, side_by_side
 

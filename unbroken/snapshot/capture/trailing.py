@@ -19,8 +19,8 @@ from functools import partial
 import torch
 from xxhash import xxh3_128, xxh3_128_digest
 
-from unbroken.core.os import memory_file, yield_to_others
-from unbroken.core.records import Piece
+from unbroken.core.host.os import memory_file, yield_to_others
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.capture.slot_writer import SlotWriter, Target

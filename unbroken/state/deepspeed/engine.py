@@ -11,8 +11,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Refused
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import zero3
 from unbroken.state.deepspeed import cpu_adam
 from unbroken.state.deepspeed.optimizer import PartitionedOptimizerState

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.core.boxes import Box
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import tensors, zero3
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import torch
 
-from unbroken.core.optional_part import OptionalPart
+from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.state import tensors
 
 Tensors = Sequence[torch.Tensor] | Mapping[int, torch.Tensor]

@@ -15,7 +15,7 @@ from collections import UserDict
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-from unbroken.core.installed import is_installed
+from unbroken.core.interpreter.installed import is_installed
 
 _PACKAGES = """
     accelerate aim botocore clearml codecarbon comet_ml datasets deepspeed dvclive fsspec httpx

@@ -12,7 +12,7 @@ import sys
 import weakref
 from typing import Any
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 
 
 class TaskHandle(int):

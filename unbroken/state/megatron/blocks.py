@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Refused
+from unbroken.core.tensors.boxes import Box
 from unbroken.state import tensors
 
 COPY = "@"

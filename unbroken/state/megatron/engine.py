@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.boxes import Box
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
+from unbroken.core.tensors.boxes import Box
 from unbroken.state.engine import Engine
 from unbroken.state.flatten import Item, flatten, view
 from unbroken.state.megatron import masters, records

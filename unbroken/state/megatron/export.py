@@ -27,9 +27,9 @@ from torch.distributed.checkpoint.metadata import (
 from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 
 from unbroken.core.errors import Damaged
-from unbroken.core.os import sync_directory
-from unbroken.core.patches import Patch
-from unbroken.core.records import StoredPiece
+from unbroken.core.host.os import sync_directory
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.journal.records import StoredPiece
 from unbroken.state import pointers, tensors
 from unbroken.state.engine import MASTER
 from unbroken.state.megatron import masters, records

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from unbroken.core.records import Scope
+from unbroken.core.journal.records import Scope
 from unbroken.state import pointers
 from unbroken.state.flatten import Item, flatten
 

@@ -10,7 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from unbroken.core.errors import LayoutMismatch
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state import pointers, tensors
 from unbroken.state.compatibility import Fit
 from unbroken.state.engine import MASTER

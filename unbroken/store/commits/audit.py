@@ -8,12 +8,12 @@ from collections.abc import Iterable
 
 from msgspec import UNSET, Struct
 
-from unbroken.core import progress
 from unbroken.core.codec.digest import join_leaves
 from unbroken.core.codec.planes import IDENTITY
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import CommitEntry, Generation, LogState, Manifest, RunFacts
 from unbroken.core.ports import Tier
-from unbroken.core.records import CommitEntry, Generation, LogState, Manifest, RunFacts
+from unbroken.core.readable import progress
 from unbroken.store import paths
 from unbroken.store.commits.catalog import condemned_objects
 from unbroken.store.commits.lineages import unlogged

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from unbroken.core.errors import Damaged, Transient
+from unbroken.core.journal.records import ChunkRef, CommitEntry, LogState, Manifest, ManifestRef
 from unbroken.core.ports import Tier
-from unbroken.core.records import ChunkRef, CommitEntry, LogState, Manifest, ManifestRef
 from unbroken.store import paths
 from unbroken.store.logs.fence import Share
 from unbroken.store.logs.log import Key, key_of, visible

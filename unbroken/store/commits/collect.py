@@ -18,8 +18,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import CommitEntry, Keep, LogState, PruneEntry, Writer
 from unbroken.core.ports import Clock, Tier, failpoint
-from unbroken.core.records import CommitEntry, Keep, LogState, PruneEntry, Writer
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
 from unbroken.store.commits.lineages import OtherLineages

@@ -15,12 +15,10 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from unbroken.core import progress
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import IDENTITY, encode
 from unbroken.core.errors import Damaged, Fenced
-from unbroken.core.ports import Clock, Nonces, Tier, failpoint
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     ChunkRef,
     CommitEntry,
     Extent,
@@ -30,6 +28,8 @@ from unbroken.core.records import (
     StoredPiece,
     Writer,
 )
+from unbroken.core.ports import Clock, Nonces, Tier, failpoint
+from unbroken.core.readable import progress
 from unbroken.store import paths
 from unbroken.store.commits.catalog import condemned_objects
 from unbroken.store.commits.lineages import OtherLineages

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused, Transient, UnbrokenError
+from unbroken.core.journal.records import CommitEntry, LogState, ManifestRef, RootRecord, RunFacts
 from unbroken.core.ports import Tier
-from unbroken.core.records import CommitEntry, LogState, ManifestRef, RootRecord, RunFacts
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog, condemned_objects
 from unbroken.store.logs.journal import read_journal

@@ -14,10 +14,8 @@ import msgspec
 
 from unbroken.core.codec import metrics
 from unbroken.core.errors import Damaged, Refused
-from unbroken.core.events import METRICS, RETENTION
-from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.ports import Tier
-from unbroken.core.records import (
+from unbroken.core.journal.events import METRICS, RETENTION
+from unbroken.core.journal.records import (
     BeginRecord,
     CommitEntry,
     EventRecord,
@@ -28,6 +26,8 @@ from unbroken.core.records import (
     RunFacts,
     StepRecord,
 )
+from unbroken.core.limits import KEEP_NEWEST
+from unbroken.core.ports import Tier
 from unbroken.store.commits.retention import told
 from unbroken.store.logs.journal import JournalTail, read_journal
 from unbroken.store.logs.log import Key, key_of

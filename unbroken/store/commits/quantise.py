@@ -22,9 +22,7 @@ from unbroken.core.codec.lossy import Meter, Quantised, encode
 from unbroken.core.codec.planes import NEEDS_BASE
 from unbroken.core.codec.quantised import DTYPES, SECOND_MOMENTS, Scheme, domain_of
 from unbroken.core.errors import Fenced
-from unbroken.core.limits import CHUNK_BYTES, KEEP_NEWEST
-from unbroken.core.ports import Buffer, Clock, Nonces, Tier, failpoint
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CommitEntry,
     Deviation,
     Generation,
@@ -36,6 +34,8 @@ from unbroken.core.records import (
     StoredPiece,
     Writer,
 )
+from unbroken.core.limits import CHUNK_BYTES, KEEP_NEWEST
+from unbroken.core.ports import Buffer, Clock, Nonces, Tier, failpoint
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog, Index
 from unbroken.store.commits.writing import ShareWriter

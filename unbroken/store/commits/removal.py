@@ -16,8 +16,8 @@ from contextlib import suppress
 import msgspec
 
 from unbroken.core.errors import Damaged, Refused
+from unbroken.core.journal.records import LogEntry, PruneEntry, Writer
 from unbroken.core.ports import Tier, failpoint
-from unbroken.core.records import LogEntry, PruneEntry, Writer
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
 from unbroken.store.commits.lineages import OtherLineages, base_commit, is_marked, lineage_names

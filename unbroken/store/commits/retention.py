@@ -23,10 +23,10 @@ from typing import Any, NamedTuple
 
 from unbroken.compat.python import parse_time
 from unbroken.core.codec.metrics import check_name
-from unbroken.core.intervals import to_steps
+from unbroken.core.journal.records import Best, CommitEntry, Keep, LogState
 from unbroken.core.limits import KEEP_NEWEST
-from unbroken.core.records import Best, CommitEntry, Keep, LogState
-from unbroken.core.settings import whole
+from unbroken.core.options.intervals import to_steps
+from unbroken.core.options.settings import whole
 from unbroken.store.logs.log import Key, is_exact, key_of, reach, visible
 
 Values = Mapping[Key, float | None]

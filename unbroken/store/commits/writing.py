@@ -16,8 +16,7 @@ from unbroken.core.codec.digest import digest
 from unbroken.core.codec.lossy import LOSSY
 from unbroken.core.codec.planes import IDENTITY
 from unbroken.core.errors import Permanent, Transient, Unsound
-from unbroken.core.ports import Nonces, Tier, failpoint
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CheckpointIndex,
     ChunkRef,
     Extent,
@@ -26,6 +25,7 @@ from unbroken.core.records import (
     ManifestRef,
     StoredPiece,
 )
+from unbroken.core.ports import Nonces, Tier, failpoint
 from unbroken.store import paths, sealed
 from unbroken.store.commits.catalog import Index
 from unbroken.store.logs.fence import Share

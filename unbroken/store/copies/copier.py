@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from unbroken.core.errors import Fenced, UnbrokenError, describe
+from unbroken.core.journal.records import CommitEntry, Writer
 from unbroken.core.ports import Clock, Tier
-from unbroken.core.records import CommitEntry, Writer
 from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, next_to_copy
 from unbroken.store.logs.log import Log, key_of, newest_number, visible
 from unbroken.store.repository import Repository

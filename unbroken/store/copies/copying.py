@@ -15,10 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from unbroken.compat.python import parse_time
-from unbroken.core import progress
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, Permanent, Refused
-from unbroken.core.ports import Buffer, Clock, Tier, failpoint
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     BranchEntry,
     CommitEntry,
     Generation,
@@ -30,6 +28,8 @@ from unbroken.core.records import (
     RunFacts,
     Writer,
 )
+from unbroken.core.ports import Buffer, Clock, Tier, failpoint
+from unbroken.core.readable import progress
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
 from unbroken.store.commits.collect import Collector, Removal

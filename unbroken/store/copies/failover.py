@@ -9,8 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused
-from unbroken.core.ports import Clock, Nonces
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CommitEntry,
     Entry,
     Generation,
@@ -20,6 +19,7 @@ from unbroken.core.records import (
     PruneEntry,
     Writer,
 )
+from unbroken.core.ports import Clock, Nonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_begun, lineage_names, require_unmarked
 from unbroken.store.copies.copying import check_ahead, is_plausible, size_of

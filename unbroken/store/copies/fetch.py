@@ -21,8 +21,8 @@ from unbroken.core.errors import (
     UnbrokenError,
     describe,
 )
+from unbroken.core.journal.records import CommitEntry, RunFacts, Writer
 from unbroken.core.ports import Clock, Tier
-from unbroken.core.records import CommitEntry, RunFacts, Writer
 from unbroken.store import paths
 from unbroken.store.copies.copying import (
     Carrier,

@@ -9,8 +9,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from unbroken.core.errors import Damaged, StoreError
+from unbroken.core.journal.records import CommitEntry, Manifest, ManifestRef, Writer
 from unbroken.core.ports import Clock, Tier
-from unbroken.core.records import CommitEntry, Manifest, ManifestRef, Writer
 from unbroken.store import paths
 from unbroken.store.commits.audit import verify
 from unbroken.store.copies.copying import Carrier, facts_at, fault_of_pack, require_same_run

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from unbroken.compat.python import parse_time
 from unbroken.core.errors import Damaged, Refused, StoreError, Transient
+from unbroken.core.journal.records import CommitEntry, Writer
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
-from unbroken.core.records import CommitEntry, Writer
 from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, next_to_copy
 from unbroken.store.copies.failover import has_diverged
 from unbroken.store.logs.log import Log, newest_number, reach, visible

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from unbroken.core.events import CLOSED, START, STOPPED
+from unbroken.core.journal.events import CLOSED, START, STOPPED
+from unbroken.core.journal.records import EventRecord, Generation
 from unbroken.core.ports import Tier
-from unbroken.core.records import EventRecord, Generation
 from unbroken.store.logs.journal import read_outline
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from unbroken.core.errors import Fenced, Transient
-from unbroken.core.records import CommitEntry, LogState
+from unbroken.core.journal.records import CommitEntry, LogState
 from unbroken.store.logs.log import Key, branch_of, key_of, newest_number, reach, visible
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from unbroken.core.records import CommitEntry
+from unbroken.core.journal.records import CommitEntry
 from unbroken.store.logs.log import Key
 
 

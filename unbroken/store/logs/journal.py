@@ -24,9 +24,9 @@ from msgspec import Raw, Struct
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, Permanent, StoreError
+from unbroken.core.journal.records import Digest, JournalLine, Record
 from unbroken.core.limits import MAX_JOURNAL_LINE_BYTES
 from unbroken.core.ports import Buffer, SystemClock, Tier, failpoint
-from unbroken.core.records import Digest, JournalLine, Record
 from unbroken.store import paths
 from unbroken.store.sealed import BROKEN_INPUT, PLAIN_FORMAT, check_format
 from unbroken.store.tiers.disk import DiskTier

@@ -23,10 +23,9 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import Fenced, Refused, StoreError
-from unbroken.core.hosts import MAX_NODE_TIMEOUT_S, ROUND_VARIABLE, Timeouts, node_timeout_s
-from unbroken.core.log import logger
-from unbroken.core.mounts import mounts
-from unbroken.core.os import (
+from unbroken.core.host.hosts import MAX_NODE_TIMEOUT_S, ROUND_VARIABLE, Timeouts, node_timeout_s
+from unbroken.core.host.mounts import mounts
+from unbroken.core.host.os import (
     boot_id,
     hostname,
     is_alive,
@@ -35,8 +34,9 @@ from unbroken.core.os import (
     try_lock,
     unlock,
 )
+from unbroken.core.journal.records import Writer
+from unbroken.core.log import logger
 from unbroken.core.ports import Clock, SystemClock, Tier, environment
-from unbroken.core.records import Writer
 from unbroken.store import paths
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.choose import is_object, name_of, tier_at

@@ -18,9 +18,7 @@ from msgspec import UNSET
 
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import Damaged, Transient
-from unbroken.core.limits import LOG_SUMMARY_EVERY
-from unbroken.core.ports import Clock, Tier, failpoint
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     BranchEntry,
     CommitEntry,
     CondemnEntry,
@@ -32,6 +30,8 @@ from unbroken.core.records import (
     Loss,
     Writer,
 )
+from unbroken.core.limits import LOG_SUMMARY_EVERY
+from unbroken.core.ports import Clock, Tier, failpoint
 from unbroken.store import paths
 from unbroken.store.sealed import (
     EARLY_FORMAT,

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from unbroken.core.records import ChunkRef
+from unbroken.core.journal.records import ChunkRef
 
 
 class Located(NamedTuple):

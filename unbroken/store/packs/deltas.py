@@ -20,9 +20,9 @@ from unbroken.core.codec.digest import join_leaves
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import NEEDS_BASE, Room, choose, encode_as
 from unbroken.core.errors import Damaged, StoreError
+from unbroken.core.journal.records import CommitEntry, Manifest, StoredPiece
 from unbroken.core.limits import CHUNK_BYTES
 from unbroken.core.ports import Tier
-from unbroken.core.records import CommitEntry, Manifest, StoredPiece
 from unbroken.store.logs.log import Key
 from unbroken.store.packs.chains import Located, locate
 from unbroken.store.packs.loading import Chunks

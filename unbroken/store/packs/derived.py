@@ -13,8 +13,8 @@ from msgspec import UNSET
 
 from unbroken.core.codec.halves import MASTER, RULE_FOR, RULES, is_copy, sample, sample_of
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import Derivation, Manifest, Piece, StoredPiece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Derivation, Manifest, Piece, StoredPiece
 from unbroken.store.packs.parts import AnyPart
 
 LEAST_BYTES = 256

@@ -14,11 +14,17 @@ from functools import lru_cache
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.digest import state_root
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged
-from unbroken.core.records import CheckpointIndex, IndexedPiece, Manifest, ShardRef, StoredPiece
+from unbroken.core.journal.records import (
+    CheckpointIndex,
+    IndexedPiece,
+    Manifest,
+    ShardRef,
+    StoredPiece,
+)
+from unbroken.core.tensors.boxes import Box, misfit, whole
 from unbroken.store import paths
 from unbroken.store.packs.shards import tensor_of
 

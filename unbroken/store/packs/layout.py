@@ -16,10 +16,10 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from unbroken.core.codec.digest import digest, join_leaves, leaf_digest
+from unbroken.core.journal.records import Derivation, Extent, Piece, StoredPiece
 from unbroken.core.limits import LEAF_BYTES, MAX_PIECES, SMALL_PIECE_BYTES
-from unbroken.core.ownership import leaf_digests
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Derivation, Extent, Piece, StoredPiece
+from unbroken.core.tensors.ownership import leaf_digests
 from unbroken.store.packs.derived import Copies
 from unbroken.store.packs.packs import Chunk, Place, chunk_leaves
 from unbroken.store.packs.parts import AnyPart, Grain, LatePart, Part, bytes_of, segments_of

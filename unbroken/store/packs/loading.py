@@ -17,15 +17,15 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
-from unbroken.core import progress
 from unbroken.core.codec.digest import digest, join_leaves, leaf_digest
 from unbroken.core.codec.halves import halve
 from unbroken.core.codec.lossy import unpack
 from unbroken.core.codec.planes import IDENTITY, Room
 from unbroken.core.errors import Damaged, Permanent
+from unbroken.core.journal.records import ChunkRef, Manifest, StoredPiece
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import ChunkRef, Manifest, StoredPiece
+from unbroken.core.readable import progress
 from unbroken.store.packs.derived import Place, by_master
 from unbroken.store.packs.manifests import is_cut_at_leaves
 from unbroken.store.packs.packs import MAX_CHUNK_BYTES, Read, chunk_leaves, read_chunk

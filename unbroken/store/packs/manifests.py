@@ -17,9 +17,16 @@ from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.lossy import LOSSY
 from unbroken.core.codec.planes import IDENTITY, NEEDS_BASE
 from unbroken.core.errors import Damaged
+from unbroken.core.journal.records import (
+    ChunkRef,
+    CommitEntry,
+    Manifest,
+    ManifestRef,
+    Piece,
+    StoredPiece,
+)
 from unbroken.core.limits import LEAF_BYTES, MAX_CHAIN, MAX_PIECES
 from unbroken.core.ports import Tier
-from unbroken.core.records import ChunkRef, CommitEntry, Manifest, ManifestRef, Piece, StoredPiece
 from unbroken.store import paths
 from unbroken.store.packs.derived import check_derived
 from unbroken.store.packs.index import check_against, check_index, root_of

@@ -22,14 +22,14 @@ from typing import NamedTuple
 import msgspec
 from msgspec import UNSET, Struct
 
-from unbroken.core import progress
 from unbroken.core.codec.digest import join_leaves, leaf_digest, text_digest
 from unbroken.core.codec.lossy import decode
 from unbroken.core.codec.planes import IDENTITY, NEEDS_BASE
 from unbroken.core.errors import Damaged, Permanent
+from unbroken.core.journal.records import ChunkRef, Count, Digest, Piece
 from unbroken.core.limits import LEAF_BYTES, PACK_BYTES
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import ChunkRef, Count, Digest, Piece
+from unbroken.core.readable import progress
 from unbroken.store.paths import is_named_after, nonce_hex
 from unbroken.store.pipeline import side_by_side
 from unbroken.store.sealed import (

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import CHUNK_BYTES, LEAF_BYTES, SMALL_PIECE_BYTES
-from unbroken.core.records import Piece
 from unbroken.store.packs.packs import ALIGN_BYTES
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from unbroken.core.boxes import Box, misfit
+from unbroken.core.journal.records import StoredPiece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import StoredPiece
+from unbroken.core.tensors.boxes import Box, misfit
 from unbroken.store.packs.loading import OWN_PAGES_BYTES, fresh
 
 Array = np.ndarray[Any, Any]

@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
-from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged
-from unbroken.core.ownership import Region, Tiling, hash_spans, tensor_digest
+from unbroken.core.journal.records import CheckpointIndex, Manifest, StoredPiece
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import CheckpointIndex, Manifest, StoredPiece
+from unbroken.core.tensors.boxes import Box, misfit, whole
+from unbroken.core.tensors.ownership import Region, Tiling, hash_spans, tensor_digest
 from unbroken.store.packs.loading import (
     AHEAD_BYTES,
     OWN_PAGES_BYTES,

@@ -10,12 +10,12 @@ from collections.abc import Iterable, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from unbroken.core.boxes import Box, misfit, whole
 from unbroken.core.codec.digest import state_root, text_digest
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.errors import Damaged
-from unbroken.core.ownership import whole_piece
-from unbroken.core.records import Manifest, Piece, StoredPiece
+from unbroken.core.journal.records import Manifest, Piece, StoredPiece
+from unbroken.core.tensors.boxes import Box, misfit, whole
+from unbroken.core.tensors.ownership import whole_piece
 
 DCP_INDEX = "/index"
 

@@ -6,11 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from msgspec import UNSET
 
-from unbroken.core.boxes import Box, whole
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import Damaged
-from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import (
+from unbroken.core.journal.records import (
     CheckpointIndex,
     CommitEntry,
     Manifest,
@@ -18,6 +16,8 @@ from unbroken.core.records import (
     ShardRef,
     StoredPiece,
 )
+from unbroken.core.ports import Buffer, Tier
+from unbroken.core.tensors.boxes import Box, whole
 from unbroken.store.packs.index import Layout, on_node
 from unbroken.store.packs.layout import is_large
 from unbroken.store.packs.loading import assemble, read_pieces

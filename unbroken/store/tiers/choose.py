@@ -9,9 +9,9 @@ import os
 import urllib.parse
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.host.runtime import runtime_directory
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import Tier, environment
-from unbroken.core.records import MAIN_LINEAGE
-from unbroken.core.runtime import runtime_directory
 from unbroken.store.tiers import aws_profile
 from unbroken.store.tiers.disk import DiskTier, local_path
 from unbroken.store.tiers.retry import RetryTier

@@ -25,8 +25,8 @@ from typing import TypeVar
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import ForeignFolder, Permanent, StoreError, Transient
-from unbroken.core.mounts import mounts
-from unbroken.core.os import (
+from unbroken.core.host.mounts import mounts
+from unbroken.core.host.os import (
     boot_id,
     forget_pages,
     hostname,

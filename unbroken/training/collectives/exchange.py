@@ -32,7 +32,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from unbroken.compat.pytorch import all_gather
 from unbroken.core.codec.digest import digest
-from unbroken.core.hosts import interface_between_hosts, node_timeout_s, own_ipv4
+from unbroken.core.host.hosts import interface_between_hosts, node_timeout_s, own_ipv4
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 from unbroken.core.order.schedule import Stage
 from unbroken.core.ports import environment, failpoint, temporary_environment

@@ -15,10 +15,12 @@ from typing import Any, NamedTuple
 
 import torch
 
-from unbroken.core.boxes import Box
 from unbroken.core.codec.digest import state_root
 from unbroken.core.errors import CheckFailed
-from unbroken.core.ownership import (
+from unbroken.core.journal.records import Piece
+from unbroken.core.ports import Buffer
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import (
     SPAN_BYTES,
     Boxes,
     Layout,
@@ -31,8 +33,6 @@ from unbroken.core.ownership import (
     shard_key,
     tensor_digest,
 )
-from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.row_sums import host_range
 from unbroken.state.tensors import Placed, host_bytes
 from unbroken.store.pipeline import on_own_cores

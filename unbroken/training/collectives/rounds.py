@@ -12,8 +12,8 @@ from typing import Any
 import torch.distributed as dist
 
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
-from unbroken.core.many_keys import get_many, set_many
 from unbroken.core.ports import SystemClock, SystemNonces, environment
+from unbroken.core.protocol.many_keys import get_many, set_many
 
 FIRST_POLL_S, POLL_S = 0.001, 0.02
 _CURRENT = "unbroken/round"

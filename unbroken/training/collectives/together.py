@@ -12,10 +12,10 @@ from msgspec import Struct
 
 from unbroken.agent.client import raise_error
 from unbroken.core.errors import StepLost, UnbrokenError
+from unbroken.core.host.os import available_memory_bytes, boot_id
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS, TASK_TIMEOUT_S
-from unbroken.core.messages import Error
-from unbroken.core.os import available_memory_bytes, boot_id
 from unbroken.core.ports import Clock
+from unbroken.core.protocol.messages import Error
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ import contextlib
 
 import torch.distributed as dist
 
-from unbroken.core import nccl
-from unbroken.core.silence import Transport
+from unbroken.core.host import nccl
+from unbroken.core.restarts.silence import Transport
 
 RETRY_MARGIN = 1.5
 """Adapters take longer than the nominal time, and a failover begins only after it."""

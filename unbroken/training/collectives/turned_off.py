@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 
-from unbroken.core.optional_part import REPORT
+from unbroken.core.interpreter.optional_part import REPORT
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.worker.restarting import StoreThread
 

@@ -25,8 +25,8 @@ from torch.nn.parallel import DistributedDataParallel
 from xxhash import xxh3_64_intdigest
 
 from unbroken.core.codec.digest import MODULUS
+from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state.flatten import Item
 from unbroken.state.per_rank import Distrust, record_items

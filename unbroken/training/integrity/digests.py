@@ -10,7 +10,7 @@ import torch
 from xxhash import xxh3_64_intdigest
 
 from unbroken.core.codec.digest import MODULUS
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state.flatten import Item
 

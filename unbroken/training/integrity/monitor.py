@@ -15,14 +15,14 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from unbroken.core.codec.digest import MODULUS
-from unbroken.core.corruption import Corruption
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
-from unbroken.core.events import CORRUPTION_TRACED, IRREPRODUCIBLE, ROLLBACK, Rollback
-from unbroken.core.hosts import own_node_name
+from unbroken.core.host.hosts import own_node_name
+from unbroken.core.journal.corruption import Corruption
+from unbroken.core.journal.events import CORRUPTION_TRACED, IRREPRODUCIBLE, ROLLBACK, Rollback
+from unbroken.core.journal.records import EventRecord, Piece
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
 from unbroken.core.ports import environment
-from unbroken.core.records import EventRecord, Piece
+from unbroken.core.protocol.messages import Plan
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.records import MAX_MESSAGE_CHARS, Finding
 from unbroken.snapshot.capture.copying import fingerprints

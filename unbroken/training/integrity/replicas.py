@@ -15,7 +15,7 @@ import torch
 from msgspec import Struct
 
 from unbroken.core.codec.digest import MODULUS
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state.flatten import Item
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.integrity.digests import (

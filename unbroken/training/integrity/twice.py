@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from unbroken.compat.kernels import Interception
-from unbroken.core.rounding import TOLERANCE
+from unbroken.core.tensors.rounding import TOLERANCE
 from unbroken.training.stream_probe import is_tracing
 
 PRODUCTS = tuple(

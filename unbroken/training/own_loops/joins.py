@@ -18,7 +18,7 @@ from weakref import WeakSet
 
 from torch.distributed.algorithms.join import Join
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 
 _watchers: WeakSet[JoinWatcher] = WeakSet()
 

@@ -13,16 +13,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from unbroken.core.events import DIVERGED, UNCHECKED
-from unbroken.core.inexact import INEXACT_RESUME
+from unbroken.core.journal.events import DIVERGED, UNCHECKED
+from unbroken.core.journal.inexact import INEXACT_RESUME
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
 from unbroken.core.ports import Clock
+from unbroken.core.protocol.messages import Plan
 from unbroken.data.split import SplitChange
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
+from unbroken.training.launches.recorded_launch import JobLogs
 from unbroken.training.live_state import device_of
 from unbroken.training.own_loops.ddp_buckets import (
     BucketOrder,
@@ -40,7 +41,6 @@ from unbroken.training.own_loops.named_state import NamedState
 from unbroken.training.own_loops.own_data import OwnLoopData, ranks_per_batch
 from unbroken.training.own_loops.replica_buffers import track_buffers
 from unbroken.training.own_loops.resized_streams import reseed_like, share_host_streams
-from unbroken.training.recovery.recorded_launch import JobLogs
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.session import Session
 from unbroken.worker.attach.trainings import has_trained

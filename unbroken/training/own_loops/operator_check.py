@@ -11,7 +11,7 @@ import math
 
 import torch
 
-from unbroken.core.corruption import Corruption
+from unbroken.core.journal.corruption import Corruption
 from unbroken.training.integrity.known_answers import wrong_answers
 from unbroken.training.integrity.suspicion import WRONG_ANSWER, Finding, RankCheck, wrong_ranks
 from unbroken.training.integrity.twice import OPERATORS, PRODUCTS, Recomputation

@@ -18,10 +18,10 @@ from typing import Any, NoReturn
 
 import torch
 
-from unbroken.core.bad_steps import MAX_RANKS, Skip, num_before
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
+from unbroken.core.journal.spikes import SpikeRecord
 from unbroken.core.log import logger
-from unbroken.core.spikes import SpikeRecord
+from unbroken.core.restarts.bad_steps import MAX_RANKS, Skip, num_before
 from unbroken.diagnosis.ranks import name_ranks
 from unbroken.training.anomalies import Spike, Watch, divergence_rule, judge, window_of
 from unbroken.training.collectives.exchange import ExchangeFailed

@@ -13,14 +13,15 @@ import torch
 from msgspec import msgpack, structs
 from torch.nn.parallel import DistributedDataParallel
 
-from unbroken.core.amounts import counted
 from unbroken.core.errors import Refused
+from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
-from unbroken.core.records import Piece
+from unbroken.core.protocol.messages import Plan
+from unbroken.core.readable.amounts import counted
 from unbroken.data.kept_batch import KEPT_BATCH, KeptBatch
 from unbroken.data.source import Grade, Unit
 from unbroken.data.split import SplitChange, split_of, with_split
+from unbroken.same_training.settings import BATCH_FACTORS
 from unbroken.state import sharded
 from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
@@ -28,12 +29,11 @@ from unbroken.state.training_state import Parts
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.external_source import ExternalSource
+from unbroken.training.launches.relaunch import JobComparison, JobFacts
 from unbroken.training.own_loops.batch_digest import DIGEST_ELEMENTS
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, unsynced
 from unbroken.training.own_loops.identity.job import JobCheck
 from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
-from unbroken.training.recovery.launch_settings import BATCH_FACTORS
-from unbroken.training.recovery.relaunch import JobComparison, JobFacts
 from unbroken.worker.link import Fits, tell
 
 _NOT_OURS = ("total_steps", "reduce", "units")

@@ -31,7 +31,7 @@ from typing_extensions import Unpack
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import SaveWarning
-from unbroken.core.meter import METER
+from unbroken.core.interpreter.meter import METER
 from unbroken.core.ports import SystemClock, failpoint, position
 from unbroken.data.failed import FailedBatch
 from unbroken.data.foreign import num_samples
@@ -41,6 +41,7 @@ from unbroken.state.training_state import Parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.config import Options
+from unbroken.training.launches.attempts import attempt, launch_id
 from unbroken.training.live_state import LiveState
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.deepspeed_engines import DroppedUpdates
@@ -54,7 +55,6 @@ from unbroken.training.own_loops.safeguard import Safeguard, guarded
 from unbroken.training.own_loops.step_checks import StepChecks
 from unbroken.training.own_loops.step_queue import StepQueue
 from unbroken.training.own_loops.uneven_steps import UnevenSteps
-from unbroken.training.recovery.attempts import attempt, launch_id
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from unbroken.core.errors import GaveUp, StepLost
-from unbroken.core.meter import METER, metered
-from unbroken.core.optional_part import OptionalPart
+from unbroken.core.interpreter.meter import METER, metered
+from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.turned_off import REMEDY, has_turned_off, post_notice
 from unbroken.training.internal_faults import is_own_fault

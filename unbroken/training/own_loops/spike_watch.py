@@ -16,13 +16,13 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from unbroken.core.corruption import Corruption
+from unbroken.core.host.os import process_age_s
+from unbroken.core.journal.corruption import Corruption
+from unbroken.core.journal.spikes import SPIKES_FILE, Outcome, RecentSpikes, SpikeRecord
 from unbroken.core.log import logger
 from unbroken.core.order.ledger import UNKNOWN_PART
-from unbroken.core.os import process_age_s
 from unbroken.core.ports import environment, unix_time
-from unbroken.core.rounding import TOLERANCE, are_close
-from unbroken.core.spikes import SPIKES_FILE, Outcome, RecentSpikes, SpikeRecord
+from unbroken.core.tensors.rounding import TOLERANCE, are_close
 from unbroken.health.files import read_json, write_json
 from unbroken.training.own_loops.spike_detector import LEVEL_STEPS, Rise, SpikeDetector
 from unbroken.training.session.session import Session

@@ -18,8 +18,8 @@ from typing import Any, NoReturn
 import torch
 
 from unbroken.core.codec.losses import NO_LOSS
-from unbroken.core.corruption import SILENT_CORRUPTION
 from unbroken.core.errors import StepLost
+from unbroken.core.journal.corruption import SILENT_CORRUPTION
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
 from unbroken.state.finite import first_poison
 from unbroken.training.collectives.flags import Flags

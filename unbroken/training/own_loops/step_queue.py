@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.codec.losses import all_loss_bits
-from unbroken.core.meter import unmetered
+from unbroken.core.interpreter.meter import unmetered
 from unbroken.core.ports import failpoint
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_connection_lost

@@ -14,10 +14,10 @@ from collections.abc import MutableMapping, Sequence
 from unbroken.agent.client import AgentClient
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import OldSlots, Plan, Slots
-from unbroken.core.ownership import whole_piece
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
+from unbroken.core.protocol.messages import OldSlots, Plan, Slots
+from unbroken.core.tensors.ownership import whole_piece
 from unbroken.snapshot.capture.copying import LARGE_BYTES, checksums, fingerprints
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
 from unbroken.snapshot.slots import Hashes, Slot

@@ -20,13 +20,14 @@ from unbroken.agent.channel import local_agents
 from unbroken.agent.client import AgentClient
 from unbroken.agent.peer_copy import complete_set
 from unbroken.agent.secret import read_secret
-from unbroken.core import os as host
-from unbroken.core.build import build_id
 from unbroken.core.errors import HeldByTask, NoCheckpoint, Refused, UnbrokenError
-from unbroken.core.hosts import ROUND_VARIABLE, own_node_name, require_job_size
+from unbroken.core.host import os as host
+from unbroken.core.host.hosts import ROUND_VARIABLE, own_node_name, require_job_size
+from unbroken.core.interpreter.build import build_id
 from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import (
+from unbroken.core.ports import Clock, environment
+from unbroken.core.protocol.messages import (
     Bad,
     Begin,
     Dismiss,
@@ -41,12 +42,11 @@ from unbroken.core.messages import (
     SnapshotPart,
     Wait,
 )
-from unbroken.core.ports import Clock, environment
 from unbroken.health.network.routes import Routes
 from unbroken.store.tiers.choose import identity_of, unique_name_of
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.together import on_rank_0, together
-from unbroken.training.recovery.attempts import wait_for_other_tasks
+from unbroken.training.launches.attempts import wait_for_other_tasks
 from unbroken.training.recovery.sources import InMemory
 
 T = TypeVar("T")

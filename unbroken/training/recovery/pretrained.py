@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import MutableMapping
 
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import is_frozen
 from unbroken.snapshot.slots import Hashes
 from unbroken.state.tensors import Placed

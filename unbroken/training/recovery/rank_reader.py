@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import Damaged, UnbrokenError
-from unbroken.core.messages import Plan
+from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry, Piece
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import MAIN_LINEAGE, CommitEntry, Piece
+from unbroken.core.protocol.messages import Plan
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.snapshot.reader import SnapshotReader
 from unbroken.store.packs.stored_state import StoredState

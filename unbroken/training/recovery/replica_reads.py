@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from msgspec import Struct, msgpack
 
-from unbroken.core.boxes import Box
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import Damaged, UnbrokenError
+from unbroken.core.journal.records import CommitEntry, Piece
 from unbroken.core.log import logger
 from unbroken.core.ports import Buffer
-from unbroken.core.records import CommitEntry, Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.snapshot.reader import SnapshotReader
 from unbroken.snapshot.slots import checksum
 from unbroken.store.packs.layout import is_large

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import Plan
+from unbroken.core.journal.records import CommitEntry, Piece
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import CommitEntry, Piece
+from unbroken.core.protocol.messages import Plan
 from unbroken.snapshot.capture.copying import LARGE_BYTES
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state import tensors

@@ -11,11 +11,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import Plan, SlotSource, SnapshotPart
+from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry, Piece
 from unbroken.core.ports import Buffer, Tier
-from unbroken.core.records import MAIN_LINEAGE, CommitEntry, Piece
+from unbroken.core.protocol.messages import Plan, SlotSource, SnapshotPart
+from unbroken.core.tensors.boxes import Box
 from unbroken.snapshot.memory_source import MemorySource, Source
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
 from unbroken.snapshot.reader import SnapshotReader

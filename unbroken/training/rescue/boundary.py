@@ -25,7 +25,7 @@ import torch
 
 from unbroken.agent.rescue.record_file import Record, StepPart
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture.copying import LARGE_BYTES, Capture
 from unbroken.snapshot.capture.sampling import Sampler, window_of
 from unbroken.snapshot.slots import Hashes, checksum

@@ -11,11 +11,11 @@ from msgspec import structs
 
 from unbroken.agent.client import AgentClient
 from unbroken.agent.rescue.record_file import Record
-from unbroken.core.messages import Slots
+from unbroken.core.journal.records import Piece
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.ports import failpoint
-from unbroken.core.records import Piece
-from unbroken.core.rescue_messages import Borrow
-from unbroken.core.step_point import StepPoint
+from unbroken.core.protocol.messages import Slots
+from unbroken.core.protocol.rescue_messages import Borrow
 from unbroken.snapshot.capture.copying import (
     Replicas,
     is_frozen,

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.rescue_messages import Address, Pair
+from unbroken.core.protocol.rescue_messages import Address, Pair
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
 from unbroken.training.connections import Connections

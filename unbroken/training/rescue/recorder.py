@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 
 from unbroken.agent.rescue.record_file import MAX_RECORD_BYTES
-from unbroken.core.garbage import without_collections
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.ports import Clock
 from unbroken.snapshot.slots import Hashes
 from unbroken.state import walks

@@ -26,13 +26,13 @@ import torch
 from unbroken.agent.client import AgentClient
 from unbroken.agent.rescue.record_file import Record, RecordFile, StepPart
 from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.interpreter.meter import METER, unmetered
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import CATCH_UP_S, RESCUE_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Hello, Plan
-from unbroken.core.meter import METER, unmetered
 from unbroken.core.ports import Clock, failpoint
-from unbroken.core.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
-from unbroken.core.step_point import StepPoint
+from unbroken.core.protocol.messages import Hello, Plan
+from unbroken.core.protocol.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
 from unbroken.snapshot.capture.reserve import Reserve, reserve_of
 from unbroken.snapshot.capture.streams import sleep_until_done
 from unbroken.training.connections import Connections

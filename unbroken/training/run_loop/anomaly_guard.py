@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from unbroken.core.errors import AnomalyWarning, GaveUp, NoCheckpoint, StepLost
-from unbroken.core.events import SPIKE
+from unbroken.core.journal.events import SPIKE
 from unbroken.core.log import logger
 from unbroken.core.ports import failpoint
 from unbroken.training.anomalies import (

@@ -24,9 +24,9 @@ from unbroken.checkpoint.branch import check_name, make_branch
 from unbroken.checkpoint.certificate.replay import Proof, prove, recorded
 from unbroken.cluster import check, start
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused
+from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry
+from unbroken.core.launch.replay import REPLAY, Parted, Replay
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.records import MAIN_LINEAGE, CommitEntry
-from unbroken.core.replay import REPLAY, Parted, Replay
 from unbroken.store.commits.lineages import is_begun
 from unbroken.store.logs.log import Log, branch_of, reach, replay_of
 from unbroken.store.paths import check_lineage
@@ -34,7 +34,7 @@ from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.disk import DiskTier, local_path
 
 if TYPE_CHECKING:
-    from unbroken.cluster.launch import Outcome
+    from unbroken.cluster.outcome import Outcome
 
 MAX_REPORT_BYTES = 1 << 20
 

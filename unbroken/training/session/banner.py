@@ -8,17 +8,22 @@ import os
 import warnings
 from pathlib import Path
 
-from unbroken.core.amounts import counted, size
 from unbroken.core.errors import EnvironmentChanged
-from unbroken.core.hosts import LOCAL_DISK_VARIABLE, interface_towards, is_loopback, own_node_name
-from unbroken.core.interfaces import named_interface, requested_interfaces
-from unbroken.core.intervals import Interval
+from unbroken.core.host.hosts import (
+    LOCAL_DISK_VARIABLE,
+    interface_towards,
+    is_loopback,
+    own_node_name,
+)
+from unbroken.core.host.interfaces import named_interface, requested_interfaces
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
+from unbroken.core.options.intervals import Interval
 from unbroken.core.ports import environment
-from unbroken.core.records import MAIN_LINEAGE
-from unbroken.core.wear import Wear
+from unbroken.core.protocol.messages import Plan
+from unbroken.core.readable.amounts import counted, size
+from unbroken.core.readable.wear import Wear
 from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk
 from unbroken.planner.quantities import duration
@@ -26,7 +31,7 @@ from unbroken.planner.tuning import DEFAULT_INTERVALS_S, AutoInterval
 from unbroken.snapshot.allocator import slot_directory
 from unbroken.store.tiers.choose import local_folder
 from unbroken.training.config import RunConfig, told_strange_variables
-from unbroken.training.recovery.attempts import attempt
+from unbroken.training.launches.attempts import attempt
 from unbroken.training.schedulers import warn_of_unsaved_plateau
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation

@@ -22,16 +22,16 @@ import torch
 from unbroken.agent.client import AgentClient, AgentLost
 from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
-from unbroken.core.events import SAVE_FAILED, SNAPSHOT_SKIPPED
-from unbroken.core.garbage import without_collections
+from unbroken.core.host.os import boot_id
+from unbroken.core.interpreter.garbage import without_collections
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.journal.events import SAVE_FAILED, SNAPSHOT_SKIPPED
+from unbroken.core.journal.records import EventRecord
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.os import boot_id
 from unbroken.core.ports import position
-from unbroken.core.records import EventRecord
-from unbroken.core.step_point import StepPoint
+from unbroken.core.protocol.messages import Plan
 from unbroken.state.tree import Item
 from unbroken.state.walks import unchanging
 from unbroken.store.tiers.choose import absolute, local_folder
@@ -40,8 +40,8 @@ from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.turned_off import REMEDY
 from unbroken.training.integrity.monitor import IntegrityMonitor
 from unbroken.training.internal_faults import is_fault_of_snapshot
+from unbroken.training.launches import recorded_launch
 from unbroken.training.progress import Applied
-from unbroken.training.recovery import recorded_launch
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.interval_tuner import IntervalTuner

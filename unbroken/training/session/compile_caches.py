@@ -24,8 +24,8 @@ from xxhash import xxh3_128_digest
 from unbroken.compat import compilers
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.log import logger
-from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import Clock, Tier, environment, unix_time
 from unbroken.store import paths
 from unbroken.store.tiers.choose import is_object, tier_at

@@ -13,11 +13,11 @@ from typing import Any
 import torch
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.messages import Plan
-from unbroken.core.once import check_key
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.policy_options import policy_in_force
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.journal.once import check_key
+from unbroken.core.options.policy_options import policy_in_force
 from unbroken.core.ports import Clock
+from unbroken.core.protocol.messages import Plan
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.store.heads import Head
 from unbroken.store.tiers.choose import identity_of
@@ -29,11 +29,11 @@ from unbroken.training.config import RunConfig
 from unbroken.training.connections import Connections
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.internal_faults import is_own_fault
+from unbroken.training.launches.attempts import attempt
+from unbroken.training.launches.going_back import choose_head, current_head, on_branch
+from unbroken.training.launches.moved_folder import agree_on_folder
+from unbroken.training.launches.relaunch import JobFacts, Relaunch
 from unbroken.training.live_state import LiveState
-from unbroken.training.recovery.attempts import attempt
-from unbroken.training.recovery.going_back import choose_head, current_head, on_branch
-from unbroken.training.recovery.moved_folder import agree_on_folder
-from unbroken.training.recovery.relaunch import JobFacts, Relaunch
 from unbroken.training.session.reduction import Reduction
 from unbroken.training.settings import RunSettings
 from unbroken.worker.exitcode import use_exit_codes

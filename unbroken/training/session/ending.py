@@ -17,8 +17,8 @@ from unbroken.core.limits import COPY_WAIT_S, PERSIST_TIMEOUT_S, REMOVAL_WAIT_S
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.turned_off import has_turned_off
 from unbroken.training.connections import Connections
-from unbroken.training.recovery.replication import wait_for_copy, wait_for_removal
 from unbroken.training.session.checkpointer import Checkpointer
+from unbroken.training.session.replication import wait_for_copy, wait_for_removal
 from unbroken.training.settings import RunSettings
 
 _waits: dict[tuple[int, str], Callable[[], None]] = {}

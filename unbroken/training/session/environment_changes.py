@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state.flatten import view
 from unbroken.state.training_state import Pieces
 from unbroken.state.tree import Item, rebuild

@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from unbroken.core.messages import Plan
-from unbroken.core.records import EventRecord, StepRecord
+from unbroken.core.journal.records import EventRecord, StepRecord
+from unbroken.core.protocol.messages import Plan
 from unbroken.data.split import SplitChange
 from unbroken.snapshot.slots import Hashes
 from unbroken.training.progress import Counters

@@ -6,8 +6,8 @@ import math
 
 from unbroken.core.limits import GRACE_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Committed
 from unbroken.core.ports import environment
+from unbroken.core.protocol.messages import Committed
 from unbroken.training.timing import Timings
 
 _MIN_STEPS = 4

@@ -16,8 +16,8 @@ from msgspec import Struct, msgpack
 from torch.distributed import distributed_c10d as c10d
 
 from unbroken.core.errors import StepLost
+from unbroken.core.journal.records import OPAQUE, Piece
 from unbroken.core.ports import Buffer
-from unbroken.core.records import OPAQUE, Piece
 from unbroken.snapshot.capture.copying import LARGE_BYTES
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.flatten import Item, view

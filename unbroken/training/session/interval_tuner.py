@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from unbroken.core.events import RETUNED, STEERED
-from unbroken.core.intervals import Interval
+from unbroken.core.journal.events import RETUNED, STEERED
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Committed, Plan
-from unbroken.core.records import EventRecord
-from unbroken.core.wear import Wear
+from unbroken.core.options.intervals import Interval
+from unbroken.core.protocol.messages import Committed, Plan
+from unbroken.core.readable.wear import Wear
 from unbroken.planner.quantities import duration
 from unbroken.planner.tuning import (
     HYSTERESIS,

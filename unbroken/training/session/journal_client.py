@@ -16,11 +16,11 @@ from unbroken.agent.client import AgentClient, AgentLost
 from unbroken.core.codec import metrics
 from unbroken.core.codec.metrics import Value
 from unbroken.core.errors import SaveWarning, StepLost
-from unbroken.core.events import CAPTURED, CAUGHT_UP, CONTINUED, METRICS, START, Captured
+from unbroken.core.journal.events import CAPTURED, CAUGHT_UP, CONTINUED, METRICS, START, Captured
+from unbroken.core.journal.records import EventRecord, Record, StepRecord
 from unbroken.core.limits import MAX_MESSAGE_BYTES, MAX_REASON_CHARS
-from unbroken.core.messages import Journal, Plan
 from unbroken.core.order.ledger import fold_digests
-from unbroken.core.records import EventRecord, Record, StepRecord
+from unbroken.core.protocol.messages import Journal, Plan
 from unbroken.training.progress import Applied
 from unbroken.training.snapshots.snapshotter import Taken
 

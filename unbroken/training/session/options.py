@@ -8,9 +8,9 @@ from typing import Any
 import torch
 
 from unbroken.core.errors import LayoutMismatch, Refused
-from unbroken.core.messages import Plan, Rules
 from unbroken.core.order.ledger import check_same
 from unbroken.core.order.scaling import BatchScaling
+from unbroken.core.protocol.messages import Plan, Rules
 from unbroken.data.loader import OrderedSource
 from unbroken.store.logs.log import Log, replay_of
 from unbroken.store.tiers.choose import tier_at

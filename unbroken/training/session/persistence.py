@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import SaveFailed, SaveWarning, UnbrokenError
-from unbroken.core.events import SNAPSHOT_SKIPPED
+from unbroken.core.journal.events import SNAPSHOT_SKIPPED
 from unbroken.core.ports import position
-from unbroken.core.unprotected import STORAGE
+from unbroken.core.protocol.unprotected import STORAGE
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.turned_off import has_turned_off
 from unbroken.training.connections import Connections

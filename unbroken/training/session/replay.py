@@ -11,8 +11,8 @@ import msgspec
 
 from unbroken.checkpoint.certificate.replay import Check
 from unbroken.core.errors import Refused
+from unbroken.core.journal.records import StepRecord
 from unbroken.core.limits import MAX_REASON_CHARS
-from unbroken.core.records import StepRecord
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.collectives.global_digests import global_root

@@ -9,7 +9,7 @@ from typing import Any
 from unbroken.core.errors import SaveWarning
 from unbroken.core.limits import LOG_CLOSE_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Committed, Plan
+from unbroken.core.protocol.messages import Committed, Plan
 from unbroken.loggers.feed import Feed
 from unbroken.loggers.sink import RunInfo
 from unbroken.training.session.journal_client import JournalClient

@@ -19,12 +19,12 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.agent.client import AgentClient
-from unbroken.core.amounts import size
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import CheckFailed, Damaged, NoCheckpoint, Unreadable
-from unbroken.core.events import RESTORED
-from unbroken.core.messages import Bad, Note, Plan
-from unbroken.core.records import OPAQUE, CommitEntry, Piece
+from unbroken.core.journal.events import RESTORED
+from unbroken.core.journal.records import OPAQUE, CommitEntry, Piece
+from unbroken.core.protocol.messages import Bad, Note, Plan
+from unbroken.core.readable.amounts import size
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.flatten import view
 from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
@@ -36,7 +36,6 @@ from unbroken.training.collectives.together import together
 from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
-from unbroken.training.recovery.heap import keep_heap
 from unbroken.training.recovery.memory import check_copied, mismatched, require_sound
 from unbroken.training.recovery.pretrained import PretrainedWeights
 from unbroken.training.recovery.rank_reader import RankReader
@@ -44,6 +43,7 @@ from unbroken.training.recovery.replica_reads import Replicas, broadcast_commit
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory, Loaded, is_loaders, planned_commit
 from unbroken.training.rewind import RestoreSource
+from unbroken.training.session.heap import keep_heap
 from unbroken.training.settings import RunSettings
 
 MAX_REASON_CHARS = 4000

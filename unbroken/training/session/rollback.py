@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from unbroken.core import events
 from unbroken.core.errors import StepLost
+from unbroken.core.journal import events
 from unbroken.state.finite import first_poison
 from unbroken.training.collectives.together import as_step_lost, together
 from unbroken.training.session.causes import Rollback

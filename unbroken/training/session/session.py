@@ -22,23 +22,23 @@ import torch
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import Fenced, Refused, SaveWarning, StepLost, UnbrokenError
-from unbroken.core.events import STOPPED
-from unbroken.core.faults import arm_from_environment
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.journal.events import STOPPED
+from unbroken.core.launch.faults import arm_from_environment
 from unbroken.core.limits import EXIT_TIMEOUT_S, LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.policy_options import WITHOUT_RUN
+from unbroken.core.options.policy_options import WITHOUT_RUN
 from unbroken.core.ports import environment, position
-from unbroken.core.scheduler_job import with_stop_cause
+from unbroken.core.protocol.messages import Plan
+from unbroken.core.scheduler.scheduler_job import with_stop_cause
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_step_lost, together
 from unbroken.training.integrity.flips import flip_bit
 from unbroken.training.internal_faults import is_own_fault
+from unbroken.training.launches import recorded_launch
+from unbroken.training.launches.attempts import tell_launcher_of_end
 from unbroken.training.pace import PaceMeter
-from unbroken.training.recovery import recorded_launch
-from unbroken.training.recovery.attempts import tell_launcher_of_end
 from unbroken.training.recovery.memory import mismatched
 from unbroken.training.rescue.rescuer import Protected, Rescuer
 from unbroken.training.rescue.script_groups import require_intact_groups

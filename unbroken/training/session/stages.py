@@ -15,11 +15,11 @@ from typing import Any
 from msgspec import structs
 
 from unbroken.core.errors import Fenced, NoCheckpoint, SaveFailed, UnbrokenError, describe
-from unbroken.core.garbage import without_collections
+from unbroken.core.interpreter.garbage import without_collections
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import STAY_S
-from unbroken.core.messages import Begin, Failed, Opened, Plan
 from unbroken.core.ports import set_environment
-from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.protocol.messages import Begin, Failed, Opened, Plan
 from unbroken.health.doctor.capacity import look_around
 from unbroken.state.environment import nondeterminism
 from unbroken.state.finite import first_poison
@@ -29,16 +29,16 @@ from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.collectives.exchange import leave_world
 from unbroken.training.collectives.together import on_rank_0, together
 from unbroken.training.external_source import ExternalSource
-from unbroken.training.progress import Counters
-from unbroken.training.recovery.attempts import (
+from unbroken.training.launches.attempts import (
     attempt,
     launchers_notes,
     must_find,
     opened_so_far,
     tell_launcher,
 )
-from unbroken.training.recovery.recorded_launch import changed_inputs
-from unbroken.training.recovery.relaunch import JobComparison
+from unbroken.training.launches.recorded_launch import changed_inputs
+from unbroken.training.launches.relaunch import JobComparison
+from unbroken.training.progress import Counters
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer

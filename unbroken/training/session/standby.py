@@ -13,16 +13,16 @@ import torch
 
 from unbroken.agent.client import AGENT_ERRORS, STATUS_TIMEOUT_S, AgentClient
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.messages import Hello, OldSlots, Slots
+from unbroken.core.journal.records import CommitEntry
 from unbroken.core.ports import Clock, Tier, environment
-from unbroken.core.records import CommitEntry
+from unbroken.core.protocol.messages import Hello, OldSlots, Slots
 from unbroken.snapshot.slots import Slot
 from unbroken.state.training_state import TrainingState
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
-from unbroken.training.recovery.heap import prefault_heap
 from unbroken.training.recovery.resident import Resident
+from unbroken.training.session.heap import prefault_heap
 from unbroken.worker.standby.allocations import describe_memory
 from unbroken.worker.standby.parking import Parking
 

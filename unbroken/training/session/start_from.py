@@ -10,8 +10,8 @@ from unbroken.checkpoint.importing.footprint import reader_bytes
 from unbroken.checkpoint.importing.live import StartReport, start_from
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.errors import NoCheckpoint
-from unbroken.core.messages import Plan
 from unbroken.core.ports import Clock
+from unbroken.core.protocol.messages import Plan
 from unbroken.state.training_state import TrainingState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.together import within_memory

@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any
 
 from unbroken.core.errors import SaveWarning
-from unbroken.core.events import (
+from unbroken.core.interpreter.meter import METER
+from unbroken.core.journal.events import (
     CLOSED,
     DIVERGED,
     EVALUATION,
@@ -22,11 +23,10 @@ from unbroken.core.events import (
     Overhead,
     StartedFrom,
 )
-from unbroken.core.inexact import is_inexact
+from unbroken.core.journal.inexact import is_inexact
+from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.log import logger
-from unbroken.core.messages import Plan
-from unbroken.core.meter import METER
-from unbroken.core.records import EventRecord, StepRecord
+from unbroken.core.protocol.messages import Plan
 from unbroken.state.environment import nondeterminism
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.external_source import ExternalSource

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 from torch import nn
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.trial import EVENTS, PROGRESS, Course, Trial
 from unbroken.core.ports import Clock
-from unbroken.core.trial import EVENTS, PROGRESS, Course, Trial
 from unbroken.training.collectives.exchange import Exchange
 
 MAX_TRAINING_S = 120.0

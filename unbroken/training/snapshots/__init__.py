@@ -14,7 +14,7 @@
 
 The agent exits 2 s after its last worker or launcher, once everything is durable. A launcher waits
 for that exit, because its container ends with it. As process 1 it first forks, and the parent only
-reaps and passes on signals (`core/first_process.py`).
+reaps and passes on signals (`core/host/first_process.py`).
 
 Each rank also reduces its hashes to one number, which travels with the next step. The numbers
 cancel if the replicas agree. Otherwise `training/integrity` names the rank and rolls back

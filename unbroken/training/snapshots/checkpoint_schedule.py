@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unbroken.core.intervals import Interval
+from unbroken.core.options.intervals import Interval
 from unbroken.core.ports import Clock
 from unbroken.training.snapshots.memory_schedule import RETRY_S
 from unbroken.worker.preempt import EVALUATION_S

@@ -7,7 +7,7 @@ import os
 
 import psutil
 
-from unbroken.core import cgroups
+from unbroken.core.host import cgroups
 from unbroken.core.ports import Clock
 from unbroken.store.pipeline import rank_cores
 from unbroken.worker.link import Ask, tell

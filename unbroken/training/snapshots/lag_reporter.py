@@ -9,10 +9,10 @@ import contextlib
 from msgspec.structs import asdict
 
 from unbroken.agent.client import AgentLost
-from unbroken.core.lag import LAG, Lag, LagCause
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
-from unbroken.core.messages import Note
+from unbroken.core.protocol.lag import LAG, Lag, LagCause
+from unbroken.core.protocol.messages import Note
 from unbroken.training.connections import Connections
 from unbroken.training.settings import RunSettings
 

@@ -14,8 +14,8 @@ import torch
 from msgspec import Struct, structs
 from torch.nn.parameter import is_lazy
 
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Replicas, is_frozen, left_to_others, plan_slot
 from unbroken.snapshot.capture.reserve import RESERVE_BYTES
 from unbroken.snapshot.capture.row_sums import work_bytes

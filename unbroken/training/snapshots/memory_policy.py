@@ -5,10 +5,10 @@ from __future__ import annotations
 import torch
 
 from unbroken.core.errors import UnbrokenError, describe
-from unbroken.core.lag import LagCause
+from unbroken.core.interpreter.meter import METER
+from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.log import logger
-from unbroken.core.meter import METER
-from unbroken.core.step_point import StepPoint
+from unbroken.core.protocol.lag import LagCause
 from unbroken.training.connections import Connections
 from unbroken.training.settings import RunSettings
 from unbroken.training.snapshots.free_cores import FreeCores

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state import environment, module_hooks, sharded, tensors, wrappers, zero3
 from unbroken.state.discovery.entries import are_identical
 from unbroken.state.flatten import Item

@@ -13,11 +13,11 @@ from msgspec.structs import asdict
 
 from unbroken.agent.client import AgentLost
 from unbroken.core.errors import GaveUp
-from unbroken.core.events import UNPROTECTED
+from unbroken.core.interpreter.optional_part import REPORT
+from unbroken.core.journal.events import UNPROTECTED
 from unbroken.core.log import logger
-from unbroken.core.messages import Failed, Note
-from unbroken.core.optional_part import REPORT
-from unbroken.core.unprotected import STORAGE, Unprotected
+from unbroken.core.protocol.messages import Failed, Note
+from unbroken.core.protocol.unprotected import STORAGE, Unprotected
 from unbroken.training.connections import Connections
 from unbroken.training.settings import RunSettings
 

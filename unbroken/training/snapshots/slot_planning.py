@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from unbroken.core.messages import Status, StatusReply
-from unbroken.core.os import available_memory_bytes
+from unbroken.core.host.os import available_memory_bytes
 from unbroken.core.ports import unix_time
+from unbroken.core.protocol.messages import Status, StatusReply
 from unbroken.health.low_memory import has_run_out
 from unbroken.snapshot.capture.copying import Replicas, layout_of
 from unbroken.state.tree import Item

@@ -10,12 +10,12 @@ from msgspec import structs
 
 from unbroken.agent.client import AgentClient, Patience
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.host.os import available_memory_bytes
+from unbroken.core.journal.records import SlotIndex
 from unbroken.core.limits import MILESTONE_WAIT_S, NUM_SLOTS
 from unbroken.core.log import logger
-from unbroken.core.messages import NeedSlots, Ready, Slots
-from unbroken.core.os import available_memory_bytes
 from unbroken.core.ports import Clock
-from unbroken.core.records import SlotIndex
+from unbroken.core.protocol.messages import NeedSlots, Ready, Slots
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pages import SlotPages
 from unbroken.snapshot.slots import Slot, pick, writable

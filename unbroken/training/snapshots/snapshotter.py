@@ -22,10 +22,10 @@ from msgspec import structs
 from unbroken.agent.client import AgentClient
 from unbroken.compat.python import finished
 from unbroken.core.errors import SaveWarning, UnbrokenError
+from unbroken.core.interpreter.meter import METER
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import PERSIST_TIMEOUT_S, TRAILING_WAIT_S
-from unbroken.core.meter import METER
 from unbroken.core.ports import Clock, failpoint
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import Replicas, SlotLayout, fingerprints
 from unbroken.snapshot.capture.device_copy import BackgroundCopy, DeviceOutOfMemory
 from unbroken.snapshot.capture.frozen_checks import FrozenChanged, FrozenChecks

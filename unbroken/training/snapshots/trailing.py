@@ -17,8 +17,8 @@ from typing import NamedTuple, Protocol
 from msgspec import structs
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.journal.records import Piece
 from unbroken.core.ports import failpoint
-from unbroken.core.records import Piece
 from unbroken.snapshot.capture.copying import SlotLayout, is_frozen
 from unbroken.snapshot.capture.device_copy import differs_in_spots
 from unbroken.snapshot.capture.frozen_checks import FrozenChecks

@@ -17,9 +17,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
-from unbroken.core.timestamps import without_time
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.worker.attach.remembered import choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING

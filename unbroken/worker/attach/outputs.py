@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 
 
 def give_way_to(kind: type | ModuleType, *names: str) -> None:

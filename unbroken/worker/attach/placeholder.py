@@ -19,10 +19,10 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any, NoReturn
 
-from unbroken.core.attachment import Attachment, attachment_in_force
 from unbroken.core.errors import Refused
-from unbroken.core.os import adopt_orphans, die_with_parent
-from unbroken.core.patches import Patch
+from unbroken.core.host.os import adopt_orphans, die_with_parent
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import Attachment, attachment_in_force
 from unbroken.worker.attached_link import (
     PLACEHOLDER,
     Exited,

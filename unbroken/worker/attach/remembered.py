@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.ports import environment
-from unbroken.core.trial import trial_in_force
 from unbroken.store.tiers.choose import local_folder
 from unbroken.worker.attach.trainings import Training, is_resumed, nearest_training
 

@@ -9,7 +9,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-from unbroken.core.attachment import attachment_in_force
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.record.credentials import has_credentials
 

@@ -7,8 +7,8 @@ import os
 import signal
 import threading
 
-from unbroken.core.attachment import Attachment
-from unbroken.core.os import pidfd, wait_any
+from unbroken.core.host.os import pidfd, wait_any
+from unbroken.core.launch.attachment import Attachment
 from unbroken.worker.attach.placeholder import announce_training
 from unbroken.worker.attached_link import Training, ask
 from unbroken.worker.link import Joined, tell

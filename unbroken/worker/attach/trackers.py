@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.remembered import Choice, choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING

@@ -1,6 +1,6 @@
 """Give each training of a command a run folder of its own.
 
-The outermost launcher numbers the trainings: see `cluster/attached/numbering.py`.
+The outermost launcher numbers the trainings: see `same_training/numbering.py`.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import os
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.errors import Refused, UnbrokenError
-from unbroken.core.hosts import ROUND_VARIABLE
+from unbroken.core.host.hosts import ROUND_VARIABLE
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment, attachment_in_force
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
-from unbroken.core.trial import trial_in_force
 from unbroken.worker import attached_link
 from unbroken.worker.attach.supervisor import join
 from unbroken.worker.attach.tasks import current_task

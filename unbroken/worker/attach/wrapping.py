@@ -9,8 +9,8 @@ from typing import Any
 
 import torch.distributed as dist
 
-from unbroken.core.attachment import attachment_in_force
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
 from unbroken.worker.attach.trainings import training
 

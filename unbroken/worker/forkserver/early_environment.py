@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.patches import Patch
 from unbroken.worker.standby.parking import parking
 
 READ_BY_NATIVE_CODE = (

@@ -37,10 +37,10 @@ from msgspec import Struct
 from setproctitle import setproctitle
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.garbage import without_collections
-from unbroken.core.os import die_with_parent
+from unbroken.core.host.os import die_with_parent
+from unbroken.core.interpreter.garbage import without_collections
+from unbroken.core.launch.preload import ONE_THREAD, Warmed
 from unbroken.core.ports import SystemClock
-from unbroken.core.preload import ONE_THREAD, Warmed
 from unbroken.worker import head_start, recording, script, stages
 from unbroken.worker.forkserver import early_environment, imports, preloading
 from unbroken.worker.forkserver.preloading import unsafe

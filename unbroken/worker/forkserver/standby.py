@@ -12,8 +12,8 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from unbroken.core.devices import VARIABLES
 from unbroken.core.ports import environment
+from unbroken.core.restarts.devices import VARIABLES
 
 
 def place_of(env: Mapping[str, str]) -> str:

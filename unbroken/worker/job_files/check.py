@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from unbroken.core.trial import PROGRESS, Trial
+from unbroken.core.launch.trial import PROGRESS, Trial
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.decide import Action, Operation, PathFacts, Start, before_change
 from unbroken.worker.job_files.versions import VersionStore, put_back

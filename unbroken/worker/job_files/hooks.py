@@ -23,8 +23,8 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import spec_from_file_location
 from typing import Any
 
-from unbroken.core.os import memory_file
-from unbroken.core.patches import Patch
+from unbroken.core.host.os import memory_file
+from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.decide import Action
 from unbroken.worker.job_files.process import JobFiles

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable
 from msgspec.structs import replace
 
 from unbroken.core.errors import Refused
-from unbroken.core.os import try_lock
+from unbroken.core.host.os import try_lock
 from unbroken.worker.job_files.classify import parents
 from unbroken.worker.job_files.comparison import Comparison, change_of, has_successor, join
 from unbroken.worker.job_files.decide import Change

@@ -16,8 +16,8 @@ from collections import Counter
 
 from msgspec import structs
 
+from unbroken.core.launch.timestamps import without_time
 from unbroken.core.log import logger
-from unbroken.core.timestamps import without_time
 from unbroken.worker.job_files.classify import Kind, is_of_kind, numbered, parents
 from unbroken.worker.record.callers import is_loading_data
 from unbroken.worker.record.entries import Appended, Opened, Output, Removed, is_training

@@ -21,9 +21,9 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.errors import Refused
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.optional_part import OptionalPart
-from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.check import before_native_save

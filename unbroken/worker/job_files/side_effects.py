@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.decide import Action, Operation, PathFacts, Start, before_change
 from unbroken.worker.record.callers import CACHES, calling_module, is_importing_library

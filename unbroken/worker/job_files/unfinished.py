@@ -22,8 +22,8 @@ from typing import IO, Any
 
 from msgspec.structs import replace
 
+from unbroken.core.host.os import is_alive
 from unbroken.core.log import logger
-from unbroken.core.os import is_alive
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.versions import (
     SMALL_BYTES,

@@ -13,8 +13,8 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
-from unbroken.core.patches import Patch
 from unbroken.worker.attached_link import Clearing, Continuing
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.classify import Kind, is_of_kind, is_recordable

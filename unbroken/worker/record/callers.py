@@ -48,9 +48,9 @@ _SELF_MANAGED = CACHES + _SERVICES
 _WRAPPERS = (
     "unbroken.worker.record.",
     "unbroken.worker.job_files.",
-    "unbroken.core.optional_part.",
-    "unbroken.core.meter.",
-    "unbroken.core.mounts.",
+    "unbroken.core.interpreter.optional_part.",
+    "unbroken.core.interpreter.meter.",
+    "unbroken.core.host.mounts.",
     "fsspec.",
 )
 

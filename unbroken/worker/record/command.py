@@ -15,9 +15,9 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from unbroken.core.installed import is_in_site_packages
-from unbroken.core.optional_part import PACKAGE
-from unbroken.core.timestamps import without_time
+from unbroken.core.interpreter.installed import is_in_site_packages
+from unbroken.core.interpreter.optional_part import PACKAGE
+from unbroken.core.launch.timestamps import without_time
 from unbroken.worker.record.entries import Polled
 from unbroken.worker.record.launch_record import LaunchRecord, short_digest
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from xxhash import xxh3_128_intdigest
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.worker import modules
 from unbroken.worker.record.callers import call_site, job_caller
 from unbroken.worker.record.hook import Hook

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.meter import METER, metered, unmetered
+from unbroken.core.interpreter.meter import METER, metered, unmetered
 
 
 class Hook:

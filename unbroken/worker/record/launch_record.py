@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from xxhash import xxh32_hexdigest
 
 from unbroken.core.errors import Refused, UnbrokenError
-from unbroken.core.optional_part import OptionalPart
+from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.attached_link import Answer, Request
 from unbroken.worker.record.entries import Closed, Line, Opened, Placed, Started, is_training

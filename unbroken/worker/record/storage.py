@@ -20,8 +20,8 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.host.os import forget_pages
 from unbroken.core.limits import MAX_RANKS_READ
-from unbroken.core.os import forget_pages
 from unbroken.core.ports import Tier
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.entries import (

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from unbroken.compat.kernels import Interception, operators_of
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.limits import MAX_RANKS_READ
-from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.standby.parking import Parking
 

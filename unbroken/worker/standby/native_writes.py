@@ -19,7 +19,7 @@ from collections.abc import Callable
 from importlib.machinery import PathFinder
 from typing import Any
 
-from unbroken.core.patches import Patch
+from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.standby import tracer
 
 _PR_SET_PTRACER = 0x59616D61

@@ -23,9 +23,9 @@ from typing import Any
 from msgspec import Struct
 from setproctitle import setproctitle
 
-from unbroken.core.devices import VARIABLES
-from unbroken.core.os import set_oom_score
-from unbroken.core.patches import Patch
+from unbroken.core.host.os import set_oom_score
+from unbroken.core.interpreter.patches import Patch
+from unbroken.core.restarts.devices import VARIABLES
 from unbroken.diagnosis.stacks import current_stack, own_stack, script_line
 from unbroken.worker.link import LAUNCH_FILE, Parked, Unparked, tell
 from unbroken.worker.standby.native_writes import KnownWriters, Trace

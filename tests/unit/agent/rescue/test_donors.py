@@ -5,8 +5,8 @@ import pytest
 
 from unbroken.agent.rescue.donors import assign
 from unbroken.agent.rescue.record_file import MAX_RECORD_BYTES, Record, RecordFile, StepPart
-from unbroken.core.rescue_messages import Held
-from unbroken.core.step_point import StepPoint
+from unbroken.core.journal.step_point import StepPoint
+from unbroken.core.protocol.rescue_messages import Held
 
 HOLDS = Held(step=7)
 

@@ -11,7 +11,7 @@ import pytest
 
 from unbroken.agent.rescue.node_rescue import NodeRescue
 from unbroken.agent.rescue.record_file import Record, RecordFile, StepPart
-from unbroken.core.rescue_messages import Enlist, Held, Rescue
+from unbroken.core.protocol.rescue_messages import Enlist, Held, Rescue
 
 
 @pytest.mark.parametrize(

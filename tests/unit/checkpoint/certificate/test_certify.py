@@ -15,9 +15,9 @@ from tests.rigs.store_run import as_of_an_older_writer
 from tests.rigs.synthetic_run import WRITER, SyntheticRun, interrupted, uninterrupted
 from unbroken.checkpoint.certificate.certify import Certificate, certify
 from unbroken.core.errors import ForeignFolder, NoCheckpoint
-from unbroken.core.events import LOADED
+from unbroken.core.journal.events import LOADED
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.ports import Tier
-from unbroken.core.records import EventRecord
 from unbroken.data.split import SplitChange
 from unbroken.store.tiers.disk import DiskTier
 

@@ -18,7 +18,7 @@ from unbroken.checkpoint.certificate.replay import (
     replayable,
 )
 from unbroken.core.errors import Damaged
-from unbroken.core.records import StepRecord
+from unbroken.core.journal.records import StepRecord
 from unbroken.store import paths
 from unbroken.store.repository import Repository
 

@@ -8,7 +8,7 @@ from unbroken.cli.demo import job as jobs
 from unbroken.cli.demo.exporter import FATAL_SCRAPE, serving
 from unbroken.cli.demo.plan import INTERVAL_STEPS, plan_faults
 from unbroken.core.errors import GaveUp
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 from unbroken.health.collectors.tools import exporter_url, read_exporter
 from unbroken.health.predictor import Predictor
 from unbroken.health.records import worst

@@ -13,9 +13,9 @@ from unbroken.checkpoint.certificate.certify import Certificate, Condemned
 from unbroken.cli.demo.main import claim_lines
 from unbroken.cli.demo.report import Pages, render
 from unbroken.cli.demo.story import PHASES, Account, Curve, Episode, costs, recovery_from, spread
-from unbroken.core.faults import Struck
-from unbroken.core.records import EventRecord
-from unbroken.planner.ledger import CAUSES, COLUMNS, Incident, Ledger
+from unbroken.core.journal.records import EventRecord
+from unbroken.core.launch.faults import Struck
+from unbroken.reporting.ledger import CAUSES, COLUMNS, Incident, Ledger
 from unbroken.web.view import History
 
 VOID = {"meta", "br", "img", "input", "link", "hr"}

@@ -13,7 +13,7 @@ from unbroken.cluster.alerts.delivery import Destination, deliver
 from unbroken.cluster.alerts.outbox import Outbox
 from unbroken.cluster.alerts.services import SERVICES, resolve
 from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.core.settings import gather
+from unbroken.core.options.settings import gather
 from unbroken.worker.record.credentials import has_credentials
 
 MENTIONS = '<!channel> <@U123> <@&42> @everyone @all <at user_id="all">x</at> ``` @here <#C1>'

@@ -9,7 +9,7 @@ from unbroken.cluster.alerts import job_events
 from unbroken.cluster.alerts.delivery import Destination
 from unbroken.cluster.alerts.job_events import RecoveryAlerts
 from unbroken.cluster.end_alert import END_TELLER_VARIABLE, EndAlert
-from unbroken.cluster.launch import Outcome
+from unbroken.cluster.outcome import Outcome
 from unbroken.core.ports import SystemClock
 from unbroken.diagnosis.causes import Cause, Surrender
 

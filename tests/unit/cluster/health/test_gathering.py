@@ -5,7 +5,7 @@ import pytest
 from tests.rigs.monitors import MonitoredJob, SkippingClock, placement
 from unbroken.cluster.health import drainer, reviewer
 from unbroken.cluster.health.options import HealthOptions
-from unbroken.core.failures import NODE_LOST, Failure
+from unbroken.core.restarts.failures import NODE_LOST, Failure
 from unbroken.health import drains
 from unbroken.health.job import gathering, reports
 from unbroken.health.job.gathering import Gatherer

@@ -17,8 +17,8 @@ from unbroken.cluster.device_check import check_device
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.supervisor import HealthSupervisor
-from unbroken.core.failures import NODE_LOST, Failure
-from unbroken.core.settings import gather
+from unbroken.core.options.settings import gather
+from unbroken.core.restarts.failures import NODE_LOST, Failure
 from unbroken.health import drains
 from unbroken.health.job.reports import read_health
 from unbroken.health.learning.dataset import load_dataset

@@ -11,9 +11,9 @@ from unbroken.agent.directory import Directory
 from unbroken.cluster.health.drainer import Drainer
 from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.reviewer import LOST
-from unbroken.core.failures import NODE_LOST, Failure
-from unbroken.core.messages import SnapshotPart
 from unbroken.core.ports import unix_time
+from unbroken.core.protocol.messages import SnapshotPart
+from unbroken.core.restarts.failures import NODE_LOST, Failure
 from unbroken.health.drains import read_drains
 from unbroken.health.files import NODES
 from unbroken.health.network.routes import Routes

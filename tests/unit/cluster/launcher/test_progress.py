@@ -18,8 +18,9 @@ import unbroken
 from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel, accept, address, listen
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor, _progress
-from unbroken.core.events import RECOVERY
-from unbroken.core.messages import (
+from unbroken.core.host.os import wait_any
+from unbroken.core.journal.events import RECOVERY
+from unbroken.core.protocol.messages import (
     Committed,
     Error,
     Hello,
@@ -29,8 +30,7 @@ from unbroken.core.messages import (
     StatusReply,
     Welcome,
 )
-from unbroken.core.os import wait_any
-from unbroken.training.recovery.attempts import tell_launcher
+from unbroken.training.launches.attempts import tell_launcher
 
 NO_RUN = SimpleNamespace(run=None, is_run_remote=False)
 COMMITTED = Committed(step=5, generation=0, state_root="00", seconds=0.1)

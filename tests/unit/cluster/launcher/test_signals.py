@@ -13,7 +13,7 @@ from unbroken.cluster.launcher.signals import named
 SCRIPT = """
 import os, signal, threading
 from unbroken.cluster.launcher.signals import SignalInbox
-from unbroken.core.os import wait_any
+from unbroken.core.host.os import wait_any
 inbox = SignalInbox({signal.SIGTERM, signal.SIGUSR1})
 inbox.install()
 print(inbox.take(), wait_any([inbox.fd], 0.0))

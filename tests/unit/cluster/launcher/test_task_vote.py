@@ -16,9 +16,9 @@ from unbroken.cluster.launcher import task_vote
 from unbroken.cluster.launcher.task_vote import TaskVote
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.slurm import Step
-from unbroken.core.hosts import Timeouts, listen
+from unbroken.core.host.hosts import Timeouts, listen
 from unbroken.core.ports import SystemClock
-from unbroken.training.recovery import attempts
+from unbroken.training.launches import attempts
 from unbroken.worker.link import Opening, tell
 
 PATIENT = Timeouts(600)

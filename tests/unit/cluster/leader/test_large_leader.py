@@ -17,8 +17,8 @@ from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeStat
 from unbroken.cluster.leader.mailbox import FollowerMailbox, LeaderMailbox, announce
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import Rules
-from unbroken.core import hosts
-from unbroken.core.restart_policy import Options
+from unbroken.core.host import hosts
+from unbroken.core.restarts.restart_policy import Options
 from unbroken.store.logs.register import TierRegister
 
 MEMBERS = tuple(

@@ -6,8 +6,8 @@ import pytest
 
 from tests.rigs.virtual_job import CONFIG, STORAGE
 from tests.rigs.virtual_job import VirtualJob as Job
-from unbroken.core.hosts import NODE_TIMEOUT_S, Timeouts
-from unbroken.core.restart_policy import Options
+from unbroken.core.host.hosts import NODE_TIMEOUT_S, Timeouts
+from unbroken.core.restarts.restart_policy import Options
 
 SUSPECT_S = Timeouts().suspect_s
 GIVEN = Timeouts(is_given=True)

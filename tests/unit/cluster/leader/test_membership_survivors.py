@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from tests.rigs.virtual_job import STOPPED, VirtualJob
-from unbroken.core.hosts import NODE_TIMEOUT_S
-from unbroken.core.restart_policy import Options
+from unbroken.core.host.hosts import NODE_TIMEOUT_S
+from unbroken.core.restarts.restart_policy import Options
 
 
 def job_of(names="abcd", **rules):

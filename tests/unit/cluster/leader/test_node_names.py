@@ -8,11 +8,11 @@ from tests.rigs.monitors import MonitoredJob
 from tests.rigs.timed_run import TimedRun
 from tests.rigs.virtual_job import VirtualJob
 from unbroken.cluster.flags.command import parse
-from unbroken.core.hosts import NODE_TIMEOUT_S
-from unbroken.core.os import hostname
+from unbroken.core.host.hosts import NODE_TIMEOUT_S
+from unbroken.core.host.os import hostname
 from unbroken.health.job.reports import read_health
-from unbroken.planner.ledger import read_ledger
-from unbroken.planner.summaries import incident_rows
+from unbroken.reporting.ledger import read_ledger
+from unbroken.reporting.summaries import incident_rows
 
 
 @pytest.mark.parametrize(

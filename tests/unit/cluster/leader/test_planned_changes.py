@@ -4,7 +4,7 @@ import pytest
 
 from tests.rigs.standing_by import answer_groups
 from tests.rigs.virtual_job import VirtualJob
-from unbroken.core.pace import Pace
+from unbroken.core.protocol.pace import Pace
 
 LIMIT_S = 120
 

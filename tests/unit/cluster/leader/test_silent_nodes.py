@@ -5,8 +5,8 @@ import random
 import pytest
 
 from tests.rigs.virtual_job import STORAGE, VirtualJob
-from unbroken.core.hosts import NODE_TIMEOUT_S, Timeouts
-from unbroken.core.silence import Transport, patience_s
+from unbroken.core.host.hosts import NODE_TIMEOUT_S, Timeouts
+from unbroken.core.restarts.silence import Transport, patience_s
 
 START_S = 100
 

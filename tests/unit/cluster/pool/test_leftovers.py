@@ -11,7 +11,7 @@ import pytest
 from tests.rigs.waiting import wait_until
 from unbroken.cluster.pool.leftovers import Leftovers
 from unbroken.cluster.pool.workers import Process
-from unbroken.core.os import group_members, peek_exit
+from unbroken.core.host.os import group_members, peek_exit
 
 pytestmark = pytest.mark.long
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from unbroken.cluster.pool.no_run import PATIENCE_S, WARNING, NoRunWarning
-from unbroken.core.attachment import ATTACHMENT, Attachment
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.worker.link import Joined, Opened
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from unbroken.agent.channel import agent_environment
 from unbroken.cluster.pool.orphans import end_strays
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 from unbroken.core.ports import SystemClock
 
 pytestmark = pytest.mark.long

@@ -21,8 +21,8 @@ from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.torchrun import Assignment, variables
 from unbroken.cluster.pool.workers import Setup, WorkerPool
-from unbroken.core.devices import Devices
 from unbroken.core.ports import SystemClock
+from unbroken.core.restarts.devices import Devices
 from unbroken.worker import link
 from unbroken.worker.forkserver.server import Order
 

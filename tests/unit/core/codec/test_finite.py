@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from unbroken.core.codec.finite import fault, poison
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state.finite import fault_of
 from unbroken.state.tensors import DTYPES
 

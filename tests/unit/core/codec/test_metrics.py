@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from unbroken.core.codec.metrics import check_name, check_value, decode, encode, num_bytes
+from unbroken.core.journal.records import EventRecord, Record
 from unbroken.core.limits import MAX_METRIC_NAME_CHARS, MAX_METRIC_TEXT_CHARS
-from unbroken.core.records import EventRecord, Record
 
 VALUES = st.one_of(
     st.floats(),

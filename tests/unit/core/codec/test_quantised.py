@@ -27,7 +27,7 @@ from unbroken.core.codec.quantised import (
     quantise,
     restore,
 )
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 
 RNG = np.random.default_rng(5)
 SCHEMES: tuple[Scheme, ...] = ("fp8", "int8", "int7", "int4", "int3")

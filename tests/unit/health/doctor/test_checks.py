@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from unbroken.core.hosts import Timeouts
-from unbroken.core.nccl import Rdma
+from unbroken.core.host.hosts import Timeouts
+from unbroken.core.host.nccl import Rdma
 from unbroken.health.doctor import checks
 from unbroken.health.doctor.findings import Finding
 from unbroken.health.doctor.requirements import Needs, judge_disk, judge_memory

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.core.failures import Failure
-from unbroken.core.restart_policy import Options, decide
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.restart_policy import Options, decide
 from unbroken.integrations.loops import run
 from unbroken.integrations.loops.way_out import newest_checkpoint, without_loops
 from unbroken.state.discovery.selected import parse_variables

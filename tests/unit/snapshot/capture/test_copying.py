@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import torch
 
-from unbroken.core.alignment import places
+from unbroken.core.host.os import memory_file
+from unbroken.core.journal.records import SlotIndex
 from unbroken.core.limits import SMALL_PIECE_BYTES
-from unbroken.core.os import memory_file
 from unbroken.core.ports import arm
-from unbroken.core.records import SlotIndex
+from unbroken.core.tensors.alignment import places
 from unbroken.snapshot.capture.copying import fingerprints, plan_slot
 from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.slots import Slot, checksum, slot_bytes

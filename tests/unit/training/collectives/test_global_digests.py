@@ -7,12 +7,12 @@ import pytest
 import torch
 
 from tests.rigs.thread_exchange import ThreadExchange, all_ranks
-from unbroken.core.boxes import Box
 from unbroken.core.codec.digest import digest
 from unbroken.core.errors import CheckFailed
+from unbroken.core.journal.records import Piece
 from unbroken.core.limits import LEAF_BYTES
-from unbroken.core.ownership import shard_piece
-from unbroken.core.records import Piece
+from unbroken.core.tensors.boxes import Box
+from unbroken.core.tensors.ownership import shard_piece
 from unbroken.training.collectives import global_digests
 from unbroken.training.collectives.global_digests import whole_digests
 

@@ -17,8 +17,8 @@ from tests.rigs.faulty_kernels import faulty, stuck
 from tests.rigs.scripts_in_process import Script
 from tests.rigs.thread_exchange import bits_of
 from unbroken.cli.app import app
-from unbroken.core.spikes import SpikeRecord
-from unbroken.planner.ledger import read_ledger
+from unbroken.core.journal.spikes import SpikeRecord
+from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import configure

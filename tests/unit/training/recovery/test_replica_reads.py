@@ -11,9 +11,9 @@ from tests.rigs.stack_run import plan_for
 from tests.rigs.thread_exchange import ThreadExchange, all_ranks
 from tests.rigs.writing_nodes import Cluster, bytes_of, shard, spread, tensor
 from unbroken.checkpoint.node_state import NodeState
-from unbroken.core.boxes import Box
 from unbroken.core.errors import Damaged, Transient
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
+from unbroken.core.tensors.boxes import Box
 from unbroken.store.packs.parts import Part
 from unbroken.store.tiers.wrapper import WrappedTier
 from unbroken.training.collectives.exchange import ExchangeFailed

@@ -7,8 +7,8 @@ import torch
 from msgspec.structs import replace
 
 import unbroken
-from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import Plan
 from unbroken.state import tensors
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState

@@ -19,11 +19,11 @@ from tests.rigs.store_run import WRITER, StillClock, start
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
-from unbroken.core.boxes import Box, whole
 from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import Damaged
-from unbroken.core.messages import Plan
-from unbroken.core.records import CommitEntry, Piece
+from unbroken.core.journal.records import CommitEntry, Piece
+from unbroken.core.protocol.messages import Plan
+from unbroken.core.tensors.boxes import Box, whole
 from unbroken.snapshot.capture.copying import plan_slot
 from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.slots import checksum, slot_bytes

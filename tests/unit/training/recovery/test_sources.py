@@ -18,8 +18,8 @@ from tests.rigs.restoring import from_disk, from_memory
 from tests.rigs.stack_run import StackRun, items_of, plan_for
 from tests.rigs.step_rank import raw, stack_of
 from unbroken.core.errors import Damaged, UnbrokenError
-from unbroken.core.messages import Error, Plan, SlotSource
-from unbroken.core.records import CommitEntry
+from unbroken.core.journal.records import CommitEntry
+from unbroken.core.protocol.messages import Error, Plan, SlotSource
 from unbroken.snapshot.capture.copying import Replicas, left_to_others, plan_slot
 from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.slots import slot_bytes

@@ -13,7 +13,7 @@ from torch import nn
 import unbroken
 from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
-from unbroken.core.rescue_messages import Rescue
+from unbroken.core.protocol.rescue_messages import Rescue
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier

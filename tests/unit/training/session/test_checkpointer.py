@@ -16,10 +16,12 @@ from torch.utils.data import TensorDataset
 from tests.rigs.agent_end import AgentEnd, HandClock, Said
 from tests.rigs.step_rank import CPU, stack_of
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
-from unbroken.core.events import STOPPED
-from unbroken.core.intervals import Interval
+from unbroken.core.journal.events import STOPPED
+from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.limits import MAX_ATTEMPTS
-from unbroken.core.messages import (
+from unbroken.core.options.intervals import Interval
+from unbroken.core.ports import position
+from unbroken.core.protocol.messages import (
     Committed,
     Failed,
     Journal,
@@ -31,8 +33,6 @@ from unbroken.core.messages import (
     StatusReply,
     Verdict,
 )
-from unbroken.core.ports import position
-from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.config import configure

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from unbroken.core.messages import Committed
+from unbroken.core.protocol.messages import Committed
 from unbroken.training.session.grace import GraceCheck
 from unbroken.training.timing import Timings
 

@@ -15,10 +15,10 @@ from tests.rigs.agent_end import heard_on, line
 from unbroken.agent.channel import Channel, encode
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import SaveWarning, StepLost
-from unbroken.core.events import SAVE_FAILED, STOPPED
+from unbroken.core.journal.events import SAVE_FAILED, STOPPED
+from unbroken.core.journal.records import EventRecord, Record, StepRecord
 from unbroken.core.limits import MAX_MESSAGE_BYTES
-from unbroken.core.messages import Committed, Journal, Plan
-from unbroken.core.records import EventRecord, Record, StepRecord
+from unbroken.core.protocol.messages import Committed, Journal, Plan
 from unbroken.training.progress import Applied
 from unbroken.training.session.journal_client import JournalClient
 from unbroken.training.snapshots.snapshotter import Taken

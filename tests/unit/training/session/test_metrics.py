@@ -15,9 +15,9 @@ import torch
 
 from unbroken.agent.channel import encode as encode_message
 from unbroken.core.codec.metrics import encode
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import MAX_MESSAGE_BYTES, MAX_METRICS_BYTES
-from unbroken.core.messages import Journal
-from unbroken.core.records import EventRecord
+from unbroken.core.protocol.messages import Journal
 from unbroken.training.session import metrics
 from unbroken.training.session.metrics import Metrics
 

@@ -11,8 +11,8 @@ from tests.rigs.thread_exchange import all_ranks
 from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import CheckFailed
-from unbroken.core.messages import Begin, Hello, Opened
 from unbroken.core.order.deal import NO_STATE, Report
+from unbroken.core.protocol.messages import Begin, Hello, Opened
 from unbroken.training.config import configure
 from unbroken.training.live_state import LiveState
 from unbroken.training.session.causes import LostAgent, Regroup, Rollback

@@ -23,11 +23,11 @@ from tests.rigs.step_rank import CPU, raw, same_bits, stack_of, tensors_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.agent.channel import encode
 from unbroken.agent.client import AgentClient
-from unbroken.core import os as host
 from unbroken.core.errors import CheckFailed, LayoutMismatch, NoCheckpoint, UnbrokenError
-from unbroken.core.messages import Bad, Begin, Error, Message, Opened, Plan, SnapshotPart
+from unbroken.core.host import os as host
+from unbroken.core.journal.records import CommitEntry
 from unbroken.core.ports import SystemClock
-from unbroken.core.records import CommitEntry
+from unbroken.core.protocol.messages import Bad, Begin, Error, Message, Opened, Plan, SnapshotPart
 from unbroken.snapshot.capture.copying import plan_slot
 from unbroken.snapshot.capture.slot_writer import write_slot
 from unbroken.snapshot.memory_source import MemorySource
@@ -42,7 +42,6 @@ from unbroken.training.live_state import LiveState, fact_items
 from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.sources import InMemory
-from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.session.causes import LostAgent, Start
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.environment_changes import (
@@ -54,6 +53,7 @@ from unbroken.training.session.generation import Generation
 from unbroken.training.session.options import rules_of
 from unbroken.training.session.restore import Restorer, _Found
 from unbroken.training.session.stages import Stages
+from unbroken.training.watchdog_client import WatchdogClient
 from unbroken.worker import link
 
 FRESH = Plan(generation=0, step=0, source="fresh")

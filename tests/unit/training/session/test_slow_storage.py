@@ -14,7 +14,7 @@ from msgspec.structs import replace
 import unbroken
 from unbroken.agent import persist, write_gate
 from unbroken.agent.write_gate import WriteGate
-from unbroken.core import wear
+from unbroken.core.readable import wear
 from unbroken.planner.tuning import Observed, paced_interval_s
 from unbroken.training.session import ending
 from unbroken.training.session.interval_tuner import IntervalTuner

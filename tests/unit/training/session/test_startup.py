@@ -18,8 +18,8 @@ from torch.utils.data import TensorDataset
 from tests.rigs.step_rank import CPU, raw, stack_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.errors import EnvironmentChanged, LayoutMismatch, Refused
-from unbroken.core.messages import Plan
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import Plan
 from unbroken.data.loader import Batches, as_source
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.state.tree import rebuild

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from tests.rigs.agent_end import HandClock
-from unbroken.core.intervals import Interval
+from unbroken.core.options.intervals import Interval
 from unbroken.training.collectives.flags import Flags, as_summands, combine_rows, from_sums
 from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule
 from unbroken.training.snapshots.decision import (

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from tests.rigs.agent_end import HandClock
-from unbroken.core import cgroups
+from unbroken.core.host import cgroups
 from unbroken.snapshot.capture.staging import ring_threads
 from unbroken.store import pipeline
 from unbroken.training.snapshots.free_cores import FreeCores

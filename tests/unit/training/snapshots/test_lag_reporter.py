@@ -12,8 +12,8 @@ from tests.rigs.agent_end import HandClock
 from tests.rigs.trailed_job import train
 from tests.rigs.waiting import wait_until
 from unbroken.cli.app import app
-from unbroken.core.lag import LagTable
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.lag import LagTable
 from unbroken.training.rescue.budget import Budget
 from unbroken.training.snapshots import lag_reporter, memory_schedule
 from unbroken.training.snapshots.lag_reporter import LagReporter

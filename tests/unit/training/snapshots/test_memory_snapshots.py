@@ -12,7 +12,7 @@ import torch
 
 from tests.rigs.tiny_run import commits
 from tests.rigs.trailed_job import WIDTH, captured, plain, train
-from unbroken.core.meter import METER
+from unbroken.core.interpreter.meter import METER
 from unbroken.core.ports import arm
 from unbroken.snapshot.capture import copying, huge_pages, trailing
 from unbroken.training.snapshots import free_cores, memory_schedule, slot_planning

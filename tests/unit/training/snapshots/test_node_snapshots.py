@@ -16,7 +16,7 @@ from tests.rigs.snapshotters import snapshotter
 from tests.rigs.step_rank import raw
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import Damaged, SaveWarning, UnbrokenError
-from unbroken.core.messages import NeedSlots
+from unbroken.core.protocol.messages import NeedSlots
 from unbroken.snapshot import allocator
 from unbroken.snapshot.capture import pages
 from unbroken.snapshot.capture.copying import Replicas, layout_of

@@ -6,7 +6,7 @@ import pytest
 
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import GaveUp
-from unbroken.core.messages import Committed, Failed
+from unbroken.core.protocol.messages import Committed, Failed
 from unbroken.training.config import configure
 from unbroken.training.snapshots.protection import Protection
 

@@ -15,8 +15,8 @@ from tests.rigs.agent_end import AgentEnd, HandClock
 from tests.rigs.snapshotters import snapshotter
 from unbroken.core.errors import SaveWarning
 from unbroken.core.limits import MILESTONE_WAIT_S
-from unbroken.core.messages import Committed, Error, Failed, NeedSlots, Ready
 from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import Committed, Error, Failed, NeedSlots, Ready
 from unbroken.snapshot.capture import copying
 from unbroken.snapshot.capture.copying import plan_slot
 from unbroken.snapshot.slots import Slot, slot_bytes

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from unbroken.core.attachment import ATTACHMENT, Attachment
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.worker.attach import log_files, remembered, trackers, trainings
 from unbroken.worker.job_files.own_checkpoints import OwnCheckpoints
 

@@ -17,8 +17,8 @@ import torch.distributed.run
 
 from unbroken.cluster import inner_launchers as launchers
 from unbroken.cluster.flags.command import parse
-from unbroken.cluster.launch import Outcome
-from unbroken.core.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
+from unbroken.cluster.outcome import Outcome
+from unbroken.core.launch.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
 from unbroken.worker.attached_link import Answer
 
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from tests.rigs.recorded import serve_attached
-from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.errors import Refused
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.integrations import attaching
 from unbroken.worker.attach import trainings
 

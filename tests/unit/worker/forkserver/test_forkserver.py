@@ -17,7 +17,7 @@ import pytest
 
 from tests.rigs.waiting import wait_for_output, wait_until
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
-from unbroken.core.os import kill_group
+from unbroken.core.host.os import kill_group
 from unbroken.worker.forkserver.server import GROUP_SIGNALS, Order
 
 SLOW_S = 60.0

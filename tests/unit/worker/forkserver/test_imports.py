@@ -16,7 +16,7 @@ import pytest
 from tests.rigs.waiting import wait_until
 from tests.rigs.warm import search_path
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer
-from unbroken.core.os import is_alive
+from unbroken.core.host.os import is_alive
 from unbroken.worker.forkserver.server import Order
 
 pytestmark = pytest.mark.long

@@ -17,7 +17,7 @@ import pytest
 
 from tests.rigs.paths import SCRIPTS
 from tests.rigs.waiting import wait_until
-from unbroken.core.os import is_alive, kill_group
+from unbroken.core.host.os import is_alive, kill_group
 
 pytestmark = pytest.mark.long
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from unbroken.core.trial import Trial
+from unbroken.core.launch.trial import Trial
 
 if TYPE_CHECKING:
     from unbroken.training.own_loops.held.held_state import HeldState

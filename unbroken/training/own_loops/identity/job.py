@@ -17,14 +17,14 @@ import torch.distributed as dist
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, describe
+from unbroken.core.launch.timestamps import without_time
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
-from unbroken.core.timestamps import without_time
+from unbroken.same_training.rule import Difference, Kind
 from unbroken.state.flatten import Item
 from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.launches.attempts import opened_so_far
 from unbroken.training.own_loops.identity import data, weights
-from unbroken.training.recovery.attempts import opened_so_far
-from unbroken.training.recovery.launch_rule import Difference, Kind
 
 RESTART_READING_S = 0.2
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import StepLost
-from unbroken.core.events import APPROXIMATED, REGROUPED, Approximated, Regrouped
+from unbroken.core.journal.events import APPROXIMATED, REGROUPED, Approximated, Regrouped
 from unbroken.core.limits import MAX_ATTEMPTS
 from unbroken.core.log import logger
 from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, recovery_deal

@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from unbroken.core.errors import StepLost
 from unbroken.core.limits import MAX_ATTEMPTS, REPLACE_WAIT_S
-from unbroken.core.messages import Refuse, Verdict
 from unbroken.core.order.deal import Report
+from unbroken.core.protocol.messages import Refuse, Verdict
 from unbroken.training.connections import Connections
 from unbroken.training.run_loop.policies.base import Policy
 from unbroken.training.run_loop.step.update import Finished

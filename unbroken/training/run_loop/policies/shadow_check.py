@@ -13,7 +13,7 @@ import torch
 from xxhash import xxh3_64_intdigest
 
 from unbroken.core.codec.digest import MODULUS
-from unbroken.core.corruption import Corruption
+from unbroken.core.journal.corruption import Corruption
 from unbroken.core.order.deal import Deal
 from unbroken.training.connections import Connections
 from unbroken.training.integrity.monitor import IntegrityMonitor

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from unbroken.core.boxes import Box
+from unbroken.core.tensors.boxes import Box
 from unbroken.training.collectives.exchange import Exchange
 
 ROUND_BYTES = 64 << 20

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from unbroken.core.records import Piece
+from unbroken.core.journal.records import Piece
 from unbroken.state.flatten import flatten, has_state, write_item
 from unbroken.state.restore import load_into
 

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from torch.nn.parameter import is_lazy
 
 from unbroken.agent.heartbeat import Phase
-from unbroken.core.corruption import Corruption
+from unbroken.core.journal.corruption import Corruption
 from unbroken.core.order.deal import Deal
 from unbroken.core.order.streams import stream_seed
 from unbroken.core.ports import failpoint

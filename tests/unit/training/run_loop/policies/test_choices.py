@@ -10,8 +10,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import unbroken
 from unbroken.cluster.flags import command
 from unbroken.core.errors import Refused
+from unbroken.core.options.policy_options import PolicyOptions
 from unbroken.core.order.deal import Deal, Report, approximate_deal, donors, shadow_deal, survivors
-from unbroken.core.policy_options import PolicyOptions
 
 POINTS = TensorDataset(torch.linspace(-1, 1, 64).view(16, 4))
 

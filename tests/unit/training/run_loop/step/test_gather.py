@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.rigs.thread_exchange import all_ranks
-from unbroken.core.boxes import Box, whole
+from unbroken.core.tensors.boxes import Box, whole
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.run_loop.step import gather
 from unbroken.training.run_loop.step.gather import Place, ShardGatherer

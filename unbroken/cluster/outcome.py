@@ -1,0 +1,38 @@
+"""The result of `unbroken run`, which `--json` prints."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from unbroken.core.protocol.unprotected import Unprotected
+from unbroken.core.restarts.failures import Failure
+from unbroken.diagnosis.causes import Surrender
+
+
+class Outcome(Struct, frozen=True, kw_only=True):
+    """How a launch ended.
+
+    `exit_code` is the launcher's, `worker_exit_codes` those of the workers that failed last, by
+    global rank.
+
+    `log_dir` is where the workers' output and error files and the list of failures are, or None if
+    nothing failed. `end_signal` is the signal that stopped the job, and `committed` the newest
+    committed step then, if known. `evicted` lists the parts left out. `is_spare` means that this
+    node had no ranks at the end, and `node_index` is its index otherwise.
+    """
+
+    exit_code: int
+    reason: str
+    restarts: int = 0
+    seconds: float = 0
+    worker_exit_codes: dict[int, int] = {}
+    failures: tuple[Failure, ...] = ()
+    log_dir: str | None = None
+    directory: str | None = None
+    end_signal: str | None = None
+    committed: int | None = None
+    evicted: tuple[str, ...] = ()
+    unprotected: Unprotected | None = None
+    gave_up: Surrender | None = None
+    is_spare: bool = False
+    node_index: int | None = None

@@ -1,0 +1,1 @@
+"""This host: its processes, limits, mounts and network."""

@@ -1,0 +1,113 @@
+"""Notice that a file system has been unmounted.
+
+Its paths then lead into the empty folder below the mount point. Reads find nothing, and writes
+succeed on the wrong disk, where the next mount hides them. Each process remembers the mount points
+that it has seen, and treats a missing one as an outage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import re
+from collections.abc import Iterable
+
+from unbroken.core.interpreter.patches import Patch
+
+TABLE = "/proc/self/mountinfo"
+
+_OF_THE_SYSTEM = re.compile(
+    r"/(proc|sys|dev|run(?!/media)|snap|var/lib/(docker|containers|kubelet))(/|$)"
+)
+"""Mounts here come and go with logins and containers."""
+
+
+def _mounted() -> set[str]:
+    with open(TABLE, "rb") as file:
+        escaped = [line.split()[4] for line in file]
+    return {
+        os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda octal: bytes([int(octal[1], 8)]), point))
+        for point in escaped
+    }
+
+
+class Mounts:
+    """The mount points that a process has seen."""
+
+    def __init__(self) -> None:
+        self._seen: frozenset[str] = frozenset()
+        self._roots: dict[str, tuple[int, int]] = {}
+        self.refresh()
+
+    def refresh(self) -> frozenset[str]:
+        """Read the kernel's table, and return the known mount points that it lacks."""
+        try:
+            mounted = _mounted()
+        except OSError:
+            return frozenset()
+        self.expect(mounted)
+        return self._seen - mounted
+
+    def expect(self, points: Iterable[str]) -> None:
+        """Add mount points, such as those that an older process of the job has seen."""
+        self._seen |= {
+            point for point in points if point != "/" and not _OF_THE_SYSTEM.match(point)
+        }
+
+    def point_of(self, path: str | os.PathLike[str]) -> str:
+        """Return the known mount point that holds a path, or ""."""
+        folder = os.path.realpath(path)
+        while folder.strip("/") and folder not in self._seen:
+            folder = os.path.dirname(folder)
+        return folder.rstrip("/")
+
+    def is_lost(self, point: str) -> bool:
+        """Return True if nothing is mounted at a result of `point_of`.
+
+        Costs one `stat` while the same file system is there.
+        """
+        if not point:
+            return False
+        root = None
+        with contextlib.suppress(OSError):
+            found = os.stat(f"{point}/.")  # this also brings back an automount that has expired
+            root = found.st_dev, found.st_ino
+        if root is not None and root == self._roots.get(point):
+            return False
+        if point in self.refresh():
+            return True
+        if root is not None:
+            self._roots[point] = root
+        return False
+
+    def require(self, point: str) -> None:
+        """Raise the OSError of an outage if this mount point is lost."""
+        if self.is_lost(point):
+            raise OSError(errno.ESTALE, f"{os.strerror(errno.ESTALE)}: {not_mounted(point)}")
+
+
+mounts = Mounts()
+
+
+def not_mounted(point: str) -> str:
+    """Describe a lost mount."""
+    return f"the file system at {point} is no longer mounted"
+
+
+@functools.cache
+def guard_folders() -> None:
+    """Keep all Python code of this process from creating folders below a lost mount point.
+
+    `makedirs` and pathlib end in `os.mkdir`.
+    """
+    mkdir = os.mkdir
+
+    def guarded_mkdir(path: str, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        if dir_fd is None:
+            mounts.require(mounts.point_of(os.fsdecode(path)))
+        mkdir(path, mode, dir_fd=dir_fd)
+
+    Patch(os, mkdir=guarded_mkdir)
+    os.supports_dir_fd.add(guarded_mkdir)

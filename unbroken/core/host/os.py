@@ -1,0 +1,706 @@
+"""Linux system calls: processes, memory files, locks, signals and priorities."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import ctypes.util
+import errno
+import faulthandler
+import fcntl
+import glob
+import os
+import resource
+import select
+import signal
+import socket
+import stat
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from unbroken.compat.python import module_flags
+from unbroken.core.host.cgroups import memory_limits
+from unbroken.core.log import on_own_line
+from unbroken.core.ports import environment
+
+MAX_OPEN_FILES = 1 << 18
+"""Enough for the largest job.
+
+A hard limit can be a billion, and some child processes close every possible descriptor.
+"""
+
+_MADV_POPULATE_READ = 22
+_MAPPED_AT_ONCE_BYTES = 8 << 20
+
+NETWORK_FILE_SYSTEMS = (
+    "nfs",
+    "cifs",
+    "smb",
+    "fuse",
+    "9p",
+    "lustre",
+    "gpfs",
+    "beegfs",
+    "ceph",
+    "gluster",
+    "afs",
+    "virtiofs",
+)
+"""How the names of their types begin."""
+
+_STAT_FLAGS, _STAT_EXIT_STATUS = 6, 49
+_PF_EXITING = 4
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
+MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
+F_ADD_SEALS = 1033
+F_SEAL_SEAL = 1
+F_SEAL_SHRINK = 2
+F_SEAL_GROW = 4
+AT_FDCWD, RENAME_NOREPLACE = -100, 1
+
+_COMMON_CALLS = {"pidfd_send_signal": 424, "pidfd_open": 434}
+_MACHINE_CALLS = {
+    "x86_64": {"memfd_create": 319, "renameat2": 316, "tgkill": 234},
+    "aarch64": {"memfd_create": 279, "renameat2": 276, "tgkill": 131},
+}
+"""System call numbers. Other architectures use the C library's wrappers."""
+
+_UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP)
+
+_HOST_PID_NAMESPACE = 0xEFFFFFFC
+
+PROCESS_POLL_S = 0.02
+
+DUMP_SIGNAL = 42
+"""Makes a watched rank dump the stacks of all threads.
+
+It is a real-time signal, which schedulers and libraries do not send.
+"""
+
+USABLE_MEMORY = "UNBROKEN_USABLE_MEMORY"
+"""The share of a node's memory above which a framework kills its workers."""
+
+HANG_EXIT_CODE = 43
+"""Both the signal that terminates a hung rank and that rank's exit code.
+
+The rank may be restarted.
+"""
+
+
+def hostname() -> str:
+    """This host's name."""
+    return socket.gethostname()
+
+
+def current_pid() -> int:
+    """Return this process's id."""
+    return os.getpid()
+
+
+def parent_pid() -> int:
+    """Return the parent's process id."""
+    return os.getppid()
+
+
+def boot_id() -> str:
+    """Return the id of this boot of the host. Process ids are only comparable within one boot."""
+    try:
+        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as f:
+            return f.read().strip()
+    except OSError:
+        return "unknown"
+
+
+def process_table() -> str:
+    """Name this process's pid namespace, or return "" in the host's own.
+
+    Containers may share a host name and a boot id, and still have different process ids.
+    """
+    try:
+        number = os.stat("/proc/self/ns/pid").st_ino
+    except OSError:
+        return ""
+    return "" if number == _HOST_PID_NAMESPACE else str(number)
+
+
+def is_alive(pid: int) -> bool:
+    """Return True if the process exists and is not a zombie."""
+    fields = _stat_fields(pid)
+    return bool(fields) and fields[0] not in ("Z", "X")
+
+
+def _stat_fields(pid: int) -> list[str]:
+    """Return the fields of a process's `stat` file that follow its name, or none if it is gone."""
+    try:
+        with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as f:
+            return f.read().rpartition(")")[2].split()
+    except OSError:
+        return []
+
+
+def orphans(name: str) -> list[int]:
+    """Find processes with this name whose `--pid` argument names a process that has exited."""
+    found = []
+    for path in glob.glob("/proc/[0-9]*/cmdline"):
+        try:
+            with open(path, "rb") as f:
+                words = f.read().split(b"\0")
+        except OSError:  # it ended meanwhile
+            continue
+        if os.path.basename(words[0]) == name.encode() and b"--pid" in words[:-1]:
+            owner = words[words.index(b"--pid") + 1]
+            if owner.isdigit() and not is_alive(int(owner)):
+                found.append(int(path.split("/")[2]))
+    return found
+
+
+def descendants(pid: int) -> list[int]:
+    """Return the ids of all living descendants of a process.
+
+    Processes that exit during the call may be missing.
+    """
+    found: list[int] = []
+    for task in glob.glob(f"/proc/{pid}/task/*/children"):
+        try:
+            with open(task, encoding="ascii") as f:
+                children = [int(child) for child in f.read().split()]
+        except OSError:
+            continue
+        for child in children:
+            found += [child, *descendants(child)]
+    return found
+
+
+def set_oom_score(pid: int, score: int) -> int | None:
+    """Set the `oom_score_adj` of a process and its descendants, best effort.
+
+    Returns its previous one, or None if that failed.
+    """
+    previous: dict[int, int] = {}
+
+    def write(one: int) -> None:
+        with (
+            contextlib.suppress(OSError),
+            open(f"/proc/{one}/oom_score_adj", "r+b", buffering=0) as file,
+        ):
+            found = int(file.read())
+            file.write(b"%d" % score)
+            previous[one] = found
+
+    write(pid)  # first, so that a child that starts meanwhile inherits it
+    for one in descendants(pid):
+        write(one)
+    return previous.get(pid)
+
+
+def _system_call(name: str, *args: int | bytes) -> int:
+    """Make a system call by number.
+
+    Python builds for an old C library, such as conda's, have no wrappers for these calls.
+    """
+    number = (_COMMON_CALLS | _MACHINE_CALLS.get(os.uname().machine, {})).get(name)
+    libc = ctypes.CDLL(None, use_errno=True)
+    values = [ctypes.c_long(arg) if isinstance(arg, int) else arg for arg in args]
+    result: int = (
+        getattr(libc, name)(*values)
+        if number is None
+        else libc.syscall(ctypes.c_long(number), *values)
+    )
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
+
+
+def pidfd(pid: int) -> int:
+    """Return a descriptor that becomes readable when the process exits.
+
+    If the kernel (before 5.3) or the container has no pidfd, a thread polls the process until the
+    descriptor is closed.
+
+    Raises:
+        ProcessLookupError: There is no such process.
+    """
+    try:
+        return _system_call("pidfd_open", pid, 0)
+    except OSError as error:
+        if error.errno not in (errno.ENOSYS, errno.EPERM):
+            raise
+    with contextlib.suppress(PermissionError):
+        os.kill(pid, 0)
+    reader, writer = socket.socketpair()
+    threading.Thread(
+        target=_poll_process, args=(pid, writer), name="unbroken-pidfd", daemon=True
+    ).start()
+    return reader.detach()
+
+
+def _poll_process(pid: int, writer: socket.socket) -> None:
+    with writer, contextlib.suppress(OSError):
+        # It cannot be reaped until its last thread has exited.
+        while is_alive(pid) or len(glob.glob(f"/proc/{pid}/task/*")) > 1:
+            if wait_any([writer.fileno()], PROCESS_POLL_S):
+                return
+        writer.shutdown(socket.SHUT_WR)  # unlike close(), this works if a forked child has a copy
+
+
+def signal_process(pid: int, fd: int, sig: int) -> None:
+    """Signal the process for which `pidfd(pid)` returned `fd`. Does nothing if it has exited."""
+    with contextlib.suppress(ProcessLookupError):
+        if not stat.S_ISSOCK(os.fstat(fd).st_mode):
+            _system_call("pidfd_send_signal", fd, sig, 0, 0)
+        elif not wait_any([fd], 0):
+            os.kill(pid, sig)
+
+
+def wait_any(fds: Sequence[int], timeout_s: float) -> list[int]:
+    """Wait up to `timeout_s` for any of `fds` to become readable, and return the readable ones."""
+    poll = select.poll()
+    for fd in fds:
+        poll.register(fd, select.POLLIN)
+    return [fd for fd, _ in poll.poll(max(0.0, timeout_s) * 1000)]
+
+
+def raise_open_files_limit() -> None:
+    """Raise this process's soft limit towards the hard one.
+
+    The usual 1,024 is too low for a server with a connection per node or rank.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, MAX_OPEN_FILES)), hard))
+
+
+def die_with_parent(sig: signal.Signals = signal.SIGKILL) -> None:
+    """Ask the kernel to signal this process when the thread that forked it exits."""
+    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(sig), 0, 0, 0)
+
+
+def adopt_orphans(is_wanted: bool) -> None:
+    """Set whether orphaned descendants become children of this process instead of init."""
+    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, int(is_wanted), 0, 0, 0)
+
+
+def num_threads() -> int:
+    """Count this process's threads, including native ones."""
+    return len(os.listdir("/proc/self/task"))
+
+
+def peek_exit(pid: int) -> int | None:
+    """Return a child's exit code (negative for a signal), or None if it is running.
+
+    The child is not reaped, so its process id and group id cannot be reused yet.
+    """
+    info = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    if info is None:
+        return None
+    return info.si_status if info.si_code == os.CLD_EXITED else -info.si_status
+
+
+def exiting_code(pid: int) -> int | None:
+    """Return the exit code of a process that has begun to exit, or else None.
+
+    Its parent learns that code only once the kernel has closed all its files.
+    """
+    fields = _stat_fields(pid)
+    if len(fields) <= _STAT_EXIT_STATUS or not int(fields[_STAT_FLAGS]) & _PF_EXITING:
+        return None
+    status = int(fields[_STAT_EXIT_STATUS])
+    return -(status & 0x7F) or status >> 8
+
+
+def group_members(groups: Collection[int]) -> list[int]:
+    """Return the processes of these process groups, including those that are exiting."""
+    found = []
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(OSError):
+            if os.getpgid(pid) in groups:
+                found.append(pid)
+    return found
+
+
+def kill_group(leader: int) -> None:
+    """Kill the process group of `leader`, even if the leader has exited.
+
+    An empty group is ignored.
+    """
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(leader, signal.SIGKILL)
+
+
+def processes_with(entry: str) -> Iterator[tuple[int, int]]:
+    """Yield the pid and a pidfd of this user's other processes that were started with `entry`
+    ("NAME=value") in their environment.
+
+    The caller closes the descriptors. Costs 3 us per process on the host, and 15 us more for each
+    of this user's.
+    """
+    wanted = entry.encode()
+    for found in os.scandir("/proc"):
+        if not found.name.isdigit() or int(found.name) == os.getpid():
+            continue
+        fd = -1
+        try:
+            if found.stat().st_uid != os.geteuid():
+                continue
+            fd = pidfd(int(found.name))  # open it first, in case the pid is reused
+            with open(f"/proc/{found.name}/environ", "rb") as f:
+                matches = wanted in f.read().split(b"\0")
+        except OSError:  # it has ended, or hides what it is
+            matches = False
+        if matches:
+            yield int(found.name), fd
+        elif fd >= 0:
+            os.close(fd)
+
+
+def start_module(
+    module: str,
+    args: Sequence[str],
+    env: Mapping[str, str],
+    log: str,
+    *,
+    stdin: int = subprocess.DEVNULL,
+) -> int:
+    """Start `python -m module args` as a daemon, and return its pid.
+
+    An intermediate process forks it, so the caller does not have to reap it. Below a launcher, it
+    stays in the workers' session, which has no terminal, so that `yield_to_others` applies to them.
+    Otherwise it gets its own.
+    """
+    is_below_launcher = environment("UNBROKEN_LAUNCHER_PID") not in ("", str(os.getpid()))
+    detach = "os.setpgrp" if is_below_launcher else "os.setsid"
+    code = (
+        "import sys;sys.path[:]=filter(None,sys.path);import os,subprocess;"
+        "p=subprocess.Popen(sys.argv[2:],stdout=open(sys.argv[1],'ab'),"
+        f"stderr=subprocess.STDOUT,preexec_fn={detach},close_fds=True);print(p.pid,flush=True);os._exit(0)"
+    )
+    command = [sys.executable, "-S", "-c", code, log, sys.executable, *module_flags(module), *args]
+    done = subprocess.run(
+        command, env=dict(env), stdin=stdin, stdout=subprocess.PIPE, check=True, timeout=30
+    )
+    return int(done.stdout)
+
+
+def memory_file(name: str, size_bytes: int, *, fill: bool = True) -> int:
+    """Create an anonymous memory file and return its descriptor.
+
+    With `fill`, preallocate the pages: copying into fresh pages is 5-10x slower. Otherwise use
+    `fill_memory` to allocate incrementally.
+    """
+    fd = _system_call("memfd_create", os.fsencode(name), MFD_CLOEXEC | MFD_ALLOW_SEALING)
+    try:
+        os.ftruncate(fd, size_bytes)
+        if fill:
+            fill_memory(fd, 0, size_bytes)
+        # Its size is fixed from here on: a process that cut it short would kill every other one
+        # that has it mapped.
+        fcntl.fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL)
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+def fill_memory(fd: int, offset: int, size_bytes: int) -> None:
+    """Allocate pages of a memory file, at about 0.2 s per GB.
+
+    Raises OSError if memory is exhausted.
+    """
+    os.posix_fallocate(fd, offset, size_bytes)
+
+
+def map_pages(memory: memoryview) -> None:
+    """Map the allocated pages of a writable mapping's start. Before Linux 5.14 it does nothing.
+
+    Other threads run meanwhile. `mmap.madvise` would hold the GIL, and one long call would block
+    their allocations in the kernel.
+    """
+    madvise = ctypes.CDLL(None).madvise
+    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+    for start in range(0, len(memory), _MAPPED_AT_ONCE_BYTES):
+        size_bytes = min(_MAPPED_AT_ONCE_BYTES, len(memory) - start)
+        if madvise(address + start, size_bytes, _MADV_POPULATE_READ):
+            return
+
+
+def available_memory_bytes() -> int:
+    """Return the memory available without swapping, within the container's limit if there
+    is one.
+    """
+    total, available = host_memory_bytes()
+    container = memory_limits()
+    if container.memory_free_bytes is not None:
+        available = min(available, container.memory_free_bytes)
+    reserved_share = 1 - float(environment(USABLE_MEMORY) or 1)
+    return max(0, available - int(reserved_share * min(total, container.memory_bytes or total)))
+
+
+def host_memory_bytes() -> tuple[int, int]:
+    """Return the host's total and available memory, ignoring container limits."""
+    found = {"MemTotal": 1 << 62, "MemAvailable": 1 << 62}
+    with open("/proc/meminfo", encoding="ascii") as f:
+        for line in f:
+            name, _, rest = line.partition(":")
+            if name in found:
+                found[name] = int(rest.split()[0]) * 1024
+            if name == "MemAvailable":  # the third of 50 lines
+                break
+    return found["MemTotal"], found["MemAvailable"]
+
+
+@contextlib.contextmanager
+def short_socket_path(path: str) -> Iterator[str]:
+    """Yield another name for `path` that fits into the 108 bytes of a socket address."""
+    folder = os.open(os.path.dirname(path), os.O_PATH | os.O_CLOEXEC)
+    try:
+        yield f"/proc/self/fd/{folder}/{os.path.basename(path)}"
+    finally:
+        os.close(folder)
+
+
+def peer_credentials(connection: socket.socket) -> tuple[int, int]:
+    """Return the pid and uid of a Unix socket's peer."""
+    raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    pid, uid, _ = struct.unpack("3i", raw)
+    return pid, uid
+
+
+class LocksUnsupported(OSError):
+    """The file system does not implement flock."""
+
+
+def try_lock(fd: int, *, required: bool = True) -> bool:
+    """Take an exclusive lock on an open file without waiting.
+
+    The kernel releases it when the process exits.
+
+    Returns:
+        False if another process holds the lock.
+
+    Raises:
+        LocksUnsupported: The file system has no locks and `required` is True.
+    """
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError as error:
+        if error.errno not in (*_UNSUPPORTED, errno.ENOLCK):
+            raise
+        if required:
+            raise LocksUnsupported(
+                error.errno,
+                "The file system has no file locks. Enable them (Lustre: mount -o flock)",
+            ) from error
+    return True
+
+
+def unlock(fd: int) -> None:
+    """Release a lock, even if a forked child still has a copy of the descriptor."""
+    with contextlib.suppress(OSError):  # the file system has no locks
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+def publish(temporary: str, final: str) -> None:
+    """Give a finished file its name atomically, unless the name is taken.
+
+    The caller removes `temporary` if it still exists.
+
+    Raises:
+        FileExistsError: `final` exists.
+        OSError: Among other reasons, the file system has neither hard links nor a rename that
+            refuses to overwrite.
+    """
+    try:
+        os.link(temporary, final, follow_symlinks=False)
+        return
+    except OSError as error:
+        if error.errno not in (*_UNSUPPORTED, errno.EPERM):
+            raise
+    try:
+        _system_call(
+            "renameat2",
+            AT_FDCWD,
+            os.fsencode(temporary),
+            AT_FDCWD,
+            os.fsencode(final),
+            RENAME_NOREPLACE,
+        )
+    except OSError as error:
+        if error.errno not in (*_UNSUPPORTED, errno.EPERM, errno.EINVAL):
+            raise
+        raise OSError(
+            error.errno,
+            "The file system supports neither hard links nor exclusive renames, so it cannot "
+            "commit a checkpoint atomically. "
+            'If it is a mounted bucket, use a local directory and copy_to="s3://..." (or gs://, '
+            "az://)",
+        ) from error
+
+
+def yield_to_others() -> None:
+    """Give the calling thread the lowest ordinary priority.
+
+    With the kernel's autogroups, it yields only to processes of the same session. SCHED_IDLE is not
+    used: on busy cores, such a thread would block its whole process while it holds the GIL.
+    """
+    # A container may forbid it; then the thread is merely less polite.
+    with contextlib.suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 19)
+
+
+def look_up_again(path: str) -> None:
+    """Drop this host's cached entry of a path that another host has removed.
+
+    A FUSE client would otherwise go on using the old folder, even after a new one has got its name.
+    Only a call that creates a name always asks the server. This one fails, and so changes nothing.
+    """
+    with contextlib.suppress(OSError):
+        os.link(os.path.dirname(path), path)
+
+
+def sync_directory(path: str) -> None:
+    """Make a directory's entries durable with fsync."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def heed_only(pid: int, ignored: Sequence[signal.Signals] = ()) -> None:
+    """Exit on SIGTERM only if `pid` sent it, and ignore the signals in `ignored`.
+
+    A signal to the whole job also reaches DataLoader workers, which the trainer needs to finish its
+    step.
+    """
+    for sig in ignored:
+        if sig != signal.SIGTERM:
+            signal.signal(sig, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+    def watch() -> None:
+        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != pid:
+            pass
+        os._exit(0)
+
+    threading.Thread(target=watch, name="unbroken-heed", daemon=True).start()
+
+
+def forget_pages(fd: int) -> None:
+    """Evict a durable file from the page cache, so that checkpoints do not displace cached training
+    data.
+    """
+    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+_heeded: list[int] = []
+"""The file descriptor that currently receives stack dumps."""
+
+
+def heed_watchdog(fd: int) -> None:
+    """Dump all stacks to `fd` on DUMP_SIGNAL, and exit on the signal HANG_EXIT_CODE with that code.
+
+    The handlers are C functions, so they work while the interpreter is blocked.
+    """
+    _heeded[:] = [fd]
+    faulthandler.register(DUMP_SIGNAL, file=fd, all_threads=True)
+    libc = ctypes.CDLL(None)
+    libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
+    libc.signal.restype = ctypes.c_void_p
+    # A handler is called with its signal's number.
+    libc.signal(HANG_EXIT_CODE, ctypes.cast(libc._exit, ctypes.c_void_p))
+
+
+def ask_for_stacks(pid: int) -> None:
+    """Make a process that has called `heed_watchdog` dump its stacks.
+
+    The signal goes to the main thread. Otherwise that thread could move on before a stopped process
+    handles it.
+    """
+    if process_facts(pid).catches(DUMP_SIGNAL):
+        with contextlib.suppress(OSError):
+            _system_call("tgkill", pid, pid, DUMP_SIGNAL)
+
+
+def ignore_watchdog(fd: int) -> None:
+    """Undo `heed_watchdog`, if its latest call was for this descriptor."""
+    if _heeded != [fd]:
+        return
+    _heeded.clear()
+    faulthandler.unregister(DUMP_SIGNAL)
+    for sig in (DUMP_SIGNAL, HANG_EXIT_CODE):  # one may be on its way still
+        ctypes.CDLL(None).signal(sig, ctypes.c_void_p(int(signal.SIG_IGN)))
+
+
+class ProcessFacts(NamedTuple):
+    """A process's state as in ps ("R", "S", "D", "T", or "" if it has exited), its tracer's pid or
+    0, and the signals that it handles.
+    """
+
+    state: str
+    tracer: int
+    caught: int
+
+    def catches(self, sig: int) -> bool:
+        """Return True if the process has a handler for this signal."""
+        return bool(self.caught >> (sig - 1) & 1)
+
+
+def process_age_s(pid: int) -> float:
+    """Return the seconds since a process was started, or 0 if /proc does not say."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as f:
+            ticks = int(f.read().rpartition(b")")[2].split()[19])
+    except (OSError, LookupError, ValueError):
+        return 0.0
+    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK"))
+
+
+def process_facts(pid: int) -> ProcessFacts:
+    """Read a process's status from /proc."""
+    try:
+        with open(f"/proc/{pid}/status", encoding="ascii", errors="replace") as f:
+            fields = dict(line.split(":", 1) for line in f if ":" in line)
+        return ProcessFacts(
+            fields["State"].split()[0], int(fields["TracerPid"]), int(fields["SigCgt"], 16)
+        )
+    except (OSError, LookupError, ValueError):
+        return ProcessFacts("", 0, 0)
+
+
+def destination(fd: int) -> tuple[int, int] | None:
+    """Identify where a worker's output goes.
+
+    Pipes and terminals all count as one, because each worker has its own to the launcher's.
+    """
+    found = os.fstat(fd)
+    return None if stat.S_ISFIFO(found.st_mode) or os.isatty(fd) else (found.st_dev, found.st_ino)
+
+
+def say_for(pids: Sequence[int], text: str) -> None:
+    """Write to the standard error of other processes, once per destination.
+
+    Never blocks or raises.
+    """
+    said = set()
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            fd = os.open(
+                f"/proc/{pid}/fd/2",
+                os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC,
+            )
+            try:
+                if (where := destination(fd)) not in said:
+                    said.add(where)
+                    os.write(fd, on_own_line(text, fd))
+            finally:
+                os.close(fd)

@@ -1,0 +1,1 @@
+"""The records that a run stores, and the events of its journal."""

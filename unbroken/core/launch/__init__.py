@@ -1,0 +1,1 @@
+"""What a command of unbroken passes to the processes that it starts."""

@@ -1,0 +1,92 @@
+"""What `unbroken run --attach` tells the processes of a command."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from unbroken.core.ports import environment
+
+ATTACHMENT = "UNBROKEN_ATTACHMENT"
+
+LOCAL_RANK = "${local_rank}"
+"""TorchElastic replaces this in each worker's arguments."""
+
+BOOTSTRAP = str(Path(__file__).parents[2] / "worker" / "attach" / "bootstrap")
+"""The folder whose `sitecustomize` installs the hooks in Python processes that the launcher has not
+started itself.
+"""
+
+
+class Attachment(Struct, frozen=True, kw_only=True):
+    """The request, which travels in an environment variable.
+
+    Attributes:
+        directory: The run folder of the first training.
+        flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside
+            the command.
+        loops: Also protect training loops that have no trainer.
+        loops_in: Installed packages in which to look for such loops.
+        arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
+        is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part
+            of the command.
+        is_managed: A framework starts this process for its driver, and ends it. It is no program
+            of its own, so it is not restarted alone, and its set-up is not recorded.
+        trainings_before: How many trainings that launcher's process had run before it.
+        slurm_nodes: The number of Slurm tasks that attach this folder, one on each node, or 0. A
+            launcher for one node joins them.
+        link, supervisor: The socket and the pid of the `unbroken run` that supervises the command.
+            They exist only on its host.
+    """
+
+    directory: str
+    flags: dict[str, str] = {}
+    loops: bool = False
+    loops_in: tuple[str, ...] = ()
+    arguments: str = ""
+    is_rank: bool = False
+    is_managed: bool = False
+    trainings_before: int = 0
+    slurm_nodes: int = 0
+    link: str = ""
+    supervisor: int = 0
+
+    def directory_of(self, number: int) -> str:
+        """Return the run folder of a training, counted from 1."""
+        return self.directory if number == 1 else f"{self.directory.rstrip('/')}-{number}"
+
+    def encoded(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+
+def attachment_in_force() -> Attachment | None:
+    """Return this process's request, or None."""
+    text = environment(ATTACHMENT)
+    return msgspec.json.decode(text, type=Attachment) if text else None
+
+
+def add_bootstrap() -> None:
+    """Give the hooks to the Python processes that this one starts."""
+    remove_bootstrap()
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (BOOTSTRAP, environment("PYTHONPATH"))))
+
+
+def remove_bootstrap() -> None:
+    """Undo `add_bootstrap`, and keep what the command has added to the path since."""
+    if "PYTHONPATH" in os.environ:
+        os.environ.update(without_bootstrap({"PYTHONPATH": os.environ.pop("PYTHONPATH")}))
+
+
+def without_bootstrap(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of `variables` as `remove_bootstrap` would leave them."""
+    left = dict(variables)
+    entries = left.get("PYTHONPATH", "").split(os.pathsep)
+    if entries == [BOOTSTRAP]:
+        del left["PYTHONPATH"]
+    elif BOOTSTRAP in entries:
+        left["PYTHONPATH"] = os.pathsep.join(entry for entry in entries if entry != BOOTSTRAP)
+    return left

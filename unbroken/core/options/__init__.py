@@ -1,0 +1,1 @@
+"""Options: where they are set, and how their values are parsed."""

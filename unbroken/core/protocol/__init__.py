@@ -1,0 +1,1 @@
+"""The messages between workers, launchers and agents, and their parts."""

@@ -1,0 +1,1 @@
+"""Sizes, dates, text files and progress, as people write and read them."""

@@ -1,0 +1,1 @@
+"""Failures, and the pure rules that decide what follows one."""

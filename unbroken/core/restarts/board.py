@@ -1,0 +1,53 @@
+"""What a job's launchers tell its views: what it waits for, and which parts it has left out."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from unbroken.core.restarts.failures import CauseKind, Move
+
+_AWAITED: dict[CauseKind, str] = {
+    "storage": "storage",
+    "service": "a service",
+    "node": "a node's driver",
+    "device_memory": "the stopped workers to release their devices",
+}
+
+
+class Waiting(Struct, frozen=True, kw_only=True):
+    """Why a job does not train, although it has not given up.
+
+    Attributes:
+        subject: What it waits for, such as "storage".
+        error: The failure that has made it wait.
+        lasted_s, limit_s: How long it has waited, and how long it will at most.
+        remedy: What a person can do to end the wait.
+    """
+
+    subject: str
+    error: str
+    lasted_s: float
+    limit_s: float
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        return (
+            f"waiting for {self.subject}, for {self.lasted_s:.0f} s of at most {self.limit_s:.0f} "
+            f"s: {self.error}"
+        )
+
+
+class Board(Struct, frozen=True, kw_only=True):
+    """The state at the Unix time `time_s`.
+
+    `excluded` has the moves whose parts are out of the job.
+    """
+
+    time_s: float = 0.0
+    waiting: Waiting | None = None
+    excluded: tuple[Move, ...] = ()
+
+
+def subject_of(kind: CauseKind) -> str:
+    """Name what an outage with this kind of failure waits for."""
+    return _AWAITED.get(kind, "the network")

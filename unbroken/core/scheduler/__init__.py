@@ -1,0 +1,1 @@
+"""What Slurm, Kubernetes and other platforms tell a job."""

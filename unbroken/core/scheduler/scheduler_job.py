@@ -1,0 +1,85 @@
+"""The scheduler's job that this process belongs to."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+from unbroken.core.codec.digest import text_digest
+from unbroken.core.host.os import hostname
+from unbroken.core.ports import environment
+from unbroken.core.scheduler import slurm_stop
+
+JOB_VARIABLE = "UNBROKEN_JOB_ID"
+"""Names the job in each of its pods. A Job's name would not do, because a person who submits it
+again keeps that.
+"""
+
+STOP_CAUSE_WAIT_S = 1.0
+"""The last commit follows the question, and must not wait for a busy controller."""
+_STOP_CAUSES = {
+    "time_limit": "the job reached its time limit",
+    "preemption": "the job was preempted",
+    "cancelled": "the job was cancelled",
+    "requeued": "the job was requeued",
+}
+
+
+def launch_of_job() -> str:
+    """Return the id of the one launch that all pods of this job share, or "" if it has no name.
+
+    A pod that replaces another is thereby a restart, and not a launch by hand.
+    """
+    name = environment(JOB_VARIABLE)
+    return text_digest(ascii(name))[:32] if name else ""
+
+
+def has_restarted(last_launch: str) -> bool:
+    """Return True if no person has begun this start. `last_launch` has opened the run last."""
+    is_same_job = bool(last_launch) and last_launch == launch_of_job()
+    return is_same_job or environment("SLURM_RESTART_COUNT", "0") != "0"
+
+
+def is_batch_job() -> bool:
+    """Return True if a scheduler takes exit code 0 to mean that the work is done."""
+    return any(map(environment, ("SLURM_JOB_ID", "JOB_COMPLETION_INDEX", JOB_VARIABLE)))
+
+
+def job_facts() -> dict[str, str]:
+    """Return the `scheduler` and the `job_id` for the journal's `start` event, or nothing outside a
+    scheduler.
+    """
+    if job_id := slurm_stop.job_id():
+        return {"scheduler": "slurm", "job_id": job_id}
+    if environment("KUBERNETES_SERVICE_HOST"):
+        # The host name of an indexed Job's pod is JOB-INDEX. Any other pod stands for its job.
+        pod, index = hostname().partition(".")[0], environment("JOB_COMPLETION_INDEX")
+        return {
+            "scheduler": "kubernetes",
+            "job_id": pod.removesuffix(f"-{index}") if index else pod,
+        }
+    return {}
+
+
+def with_stop_cause(facts: dict[str, str]) -> dict[str, str]:
+    """Add to the facts of a `stopped` event why Slurm has signalled the job, if it answers in time.
+
+    Call on one rank.
+    """
+    if "restart" in facts or not slurm_stop.job_id():
+        return facts
+    answer: dict[str, str] = {}
+
+    def ask() -> None:
+        with contextlib.suppress(OSError):
+            answer["cause"] = slurm_stop.stop_cause()
+
+    thread = threading.Thread(target=ask, name="unbroken-scontrol", daemon=True)
+    thread.start()
+    thread.join(STOP_CAUSE_WAIT_S)
+    return facts | answer
+
+
+def stop_in_words(cause: object) -> str:
+    """Describe the `cause` of a `stopped` event. Returns "" if it is not known."""
+    return _STOP_CAUSES.get(str(cause), "")

@@ -1,0 +1,1 @@
+"""Arithmetic on the regions, shards and values of tensors, without torch."""

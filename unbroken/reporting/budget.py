@@ -1,0 +1,66 @@
+"""Turn a ledger into money, and forecast the total."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from unbroken.planner.quantities import Money
+from unbroken.reporting.ledger import CAUSES, Ledger
+
+
+class Cost(Struct, frozen=True, kw_only=True):
+    """Amounts in `currency`.
+
+    The forecast assumes that the remaining steps cost as much as the earlier ones, losses included.
+    """
+
+    currency: str
+    spent: float
+    lost: dict[str, float]
+    forecast: float | None
+    budget: float | None
+    budget_ends_at_step: int | None
+    warning: str | None
+
+
+def cost_of(
+    ledger: Ledger, price: Money, budget: Money | None = None, total_steps: int | None = None
+) -> Cost:
+    """Price a run at `price` per device-hour.
+
+    `total_steps` overrides the length that the run recorded.
+
+    Raises:
+        ValueError: If the price and the budget name different currencies.
+    """
+    currency = price.currency or (budget.currency if budget else "")
+    if budget and budget.currency not in ("", currency):
+        raise ValueError(
+            f"--price is in {currency} and --budget in {budget.currency}: write the same currency "
+            "in both"
+        )
+    spent = price.amount * sum(ledger.device_hours.values())
+    per_step = spent / ledger.steps if ledger.steps else 0.0
+    total_steps = total_steps or ledger.total_steps
+    forecast = (
+        spent + per_step * max(0, total_steps - ledger.step)
+        if total_steps and ledger.steps
+        else None
+    )
+    last_step = (
+        ledger.step + int((budget.amount - spent) // per_step) if budget and per_step else None
+    )
+    warning = None
+    if budget and spent > budget.amount:
+        warning = f"The budget is already exceeded by {Money(spent - budget.amount, currency)}."
+    elif budget and forecast and forecast > budget.amount:
+        warning = f"The forecast is {Money(forecast - budget.amount, currency)} over budget."
+    return Cost(
+        currency=currency,
+        spent=spent,
+        lost={cause: price.amount * ledger.device_hours[cause] for cause in CAUSES},
+        forecast=forecast,
+        budget=budget.amount if budget else None,
+        budget_ends_at_step=last_step,
+        warning=warning,
+    )

@@ -1,0 +1,362 @@
+"""The present state of a run, read from its folder alone.
+
+Only the ends of one journal are read, however long it is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Literal
+
+import msgspec
+from msgspec import Struct
+
+from unbroken.core.host.os import hostname, is_alive
+from unbroken.core.journal.events import CLOSED, COPIED, GAVE_UP, START, STOPPED, UNPROTECTED
+from unbroken.core.journal.records import EventRecord, Generation
+from unbroken.core.ports import Tier
+from unbroken.core.protocol.lag import Lag
+from unbroken.core.protocol.unprotected import Unprotected
+from unbroken.core.readable.wear import Wear
+from unbroken.core.restarts.board import Board, Waiting
+from unbroken.core.restarts.failures import Move
+from unbroken.core.scheduler.scheduler_job import stop_in_words
+from unbroken.diagnosis.causes import Surrender, parse
+from unbroken.diagnosis.hangs import Late
+from unbroken.reporting.board import current, read_board
+from unbroken.reporting.timeline import (
+    RECENT_STEPS,
+    Attempt,
+    entries_of,
+    has_steps,
+    journal_end_s,
+    outline_of,
+    to_unix,
+)
+from unbroken.store.logs.ending import is_finished, last_events, planned_steps
+from unbroken.store.logs.lease import LeaseRecord
+from unbroken.store.logs.log import newest_generation
+from unbroken.store.repository import Repository
+
+State = Literal["running", "recovering", "stopped", "dead"]
+
+
+class TierStatus(Struct, frozen=True, kw_only=True):
+    """The newest snapshot in a tier, and the work that resuming from it would lose."""
+
+    step: int
+    at_risk_steps: int
+    at_risk_s: float | None
+
+
+class Status(Struct, frozen=True, kw_only=True):
+    """A run as its folder shows it.
+
+    Attributes:
+        hosts, node_names: Those of the first nodes.
+        tiers: May have "memory", "disk" and "copy".
+        step_age_s: The time since the last step ended.
+        lag: Why a running job's memory snapshots or step records stay behind.
+        late: Who holds up a running job.
+        gave_up: Why the launcher has stopped restarting.
+        finished: The state is "stopped" because the script has reached its end.
+        job: The scheduler and its job at the last start, such as "slurm 4711".
+        stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "".
+        waiting: What a job that is "recovering" waits for.
+        excluded: The moves that have left a device or node out of the job.
+        shortages: What was given back to a job that is short of memory or disk space, and what
+            protection remains.
+        wear: What a live job's checkpoints have lately written, scaled to a day.
+    """
+
+    state: State
+    detail: str
+    step: int
+    total_steps: int | None = None
+    steps_per_s: float | None = None
+    eta_s: float | None = None
+    generation: int | None = None
+    ranks: int = 0
+    nodes: int = 0
+    hosts: list[str] = []
+    node_names: list[str] = []
+    tiers: dict[str, TierStatus] = {}
+    unprotected: Unprotected | None = None
+    lag: Lag | None = None
+    step_age_s: float | None = None
+    late: Late | None = None
+    gave_up: Surrender | None = None
+    finished: bool = False
+    job: str = ""
+    stop_cause: str = ""
+    waiting: Waiting | None = None
+    excluded: tuple[Move, ...] = ()
+    shortages: tuple[str, ...] = ()
+    wear: Wear | None = None
+
+    @property
+    def nearest_tier(self) -> TierStatus | None:
+        """The tier that a failure without a rescue goes back to."""
+        return self.tiers.get("memory") or self.tiers.get("disk")
+
+    @property
+    def text(self) -> str:
+        """The detail, with the scheduler's reason for a stop."""
+        words = stop_in_words(self.stop_cause)
+        return f"{words} ({self.detail})" if words else self.detail
+
+
+class _Progress(Struct):
+    """What the coordinator publishes with each renewal of its lease."""
+
+    generation: int | None = None
+    last_applied: int | None = None
+    last_ready: int | None = None
+    workers: int | None = None
+    unprotected: Unprotected | None = None
+    nodes: int = 0
+    hosts: list[str] = []
+    node_names: list[str] = []
+    lag: Lag | None = None
+    stepped_s: float | None = None
+    shortages: tuple[str, ...] = ()
+    wear: Wear | None = None
+    late: Late | None = None
+
+
+def read_status(
+    repository: Repository,
+    lease: LeaseRecord | None,
+    now_s: float,
+    total_steps: int | None = None,
+    attempt: Attempt | None = None,
+) -> Status:
+    """Combine the commit log, the newest journal and the writer's lease.
+
+    Args:
+        repository: The run.
+        lease: The lease's record, or None if it is free.
+        now_s: Unix time. A writer on another host counts as alive until its lease expires.
+        total_steps: Overrides the length that the run recorded.
+        attempt: The newest generation's journal, if the caller has already read it.
+    """
+    board = read_board(repository.tier, now_s)
+    status = _read_run(repository, lease, now_s, total_steps, attempt)
+    # A full disk still lets the lease be overwritten. The agent outlives a launcher that has given
+    # up.
+    if (
+        board.waiting is None
+        and status.gave_up is None
+        and lease is not None
+        and _is_live(lease, now_s)
+    ):
+        board = msgspec.structs.replace(board, waiting=_posted(lease.status, now_s).waiting)
+    return with_board(status, board)
+
+
+def status_from_agent(facts: dict[str, Any], now_s: float) -> Status | None:
+    """Return the status of a job that waits while its folder is gone, from the facts of its agent.
+
+    None if it does not wait.
+    """
+    board = _posted(facts, now_s)
+    if board.waiting is None:
+        return None
+    return with_board(
+        Status(state="recovering", detail="", step=facts.get("last_applied") or 0), board
+    )
+
+
+def _posted(facts: dict[str, Any], now_s: float) -> Board:
+    return current(parse(facts.get("board"), Board) or Board(), now_s)
+
+
+def status_before_run(tier: Tier, now_s: float) -> Status | None:
+    """Return the status of a job that has met an outage before it could create its run, or None."""
+    board = read_board(tier, now_s)
+    if board.waiting is None or Repository.exists(tier):
+        return None
+    return with_board(Status(state="recovering", detail="", step=0), board)
+
+
+def with_board(status: Status, board: Board) -> Status:
+    """Add what the launcher says. While it waits, the job is alive, even if no agent is."""
+    status = msgspec.structs.replace(status, excluded=board.excluded)
+    if board.waiting is None:
+        return status
+    return msgspec.structs.replace(
+        status,
+        state="recovering",
+        detail=str(board.waiting),
+        waiting=board.waiting,
+        gave_up=None,
+        finished=False,
+        eta_s=None,
+    )
+
+
+def _read_run(
+    repository: Repository,
+    lease: LeaseRecord | None,
+    now_s: float,
+    total_steps: int | None,
+    attempt: Attempt | None,
+) -> Status:
+    generation = newest_generation(repository.log.state)
+    is_live = lease is not None and _is_live(lease, now_s)
+    if generation is None:
+        return Status(
+            state="running" if is_live else "stopped",
+            detail="nothing has been recorded yet",
+            step=0,
+        )
+    if attempt is None:
+        attempt = outline_of(repository, generation)
+    events = (
+        attempt.events
+        if START.name in attempt.events
+        else last_events(repository.tier, repository.lineage, repository.log.state.generations)
+    )
+    has_finished = is_finished(events, total_steps)
+    progress = _progress(lease, generation.number)
+    durable = max((commit.step for commit in repository.visible()), default=None)
+    step = max(attempt.last_step, progress.last_applied or 0, durable or 0)
+    total_steps = total_steps or planned_steps(events)
+
+    ending = attempt.events.get(GAVE_UP.name)
+    gave_up = parse(ending.facts, Surrender) if ending else None
+    stepped_s = (is_live and progress.stepped_s) or _stepped_s(repository, generation, attempt)
+
+    state: State
+    if gave_up is not None:
+        state, detail = "dead", "its launcher gave up"
+    elif stopped := attempt.events.get(STOPPED.name):
+        state, detail = _after_stop(stopped, is_live=is_live)
+    elif CLOSED.name in attempt.events:
+        state = "stopped"
+        detail = "all steps are done" if step == total_steps else "the script ended"
+    elif not is_live:
+        # Older versions and `Store` do not.
+        records_end = attempt.number(START, "attempt") is not None
+        is_orderly = lease is None and not records_end and step == durable
+        state, detail = (
+            ("stopped", "no process is writing")
+            if is_orderly
+            else ("dead", "its processes ended without closing the run")
+        )
+    elif progress.workers is not None and progress.workers < generation.world_size:
+        state = "recovering"
+        detail = f"{progress.workers} of {generation.world_size} ranks are connected"
+    elif generation.parent is not None and step == generation.base_step and has_steps(repository):
+        state, detail = "recovering", "restored, waiting for the first step"
+    else:
+        state, detail = "running", f"generation {generation.number}"
+
+    rate = _steps_per_s(attempt)
+    # No step has reached the journal file yet.
+    if rate is None and state == "running" and lease is not None and lease.renewed:
+        opening = next(entries_of(repository, generation.number), None)
+        seconds = to_unix(lease.renewed) - to_unix(opening.time) if opening else 0.0
+        rate = (step - generation.base_step) / seconds if seconds > 0 else None
+    copied = attempt.events.get(COPIED.name)
+    memory = (
+        max(progress.last_ready, durable or 0)
+        if is_live and progress.last_ready is not None
+        else None
+    )
+    newest = {"memory": memory, "disk": durable, "copy": copied.step if copied else None}
+    return Status(
+        state=state,
+        detail=detail,
+        step=step,
+        total_steps=total_steps,
+        steps_per_s=rate,
+        eta_s=max(0, total_steps - step) / rate
+        if rate and total_steps and state in ("running", "recovering")
+        else None,
+        generation=generation.number,
+        ranks=generation.world_size,
+        nodes=progress.nodes or int(attempt.number(START, "nodes") or 1),
+        hosts=progress.hosts or ([lease.host] if lease else []),
+        node_names=progress.node_names or progress.hosts,
+        tiers={
+            tier: TierStatus(
+                step=saved,
+                at_risk_steps=step - saved,
+                at_risk_s=(step - saved) / rate if rate else None,
+            )
+            for tier, saved in newest.items()
+            if saved is not None
+        },
+        unprotected=_unprotected(attempt, progress, durable),
+        lag=progress.lag if state == "running" else None,
+        step_age_s=None if stepped_s is None else max(0.0, now_s - stepped_s),
+        late=progress.late if state in ("running", "recovering") else None,
+        gave_up=gave_up,
+        shortages=progress.shortages,
+        wear=progress.wear,
+        finished=state == "stopped" and has_finished,
+        job=_job(events.get(START.name)),
+        stop_cause=str(events[STOPPED.name].facts.get("cause", ""))
+        if state == "stopped" and STOPPED.name in events
+        else "",
+    )
+
+
+def _after_stop(stopped: EventRecord, *, is_live: bool) -> tuple[State, str]:
+    facts = stopped.facts
+    if is_live and "restart" in facts:
+        return "recovering", str(facts["restart"])
+    if "paused_by" in facts:
+        return "stopped", f"paused by {facts['paused_by']}"
+    receiver = f" to {facts['to']}" if "to" in facts else ""
+    return "stopped", f"stopped by {facts.get('signal') or 'a signal'}{receiver}"
+
+
+def _job(start: EventRecord | None) -> str:
+    if start is None or "job_id" not in start.facts:
+        return ""
+    return f"{start.facts.get('scheduler')} {start.facts['job_id']}"
+
+
+def _stepped_s(repository: Repository, generation: Generation, attempt: Attempt) -> float | None:
+    """Return the Unix time of the last step in the journal of this generation, or else of its
+    parent.
+    """
+    if attempt.steps and attempt.offset_s:
+        return attempt.ends_s[-1] + attempt.offset_s
+    number = generation.number if attempt.steps else generation.parent
+    return None if number is None else journal_end_s(repository, number)
+
+
+def _unprotected(attempt: Attempt, progress: _Progress, durable: int | None) -> Unprotected | None:
+    """Return why snapshots are being rejected.
+
+    The lease also knows it if the journal cannot be written, or after a restart.
+    """
+    event = attempt.events.get(UNPROTECTED.name)
+    problem = progress.unprotected or (Unprotected.parse(event.facts) if event else None)
+    if problem is None or durable is None:
+        return problem
+    return msgspec.structs.replace(problem, since=durable) if durable < problem.step else None
+
+
+def _is_live(lease: LeaseRecord, now_s: float) -> bool:
+    if lease.host == hostname() and lease.has_local_pid and not is_alive(lease.pid):
+        return False
+    return not lease.renewed or now_s - to_unix(lease.renewed) < lease.expiry_s
+
+
+def _progress(lease: LeaseRecord | None, generation: int) -> _Progress:
+    with contextlib.suppress(msgspec.ValidationError):
+        progress = msgspec.convert(lease.status if lease else {}, _Progress)
+        if progress.generation == generation:
+            return progress
+    return _Progress()
+
+
+def _steps_per_s(attempt: Attempt) -> float | None:
+    ends_s = attempt.ends_s[-RECENT_STEPS:]
+    return (
+        (len(ends_s) - 1) / (ends_s[-1] - ends_s[0]) if ends_s and ends_s[-1] > ends_s[0] else None
+    )

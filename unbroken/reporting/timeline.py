@@ -1,0 +1,383 @@
+"""Read when things happened in a run, from its commit log and journals.
+
+Journal times are monotonic, and each generation may run on another host. The log entry that opens a
+generation has the UTC time of its first journal line, which puts all generations on one axis.
+"""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import copy
+import math
+from array import array
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timezone
+from typing import Any
+
+from msgspec import structs
+
+from unbroken.compat.python import parse_time
+from unbroken.core.errors import Damaged
+from unbroken.core.journal import rescues
+from unbroken.core.journal.events import (
+    CAPTURED,
+    CONTINUED,
+    CORRUPTION,
+    CORRUPTION_TRACED,
+    EVALUATION,
+    LINK_DOWN,
+    RECOVERY,
+    REGROUPED,
+    SPIKE,
+    START,
+    EventType,
+)
+from unbroken.core.journal.records import (
+    BeginRecord,
+    CommitEntry,
+    EventRecord,
+    Generation,
+    LogEntry,
+    Record,
+    StepRecord,
+)
+from unbroken.core.restarts.silence import LinkDown
+from unbroken.store import paths
+from unbroken.store.logs.journal import JournalTail, read_outline
+from unbroken.store.repository import Repository
+from unbroken.store.sealed import read_bounded, unseal
+
+RECENT_STEPS = 100
+_SAME_CLOCK_S = 5.0
+"""Generations of one boot share an offset if theirs differ by less.
+
+That removes the jitter of the log write.
+"""
+
+
+@dataclass
+class Attempt:
+    """One generation. Add `offset_s` to its monotonic times to get Unix time.
+
+    Attributes:
+        steps: The completed steps, and `ends_s` when each one ended.
+        stalls_s: Snapshot stalls, by the step that they delayed. `evaluations_s` likewise.
+        regroups: The changes of the process group that training continued through, by the step that
+            they delayed.
+        events: The last event of each name, but the first `recovery`.
+        corruption_events: All events about silent data corruption.
+        spike_events: Those about spikes.
+        rescue_events: Those of the rescue after its failure.
+        links_down: The outages of links that training has outlasted, by the last step before each
+            was over.
+        skipped: The steps that were left out because of an error or an anomaly.
+        differences: What its restore has found changed, such as files and packages.
+    """
+
+    generation: Generation
+    begin_s: float = 0.0
+    offset_s: float = 0.0
+    steps: array[int] = field(default_factory=lambda: array("q"))
+    ends_s: array[float] = field(default_factory=lambda: array("d"))
+    stalls_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
+    evaluations_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
+    events: dict[str, EventRecord] = field(default_factory=dict)
+    regroups: dict[int, list[EventRecord]] = field(default_factory=dict)
+    corruption_events: list[EventRecord] = field(default_factory=list)
+    spike_events: list[EventRecord] = field(default_factory=list)
+    rescue_events: list[EventRecord] = field(default_factory=list)
+    links_down: dict[int, LinkDown] = field(default_factory=dict)
+    skipped: list[int] = field(default_factory=list)
+    differences: tuple[str, ...] = ()
+
+    @property
+    def last_step(self) -> int:
+        """The last completed step."""
+        return self.steps[-1] if self.steps else self.generation.base_step
+
+    def add(self, record: Record) -> None:
+        """Take in the next journal record."""
+        if isinstance(record, StepRecord):
+            self.steps.append(record.step)
+            self.ends_s.append(record.time_s)
+            if record.reason:
+                self.skipped.append(record.step)
+        elif isinstance(record, BeginRecord):
+            self.begin_s = record.time_s
+            self.differences = record.differences
+        elif isinstance(record, EventRecord):
+            if record.name != RECOVERY.name or (record.name not in self.events and not self.steps):
+                self.events[record.name] = record
+            if record.name in (CORRUPTION.name, CORRUPTION_TRACED.name):
+                self.corruption_events.append(record)
+            elif record.name == SPIKE.name:
+                self.spike_events.append(record)
+            elif record.name in rescues.EVENTS:
+                self.rescue_events.append(record)
+            elif record.name == CAPTURED.name:
+                self.stalls_s[record.step + 1] += self.number(CAPTURED, "stall_s") or 0.0
+            elif record.name == REGROUPED.name:
+                self.regroups.setdefault(record.step, []).append(record)
+            elif record.name == LINK_DOWN.name and (down := LinkDown.of(record)):
+                # The launcher and the watchdog may both have seen it, a step apart.
+                last = max(self.links_down, default=-2)
+                if down.after - 1 > last:
+                    self.links_down[record.step] = down
+                elif down.seconds > self.links_down[last].seconds:
+                    self.links_down[last] = down
+            elif record.name == EVALUATION.name:
+                self.evaluations_s[record.step] += self.number(EVALUATION, "seconds") or 0.0
+
+    def number(self, kind: EventType[Any], name: str) -> float | None:
+        """Return a numeric field of an event, if it was recorded."""
+        record = self.events.get(kind.name)
+        value = None if record is None else record.at.get(name, record.facts.get(name))
+        return value if isinstance(value, int | float) and 0 <= value < math.inf else None
+
+    def moment(self, kind: EventType[Any], name: str) -> float | None:
+        """Return a moment of an event as Unix time, if it was recorded."""
+        at_s = self.number(kind, name)
+        return None if at_s is None else at_s + self.offset_s
+
+
+def to_unix(utc: str) -> float:
+    """Convert a timestamp of the log to Unix time."""
+    return parse_time(utc).timestamp()
+
+
+def to_utc(unix_s: float) -> str:
+    """Convert Unix time to RFC 3339."""
+    return (
+        datetime.fromtimestamp(unix_s, timezone.utc)
+        .isoformat(timespec="milliseconds")
+        .replace("+00:00", "Z")
+    )
+
+
+def has_steps(repository: Repository) -> bool:
+    """Return False for a folder written by `Store` or DCP, which record checkpoints but
+    not steps.
+    """
+    return "units" in repository.facts.options
+
+
+def entries_of(
+    repository: Repository, generation: int, first: int | None = None
+) -> Iterator[LogEntry]:
+    """Yield a generation's readable log entries, from number `first` or from the one that opened
+    it, which is found by bisection.
+    """
+
+    def entries_from(first: int) -> Iterator[tuple[int, LogEntry]]:
+        for number in range(first, repository.log.head + 1):
+            path = paths.log_entry(repository.lineage, number)
+            with contextlib.suppress(FileNotFoundError, Damaged):  # `unbroken verify` reports these
+                entry = unseal("log", read_bounded(repository.tier, path), LogEntry, path)
+                yield max((one.number for one in entry.lineage), default=-1), entry
+
+    if first is None:
+        first = bisect.bisect_left(
+            range(repository.log.head + 1),
+            generation,
+            key=lambda n: next(entries_from(n), (generation,))[0],
+        )
+    for newest, entry in entries_from(first):
+        if newest != generation:
+            return
+        yield entry
+
+
+def outline_of(repository: Repository, generation: Generation) -> Attempt:
+    """Return a generation with only its last steps and the last event of each name.
+
+    This is fast at any length.
+    """
+    attempt = Attempt(generation)
+    for record in read_outline(
+        repository.tier, repository.lineage, generation.number, RECENT_STEPS
+    ):
+        attempt.add(record)
+    if attempt.begin_s and (opening := next(entries_of(repository, generation.number), None)):
+        attempt.offset_s = to_unix(opening.time) - attempt.begin_s
+    return attempt
+
+
+def journal_end_s(repository: Repository, generation: int) -> float | None:
+    """Return the Unix time of a journal's last step, without reading all of it."""
+    records = read_outline(repository.tier, repository.lineage, generation, 1)
+    begin = next((record for record in records if isinstance(record, BeginRecord)), None)
+    last = next((record for record in records if isinstance(record, StepRecord)), None)
+    opening = next(entries_of(repository, generation), None)
+    return (
+        to_unix(opening.time) + last.time_s - begin.time_s if opening and begin and last else None
+    )
+
+
+@dataclass
+class _Journal:
+    """The position in one generation's records.
+
+    `commits` has Unix times by step, and stands in while the journal has no steps.
+    """
+
+    attempt: Attempt
+    tail: JournalTail
+    opening: LogEntry
+    last_entry: int = 0
+    commits: dict[int, float] = field(default_factory=dict)
+
+
+class AttemptReader:
+    """Follows a run that may still be written. Each journal line is read once.
+
+    Args:
+        repository: The run. Refresh it before `read` to see new generations.
+        since_s: Generations opened before this Unix time are left out.
+        observe: Called with the generation's number and each record.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        since_s: float = 0.0,
+        observe: Callable[[int, Record], None] | None = None,
+    ) -> None:
+        self._repository = repository
+        self._since_s = since_s
+        self._observe = observe
+        self._journals: dict[int, _Journal] = {}
+        self._finished: set[int] = set()
+        self._offsets_s: dict[str, float] = {}
+        self._notes: dict[int, str] = {}
+
+    def read(self) -> bool:
+        """Read the new records. Returns True if there were any."""
+        generations, has_news = self._repository.log.state.generations, False
+        for generation in generations:
+            if generation.number not in self._finished:
+                journal = self._journals.get(generation.number)
+                has_news |= self._follow(journal) if journal else self._open(generation)
+        # A journal's last lines can be written after the next one's first.
+        self._finished.update(one.number for one in generations[:-2])
+        return has_news
+
+    def journals(self) -> dict[int, Attempt]:
+        """Return what each generation's own journal holds so far.
+
+        The next `read` changes these objects.
+        """
+        return {number: journal.attempt for number, journal in self._journals.items()}
+
+    def attempts(self) -> list[Attempt]:
+        """Return the generations that trained, with those that continued without a restart joined
+        to their predecessor.
+        """
+        attempts: list[Attempt] = []
+        newest, is_copy = max(self._journals, default=None), False
+        for number, journal in sorted(self._journals.items()):
+            attempt = journal.attempt
+            if not attempt.steps:
+                ends_s = array(
+                    "d", (unix_s - attempt.offset_s for unix_s in journal.commits.values())
+                )
+                attempt = replace(attempt, steps=array("q", journal.commits), ends_s=ends_s)
+            if CONTINUED.name in attempt.events and attempts:
+                attempts[-1] = attempts[-1] if is_copy else _copy(attempts[-1])
+                is_copy = True
+                _extend(attempts[-1], attempt)
+            elif (
+                attempt.steps
+                or START.name in attempt.events
+                or (number == newest and RECOVERY.name in attempt.events)
+            ):
+                attempts.append(attempt)  # branching and maintenance also open generations
+                is_copy = False
+        return attempts
+
+    def damage(self) -> list[str]:
+        """Describe the journals and log entries that could not be read."""
+        return list(self._notes.values())
+
+    def notes(self) -> list[str]:
+        """Describe everything that could not be read."""
+        no_steps = (
+            "This folder records checkpoints but not steps. Time between checkpoints counts as "
+            "productive. After an interruption, lost work and loading count as part of the outage."
+        )
+        return [*([] if has_steps(self._repository) else [no_steps]), *self._notes.values()]
+
+    def _open(self, generation: Generation) -> bool:
+        repository, number = self._repository, generation.number
+        opening = next(entries_of(repository, number), None)
+        if opening is None:
+            self._notes[number] = (
+                f"Generation {number} is left out because its log entry cannot be read."
+            )
+        if opening is None or to_unix(opening.time) < self._since_s:
+            return False
+        tail = JournalTail(repository.tier, repository.lineage, number, generation.nonce)
+        self._journals[number] = _Journal(Attempt(generation), tail, opening)
+        self._follow(self._journals[number])
+        return True
+
+    def _follow(self, journal: _Journal) -> bool:
+        attempt, has_news = journal.attempt, False
+        number, begin_s = attempt.generation.number, attempt.begin_s
+        try:
+            for line in journal.tail.read():
+                attempt.add(line.record)
+                has_news = True
+                if self._observe is not None:
+                    self._observe(number, line.record)
+        except Damaged as error:
+            self._notes[number] = f"Later steps of this journal are left out: {error}."
+        if not attempt.offset_s or attempt.begin_s != begin_s:
+            offset_s = to_unix(journal.opening.time) - attempt.begin_s
+            boot = journal.opening.writer.boot_id
+            if abs(self._offsets_s.get(boot, math.inf) - offset_s) <= _SAME_CLOCK_S:
+                offset_s = self._offsets_s[boot]
+            elif attempt.begin_s:  # otherwise the first line has not been written yet
+                self._offsets_s[boot] = offset_s
+            attempt.offset_s = offset_s
+        if attempt.steps:
+            return has_news
+        for entry in entries_of(
+            self._repository, number, max(journal.last_entry, journal.opening.n) + 1
+        ):
+            journal.last_entry = entry.n
+            if isinstance(entry.entry, CommitEntry) and entry.entry.step > next(
+                reversed(journal.commits), attempt.last_step
+            ):
+                journal.commits[entry.entry.step] = to_unix(entry.time)
+                has_news = True
+        return has_news
+
+
+def _copy(attempt: Attempt) -> Attempt:
+    return Attempt(**{name: copy.copy(value) for name, value in vars(attempt).items()})
+
+
+def _extend(attempt: Attempt, continuation: Attempt) -> None:
+    """Join a generation that began because the agent or a rank was replaced.
+
+    Training did not stop, and its journal repeats some steps.
+    """
+    first = bisect.bisect_right(continuation.steps, attempt.last_step)
+    attempt.steps += continuation.steps[first:]
+    attempt.skipped += continuation.skipped
+    attempt.ends_s.extend(
+        end_s + continuation.offset_s - attempt.offset_s for end_s in continuation.ends_s[first:]
+    )
+    attempt.regroups |= continuation.regroups
+    attempt.stalls_s |= continuation.stalls_s
+    attempt.evaluations_s |= continuation.evaluations_s
+    shift_s = continuation.offset_s - attempt.offset_s  # rank 0 may have moved to another host
+    for name, event in continuation.events.items():
+        attempt.events[name] = structs.replace(
+            event, at={key: at_s + shift_s for key, at_s in event.at.items()}
+        )
+    attempt.corruption_events += continuation.corruption_events
+    attempt.rescue_events += continuation.rescue_events

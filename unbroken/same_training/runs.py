@@ -1,0 +1,112 @@
+"""What the run folders of a command say about its earlier starts."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec import Struct
+
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.launch.attachment import Attachment
+from unbroken.core.limits import MAX_RANKS_READ
+from unbroken.store.heads import locate
+from unbroken.store.logs.ending import is_finished, last_events
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
+from unbroken.worker.attach.trainings import has_run
+from unbroken.worker.record.entries import Entry, Line, Opened
+from unbroken.worker.record.storage import FOLDER, JOURNAL, Storage, decoded, encoded
+
+NOTES = f"{FOLDER}/training.notes"
+
+MAX_GAP = 4
+"""The search for runs ends after this many numbers without one. A person may have removed some."""
+
+
+class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Describes the training of a run. It is stored: see docs/format.md.
+
+    Attributes:
+        words, command: See `numbering.py`.
+        is_task: A child of `multiprocessing` has trained it.
+        launched_s, opened_s: When its first launch began, and when the run was created.
+        folders: The working directories of its processes.
+        streams: The files that the job had open for writing when the run was opened.
+        is_running: Its program, below a shell or a driver, has not been seen to end by itself.
+    """
+
+    words: frozenset[str] = frozenset()
+    command: str = ""
+    is_task: bool = False
+    has_one_node: bool = False
+    launched_s: float = 0.0
+    opened_s: float = 0.0
+    folders: frozenset[str] = frozenset()
+    streams: frozenset[str] = frozenset()
+    is_running: bool = False
+
+
+class Runs:
+    """The existing runs of an attachment, by number.
+
+    Args:
+        private: The folder of this node's copies of the launch records.
+    """
+
+    def __init__(self, attachment: Attachment, private: Path) -> None:
+        self.directory_of = attachment.directory_of
+        self._private = private
+        self._notes: dict[int, RunNote] = {}
+
+    def notes(self) -> dict[int, RunNote]:
+        """Until it has found a run, each call looks again: another node may create one."""
+        if not self._notes:
+            for number in itertools.count(1):
+                if number > max(self._notes, default=0) + MAX_GAP:
+                    break
+                if has_run(self.directory_of(number)):
+                    self._notes[number] = self._read_note(number)
+        return self._notes
+
+    def write_note(self, number: int, note: RunNote) -> None:
+        if self.notes().get(number) != note:
+            self._notes[number] = note
+            with contextlib.suppress(OSError, UnbrokenError, UnicodeError):
+                tier_at(self.directory_of(number)).append(NOTES, encoded([note]))
+
+    def _read_note(self, number: int) -> RunNote:
+        notes = [RunNote()]
+        with contextlib.suppress(OSError, UnbrokenError):
+            notes += decoded(tier_at(self.directory_of(number)).read(NOTES), RunNote)
+        return notes[-1]
+
+    def is_finished(self, number: int) -> bool:
+        return bool(run_is_finished(self.directory_of(number)))
+
+    def entries(self, number: int) -> Iterator[Entry]:
+        """Yield the launch record of the process that has trained this run, some of it twice."""
+        directory = self.directory_of(number)
+        for folder in self._private.glob("*/"):
+            entries = [line.entry for line in Storage(folder, "", "", 0).read_private()]
+            if any(isinstance(one, Opened) and one.directory == directory for one in entries):
+                yield from entries
+        with contextlib.suppress(OSError, UnbrokenError):
+            tier = tier_at(directory)
+            for program in set(tier.folders(FOLDER)) - {"kept"}:
+                paths = [one for one in tier.list(f"{FOLDER}/{program}") if one.endswith(JOURNAL)]
+                for path in paths[:MAX_RANKS_READ]:
+                    yield from (line.entry for line in decoded(tier.read(path), Line))
+
+
+def run_is_finished(directory: str) -> bool | None:
+    """Return None if there is no run, or if it cannot be read."""
+    try:
+        folder, lineage = locate(directory)
+        repository = Repository.open(tier_at(folder), lineage)
+        events = last_events(repository.tier, repository.lineage, repository.log.state.generations)
+    except (UnbrokenError, OSError):
+        return None
+    return is_finished(events)

@@ -1,0 +1,162 @@
+"""What each launch of a run has asked for, and how two launches differ."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec import Struct, structs
+
+from unbroken.core.errors import UnbrokenError
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.same_training.rule import Difference, Kind
+from unbroken.store.tiers.choose import tier_at
+from unbroken.worker.attach.trainings import current_training
+from unbroken.worker.job_files.current import is_output
+from unbroken.worker.record.command import DIGEST, arguments_by_name, inputs_by_name, is_same_code
+from unbroken.worker.record.current import record_of_program
+from unbroken.worker.record.storage import FOLDER, decoded, encoded
+
+PATH = f"{FOLDER}/settings.jsonl"
+
+BATCH_FACTORS = ("batch", "accumulation")
+_FOLLOWS_LENGTH = re.compile(r"^scheduler|warm|epoch|step|iter")
+
+
+class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One launch that has opened the run. It is stored: see docs/format.md.
+
+    Attributes:
+        launch: Its id, or "" without our launcher.
+        step: The step from which it has trained.
+        is_accepted: `if_changed` was "continue", so the run is its own even without a new step.
+        arguments, inputs: See `worker/record/command.py`.
+        hyperparameters: The settings that a restore leaves to the script.
+        restored: The script's values of those that a restore replaces.
+        seed: That of torch's generator.
+        start: A digest of the initial weights and the data.
+    """
+
+    launch: str = ""
+    lineage: str = MAIN_LINEAGE
+    step: int = 0
+    is_accepted: bool = False
+    arguments: dict[str, str] = {}
+    inputs: dict[str, str] = {}
+    hyperparameters: dict[str, str] = {}
+    restored: dict[str, str] = {}
+    seed: int | None = None
+    start: str = ""
+
+
+def own_command() -> LaunchSettings:
+    """Describe this process's arguments, files and variables."""
+    training = current_training()
+    if training is not None and training.attachment.is_managed:  # the command is the framework's
+        return LaunchSettings()
+    record = record_of_program()
+    # `multiprocessing` gives a new interpreter its parent's `argv` only later.
+    has_arguments = record is not None and not record.process.is_helper
+    return LaunchSettings(
+        arguments=arguments_by_name(
+            record.process.arguments if record is not None and has_arguments else sys.argv[1:]
+        ),
+        inputs={} if record is None else record.call(inputs_by_name, record, is_output) or {},
+    )
+
+
+def read_launches(directory: str) -> list[LaunchSettings]:
+    """Return a run's launches, oldest first. Releases up to 0.3.0 have recorded none."""
+    with contextlib.suppress(OSError, UnbrokenError):
+        return list(decoded(tier_at(directory).read(PATH), LaunchSettings))
+    return []
+
+
+def add_launch(directory: str, earlier: Sequence[LaunchSettings], now: LaunchSettings) -> None:
+    """Record a launch, unless the last entry says the same. The run works without the record."""
+    if earlier and earlier[-1].step <= now.step:
+        last = earlier[-1]
+        if structs.replace(last, step=now.step, seed=now.seed, start=now.start) == now:
+            return
+    with contextlib.suppress(OSError, UnbrokenError, UnicodeError):
+        tier_at(directory).append(PATH, encoded([now]))
+
+
+def trained_by(
+    launches: Sequence[LaunchSettings], lineage: str, step: int
+) -> LaunchSettings | None:
+    """Return the launch that has trained this step. One that began there has not."""
+    before = [one for one in launches if one.step < max(step, 1) or one.is_accepted]
+    own = [one for one in before if one.lineage == lineage]
+    inherited = [one for one in before if one.lineage == MAIN_LINEAGE]
+    return next(reversed(own or inherited), None)
+
+
+def command_differences(
+    before: LaunchSettings, now: LaunchSettings, *, may_evaluate: bool = False
+) -> list[Difference]:
+    """Compare the arguments, and the files and variables that both launches have read.
+
+    Args:
+        may_evaluate: The script may open its run for another purpose than training. A flag, a path
+            or an edit may select that, so only a number that has changed is certain.
+    """
+    changes = [
+        (name, before.arguments.get(name), now.arguments.get(name))
+        for name in before.arguments | now.arguments
+        if before.arguments.get(name) != now.arguments.get(name)
+    ]
+    changes += [one for one in changed(before.inputs, now.inputs) if not _is_reformatted(*one)]
+    differences = []
+    for name, old, new in changes:
+        is_certain = not may_evaluate or (_is_number(old) and _is_number(new))
+        kind = Kind.COMMAND if is_certain else Kind.DOUBTFUL
+        differences.append(Difference(kind, _describe(name, old, new)))
+    return differences
+
+
+def changed(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
+    """Yield the name, the old value and the new one of each setting that both have."""
+    for name, value in now.items():
+        if before.get(name, value) != value:
+            yield name, before[name], value
+
+
+def kind_of(setting: str) -> Kind:
+    """A launch that only asks for more steps may change the schedule too."""
+    return Kind.COMMAND if _FOLLOWS_LENGTH.search(setting) else Kind.HYPERPARAMETER
+
+
+def only_split(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """Return the names of the micro-batch and the accumulation, if their product is unchanged."""
+    names = [name for name in now if name.partition(" on ")[0] in BATCH_FACTORS and name in before]
+    values = [(before[name], now[name]) for name in names]
+    if not all(old.isdigit() and new.isdigit() for old, new in values):
+        return []
+    is_kept = math.prod(int(old) for old, _ in values) == math.prod(int(new) for _, new in values)
+    return names if is_kept else []
+
+
+def _is_reformatted(name: str, before: str, now: str) -> bool:
+    record = record_of_program()
+    if record is None or not name.endswith(".py"):
+        return False
+    return bool(record.call(is_same_code, record, before, now))
+
+
+def _is_number(value: str | None) -> bool:
+    return value is not None and not value.startswith(DIGEST) and any(map(str.isdigit, value))
+
+
+def _describe(name: str, before: str | None, now: str | None) -> str:
+    if now is None:
+        return f"{name} is no longer given"
+    shown = name if now.startswith(DIGEST) else f"{name} {now}".rstrip()
+    if before is None:
+        return f"{shown} is new"
+    if before.startswith(DIGEST) or now.startswith(DIGEST) or not (before and now):
+        return f"{name} has changed"
+    return f"{shown} (was {before})"

@@ -1,0 +1,119 @@
+"""Record the runs that each attempt of a launch opens, so that a restart cannot silently start from
+scratch (I10).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from unbroken.core.host.hosts import node_timeout_s
+from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.limits import REPLY_TIMEOUT_S
+from unbroken.core.ports import Clock, environment
+from unbroken.core.protocol.messages import Note
+from unbroken.core.scheduler.scheduler_job import has_restarted
+from unbroken.worker import link
+from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.attached_link import own_placeholder
+from unbroken.worker.record.current import launch_record
+
+Opened = tuple[int, str]
+"""(attempt, folder) of one run that was opened."""
+
+
+def attempt() -> int:
+    """Return the launcher's restart count, or 0 without a launcher."""
+    text = environment("TORCHELASTIC_RESTART_COUNT")
+    return int(text) if text.isdigit() else 0
+
+
+def is_restarted_by_scheduler() -> bool:
+    """Return True after a Slurm requeue, and in a pod whose job has opened the run before."""
+    record = launch_record()
+    return has_restarted("" if record is None else record.history.last_launch)
+
+
+def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> bool:
+    """Name the run that this worker is about to open, and wait while the launcher compares it with
+    those of the other Slurm tasks.
+
+    Returns True if another task has asked for it first. The launcher may also kill this process and
+    start one job: see `task_vote.py`.
+    """
+    opening = link.Opening(os.fsencode(f"{location}\0{lineage}"))
+    deadline_s = clock.monotonic() + 4 * node_timeout_s() + REPLY_TIMEOUT_S
+    while (
+        (launch := link.tell(opening)) is not None
+        and launch.is_undecided
+        and clock.monotonic() < deadline_s
+    ):
+        if launch.refused == opening.run:
+            return True
+        clock.sleep(0.05)
+    return False
+
+
+def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> None:
+    """Record an opened run, so that the launcher keeps its agent alive and later attempts expect to
+    find it.
+    """
+    # Under mpirun, each of a host's ranks has a launcher of its own.
+    is_only_rank = environment("GROUP_WORLD_SIZE", "0") == environment("WORLD_SIZE")
+    if is_only_rank or environment("LOCAL_RANK", "0") == "0":
+        link.tell(link.Opened(directory, lineage, first_rank, attempt()))
+
+
+def tell_launcher_of_end() -> None:
+    """Record that the script has ended its run.
+
+    Until then, a restart that does not open the run has failed.
+    """
+    link.tell(link.Closed())
+
+
+def launch_id() -> str:
+    """Return a name that an automatic restart keeps and a new launch changes, or "" under another
+    launcher.
+    """
+    launch = link.tell(link.Ask())
+    return "" if launch is None else launch.id
+
+
+def launchers_notes() -> list[Note]:
+    """Return the events that the launcher could not leave with the coordinator, because this node
+    did not have rank 0 before.
+    """
+    launch = link.tell(link.Ask())
+    return [] if launch is None else launch.notes
+
+
+def opened_so_far() -> list[Opened] | None:
+    """Return the runs that this launch has opened, in order.
+
+    Returns None under another launcher, which does not record them.
+    """
+    launch = link.tell(link.Ask())
+    return None if launch is None else [(run.attempt, run.directory) for run in launch.runs]
+
+
+def must_find(directory: str, now: int, opened: Sequence[Opened] | None) -> tuple[int, str]:
+    """Return the restart number if `directory` must hold a run (else 0), and the previous attempt's
+    folder if different (else "").
+
+    A job may open several runs in sequence, as a sweep does. A folder that no earlier attempt
+    opened may be new only after this attempt has found the last opened run. Otherwise the working
+    directory has changed, and a relative path now points elsewhere.
+    """
+    if now == 0 or opened is None:
+        return now, ""
+    before = [folder for number, folder in opened if number < now]
+    training = nearest_training()
+    # The launcher has chosen this folder, and the command's other programs do not run again.
+    is_numbered = training is not None and training.is_in_numbered_folder
+    if training is not None and is_numbered and (own_placeholder() or training.is_task):
+        before = [folder for folder in before if folder == directory]
+    again = {folder for number, folder in opened if number == now}
+    if not before or (directory not in before and before[-1] in again):
+        return 0, ""
+    return now, "" if directory in before else before[-1]

@@ -1,0 +1,224 @@
+"""Connect a run to the launch record of its process (`worker/record`).
+
+Without a record, nothing happens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import chain
+
+import msgspec
+
+from unbroken.core.host.os import look_up_again
+from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.protocol.messages import Plan
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.worker.attach.placeholder import expect_training
+from unbroken.worker.attach.trainings import has_one_node, nearest_training
+from unbroken.worker.attached_link import HandedOver
+from unbroken.worker.job_files.current import job_files
+from unbroken.worker.job_files.keeper_client import KeeperClient
+from unbroken.worker.job_files.logs import Length, merged
+from unbroken.worker.job_files.undo import SavedFiles
+from unbroken.worker.record.current import launch_record
+
+_kept: KeeperClient | None = None
+"""Of the training in progress."""
+
+
+def end_set_up() -> None:
+    """Call before the state is restored, which may need the job's own files."""
+    if files := job_files():
+        files.record.call(files.end_set_up)
+
+
+def changed_inputs(directory: str) -> list[str]:
+    """Describe the files and packages that differ from those that the run was last trained with."""
+    record = launch_record()
+    return [] if record is None else record.call(record.changes, directory) or []
+
+
+def has_compared_inputs() -> bool:
+    """Return True if `changed_inputs` had an earlier start to compare with."""
+    record = launch_record()
+    return record is not None and record.has_compared
+
+
+def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> None:
+    """Call once the run exists, and before a collective.
+
+    A script that uses `Run` looks after its own files.
+    """
+    global _kept
+    _kept = None
+    expect_training(has_stepped=True)
+    if files := job_files():
+        record = files.record
+        training = nearest_training()
+        root = (
+            training.directory
+            if training is not None and directory.startswith(f"{training.directory}/")
+            else directory
+        )
+        record.call(
+            record.opened,
+            root,
+            is_new=plan.source == "fresh",
+            has_outputs=is_own_loop,
+            is_branch=root != directory,
+        )
+        record.call(files.opened)
+        if training is None:
+            return
+        if is_own_loop and training.is_in_numbered_folder and root == training.directory:
+            _kept = KeeperClient(files, training.number, plan.step, rank)
+            _kept.opened(is_new=plan.source == "fresh", has_one_node=has_one_node())
+        else:
+            record.process.ask(HandedOver())
+
+
+def all_ranks_opened() -> None:
+    """Call after that collective. The other ranks now add what the first one has not recorded."""
+    if record := launch_record():
+        record.storage.share_later()
+
+
+def has_newer_save(weight_bytes: int) -> bool:
+    """Return True if this process has saved its weights by itself since `forget_saves`."""
+    files = job_files()
+    return files is not None and bool(files.record.call(files.own_saves.is_newer, weight_bytes))
+
+
+def forget_saves() -> None:
+    if files := job_files():
+        files.own_saves.forget()
+
+
+def run_finished(step: int) -> None:
+    """Call if the training has reached its end, before `run_closed`."""
+    if files := job_files():
+        files.is_finished = True
+        if _kept is not None:
+            _kept.finished(step)
+
+
+def run_closed() -> None:
+    if files := job_files():
+        files.record.call(files.closed)
+
+
+class _Saved(msgspec.Struct):
+    """A rank's stored state once training has changed a file. Until then, only the lengths."""
+
+    lengths: list[Length]
+    files: SavedFiles
+
+
+_DECODER: msgspec.msgpack.Decoder[list[Length] | _Saved] = msgspec.msgpack.Decoder(
+    list[Length] | _Saved
+)
+
+
+class JobLogs:
+    """The lengths of the job's own logs and the states of other files, as part of a rank's state.
+
+    Create it on all ranks, after the restore.
+
+    Args:
+        saved: What `state` returned for the snapshot.
+        completed: Returns the number of finished steps.
+    """
+
+    def __init__(
+        self, saved: bytes, plan: Plan, exchange: Exchange, completed: Callable[[], int]
+    ) -> None:
+        self._saved = saved
+        self._plan = plan
+        self._exchange = exchange
+        self._files = files = job_files()
+        self._lengths: list[Length] = []
+        self._saved_files = SavedFiles()
+        self._needs_barriers = False
+        if files is not None:
+            files.record.completed = completed
+        if plan.source != "fresh" or plan.generation > 0:
+            own = _DECODER.decode(saved) if saved else []
+            if isinstance(own, _Saved):
+                self._saved_files = own.files
+                own = own.lengths
+            has_files = files is not None and files.has_any_to_resume
+            of_ranks = exchange.share((own, has_files), tuple[list[Length], bool])
+            self._lengths = merged((lengths for lengths, _ in of_ranks), own)
+            self._needs_barriers = any(has_files for _, has_files in of_ranks[1:])
+
+    def state(self) -> bytes:
+        files = self._files
+        if files is None:
+            return b""
+        if _kept is not None:
+            _kept.reached(files.record.completed())
+        if files.is_replaying:
+            return self._saved
+        lengths, saved = files.record.call(files.snapshot) or ([], None)
+        if saved is not None:
+            return msgspec.msgpack.encode(_Saved(lengths, saved))
+        return msgspec.msgpack.encode(lengths) if lengths else b""
+
+    def resume(self) -> None:
+        """Cut the logs, after the last code that a restart repeats.
+
+        Call on all ranks. Only the first call has an effect.
+        """
+        needs_barriers = self._needs_barriers
+        self._needs_barriers = False
+        self._before_cut()
+        if needs_barriers:  # the launcher would put back a log that is cut too early
+            self._exchange.share(True, bool)
+        self._cut(self._lengths)
+        if needs_barriers:
+            self._await_cuts()
+
+    def _await_cuts(self) -> None:
+        """No rank may write before all have cut, and all hosts know which folders are gone."""
+        files = self._files
+        own = [] if files is None else sorted(files.undo.removed_folders)
+        removed = set(chain.from_iterable(self._exchange.share(own, list[str])))
+        if not removed:
+            return
+        if files is not None:
+            for folder in removed:
+                files.record.call(look_up_again, folder)
+        self._exchange.share(True, bool)
+
+    def _before_cut(self) -> None:
+        files = self._files
+        if files is not None and files.is_replaying:
+            files.record.call(files.logs.flush)
+        if files is not None and _kept is not None:
+            _kept.resumed()
+
+    def close(self) -> None:
+        """Like `resume`, for a run that was finished already.
+
+        It uses no collective, so a log of several ranks stays as it is.
+        """
+        lengths = [
+            msgspec.structs.replace(one, has_other_writer=True) if one.num_ranks > 1 else one
+            for one in self._lengths
+        ]
+        self._before_cut()
+        self._cut(lengths)
+
+    def _cut(self, lengths: list[Length]) -> None:
+        self._lengths = []
+        files, plan = self._files, self._plan
+        if files is not None and files.resumes_outputs:
+            trial = trial_in_force()
+            files.record.call(
+                files.resume_outputs,
+                lengths,
+                self._saved_files,
+                is_early=plan.early,
+                last_step=max(plan.last_step, plan.step + 1) if trial else plan.last_step,
+            )

@@ -1,0 +1,463 @@
+"""Apply `launch_rule.decide` to a start of any driver.
+
+It is asked three times, as the facts become known:
+
+    begin_anew_if_untrained()    before the run is chosen
+    Relaunch.check()             after the restore
+    Relaunch.require_own_result()    if the loop then has nothing to train
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import shlex
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import NamedTuple
+
+from msgspec import Struct, structs
+
+from unbroken.agent.client import ask_agent
+from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.host.hosts import LOCAL_DISK_VARIABLE
+from unbroken.core.interpreter.installed import is_in_site_packages
+from unbroken.core.journal.records import MAIN_LINEAGE, StepRecord
+from unbroken.core.launch.attachment import Attachment
+from unbroken.core.log import logger
+from unbroken.core.ports import SystemClock, environment, unix_time
+from unbroken.core.protocol.messages import Plan
+from unbroken.reporting.timeline import to_unix
+from unbroken.same_training import settings as recorded
+from unbroken.same_training.rule import Action, Difference, Kind, Progress, decide
+from unbroken.same_training.settings import LaunchSettings
+from unbroken.state.settings import Edit, branch_flags, edits
+from unbroken.state.training_state import TrainingState
+from unbroken.store.heads import Head, Heads, find_head, free_name, read_heads, write_heads
+from unbroken.store.logs.ending import is_finished, last_events, planned_steps
+from unbroken.store.logs.journal import read_outline
+from unbroken.store.logs.lease import read_lease
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.config import RunConfig
+from unbroken.training.launches.attempts import attempt, is_restarted_by_scheduler, launch_id
+from unbroken.training.launches.going_back import may_go_back
+from unbroken.worker.attach.trainings import current_training, has_run
+from unbroken.worker.record.credentials import has_credentials
+from unbroken.worker.record.current import launch_record
+
+WAYS_ON = (
+    "To train anew, use a new run folder. To continue from step {step} on purpose, set "
+    "UNBROKEN_IF_CHANGED=continue"
+)
+
+_OTHER_JOB = "{directory} holds step {step} of another job: {differences}. " + WAYS_ON
+_OTHER_COMMAND = (
+    "{directory} has finished at step {step} with another command: {differences}. If that does not "
+    "affect the training, set UNBROKEN_IF_CHANGED=continue to use the stored weights. Otherwise "
+    "use a new run folder."
+)
+
+_MAX_CHOSEN_SEED = 1 << 32
+"""An unseeded generator has a larger one."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobFacts:
+    """What a driver knows of its job before the restore.
+
+    Attributes:
+        hyperparameters, start: See `LaunchSettings`.
+        can_extend: The loop can train on after its end.
+        max_steps: The length of the run, counted from its own step 0, if it is known.
+    """
+
+    hyperparameters: Mapping[str, str] = field(default_factory=dict)
+    start: str = ""
+    can_extend: bool = True
+    max_steps: int | None = None
+
+
+class JobComparison(NamedTuple):
+    """How the initial weights and the data differ from the run's, on rank 0.
+
+    Attributes:
+        may_refuse: See `decide`.
+        is_restart: The launcher has restarted the job, and the differences have been told.
+    """
+
+    differences: Sequence[Difference] = ()
+    may_refuse: bool = False
+    is_restart: bool = False
+
+    @property
+    def certain(self) -> tuple[str, ...]:
+        """Those that the journal and the certificate name if the run goes on."""
+        certain = (one.text for one in self.differences if one.kind is Kind.JOB)
+        return tuple(certain) if self.may_refuse else ()
+
+
+class _Assessment(Struct, frozen=True):
+    """What rank 0 has found, so that all ranks decide alike."""
+
+    progress: Progress = Progress.UNFINISHED
+    differences: list[Difference] = []
+    must_go_on: bool = False
+    refusal: str = ""
+
+
+def begin_anew_if_untrained(
+    directory: str,
+    config: RunConfig,
+    now: LaunchSettings | None = None,
+    *,
+    takes_over: bool = False,
+) -> None:
+    """Continue on an empty branch if the run has no step, and this launch differs. Call on rank 0.
+
+    The branch is a run of its own, so it may have any other shape or data. Nothing is deleted.
+
+    Args:
+        now: This launch. By default only its command is compared, which a trainer needs before it
+            loads its own checkpoint.
+        takes_over: The run's workers are those of an earlier session of this process.
+    """
+    if config.resume != "auto" or config.replay is not None or not may_go_back(directory, config):
+        return
+    heads = read_heads(directory) or Heads()
+    head = find_head(directory, heads)
+    folder = head.folder_in(directory)
+    if head.lineage != MAIN_LINEAGE or not has_run(folder):
+        return
+    now = now or recorded.own_command()
+    before = next(reversed(recorded.read_launches(folder)), None)
+    differences = _command_differences(before, now)
+    if before is not None:
+        differences += _setting_differences(before, now)
+        differences += [
+            Difference(Kind.HYPERPARAMETER, f"{name}={new} (was {old})")
+            for name, old, new in recorded.changed(before.restored, now.restored)
+        ]
+        if now.start not in ("", before.start) and not differences:
+            differences = [Difference(Kind.JOB, "the initial weights, the seed or the data differ")]
+    must_go_on = config.if_changed == "continue" or _is_same_launch(before)
+    action = decide(Progress.UNTRAINED, differences, must_go_on=must_go_on, may_refuse=False)
+    if action is Action.BEGIN_ANEW and _is_untrained_and_idle(folder, takes_over=takes_over):
+        branch = Head(run=free_name(directory, heads, 0))
+        write_heads(
+            directory, structs.replace(heads, branches=(*heads.branches, branch)), config.copy_to
+        )
+        logger.info(f"{directory} has saved no step, so it begins anew: {_listed(differences)}.")
+
+
+class Relaunch:
+    """Compares a session's first start with the launch that has trained its run.
+
+    Create it before the restore.
+
+    Args:
+        describe_job: Called on rank 0 only.
+        seed: That of torch's generator.
+
+    Attributes:
+        takes_over: This process has the run open already, as when a notebook's cell runs again.
+    """
+
+    def __init__(
+        self, state: TrainingState, describe_job: Callable[[], JobFacts], seed: int
+    ) -> None:
+        self._state = state
+        self._describe_job = describe_job
+        self._seed = seed % (1 << 63)
+        self.takes_over = False
+        self._has_opened = False
+        self._directory = ""
+        self._found = _Assessment()
+        self._step = 0
+        self._edits: list[Edit] = []
+        self._launches: list[LaunchSettings] | None = None
+
+    @cached_property
+    def _job(self) -> JobFacts:
+        return self._describe_job()
+
+    @cached_property
+    def _now(self) -> LaunchSettings:
+        return structs.replace(
+            recorded.own_command(),
+            launch=launch_id(),
+            hyperparameters=dict(self._job.hyperparameters),
+            restored=self._state.script_settings,
+            seed=self._seed,
+            start=self._job.start,
+        )
+
+    def before_open(self, directory: str, config: RunConfig) -> None:
+        """Call on rank 0 with the folder that the script has named, before a branch is chosen."""
+        self._directory = directory
+        begin_anew_if_untrained(directory, config, self._now, takes_over=self.takes_over)
+
+    def check(
+        self, folder: str, config: RunConfig, plan: Plan, job: JobComparison, exchange: Exchange
+    ) -> None:
+        """Warn once of all differences. Call on all ranks after each restore.
+
+        `folder` is that of the branch which is trained.
+
+        Raises:
+            Refused: The launch is another experiment.
+        """
+        own = _Assessment(must_go_on=is_restarted_by_scheduler())
+        is_first = not self._has_opened and config.trial is None and config.replay is None
+        if exchange.rank == 0 and is_first:
+            own = self._assess(folder, config, plan, job)
+        of_ranks = exchange.share(own, _Assessment)
+        found = structs.replace(of_ranks[0], must_go_on=any(one.must_go_on for one in of_ranks))
+        if not self._has_opened:
+            self._found = found
+            self._step = plan.step
+        action = decide(
+            found.progress,
+            found.differences,
+            must_go_on=found.must_go_on,
+            may_refuse=job.may_refuse,
+        )
+        if action is Action.REFUSE:
+            raise Refused(found.refusal)
+        if action is Action.WARN and exchange.rank == 0:
+            logger.warning(self._warning(found, config, plan.step))
+
+    def opened(self, folder: str, config: RunConfig, plan: Plan, rank: int) -> None:
+        """Record this launch, once the run exists."""
+        if rank == 0 and not self._has_opened and config.trial is None and config.replay is None:
+            now = structs.replace(
+                self._now,
+                lineage=config.lineage,
+                step=plan.step,
+                is_accepted=config.if_changed == "continue",
+            )
+            earlier = self._read_launches(folder)
+            is_restart = bool(earlier) and attempt() > 0 and _is_same_launch(earlier[-1])
+            if now.is_accepted or not is_restart:  # only then does a restart take edits
+                recorded.add_launch(folder, earlier, now)
+        self._has_opened = True
+
+    def require_own_result(self, step: int) -> None:
+        """Raise Refused if the stored weights are another experiment's.
+
+        Call on all ranks when the loop has nothing to train after `step`.
+        """
+        found = self._found if step == self._step else _Assessment()
+        action = decide(
+            Progress.FINISHED, found.differences, must_go_on=found.must_go_on, may_refuse=True
+        )
+        self._found = _Assessment()
+        if action is Action.REFUSE:
+            raise Refused(found.refusal)
+
+    def _read_launches(self, folder: str) -> list[LaunchSettings]:
+        if self._launches is None:
+            self._launches = recorded.read_launches(folder)
+        return self._launches
+
+    def _assess(
+        self, folder: str, config: RunConfig, plan: Plan, job: JobComparison
+    ) -> _Assessment:
+        before = recorded.trained_by(self._read_launches(folder), config.lineage, plan.step)
+        now = self._now
+        is_restart = _is_same_launch(before) or (not now.launch and attempt() > 0)
+        differences = [] if job.is_restart else list(job.differences)
+        if not is_restart:
+            differences += _command_differences(before, now)
+            ignored = self._ignored(before)
+            self._edits = ignored
+            if before is not None:
+                taken = {edit.value for edit in ignored}
+                differences += _setting_differences(before, now, ignored_values=taken)
+            differences += [
+                Difference(_kind_of_edit(edit, before), str(edit), "ignored") for edit in ignored
+            ]
+            told = set(map(str, ignored))
+            self._state.notes[:] = [note for note in self._state.notes if note not in told]
+        return _Assessment(
+            self._progress(folder, config.lineage) if differences else Progress.UNFINISHED,
+            differences,
+            is_restart or config.if_changed == "continue" or is_restarted_by_scheduler(),
+            _refusal(self._directory, plan.step, differences),
+        )
+
+    def _ignored(self, before: LaunchSettings | None) -> list[Edit]:
+        """Return the edited settings that the restore has replaced.
+
+        A script that loads its own checkpoint starts with other values too, so one that training
+        changes counts only beside another command.
+        """
+        found = {edit.name: edit for edit in self._state.edits}
+        if before is None:
+            return [edit for edit in found.values() if edit.is_constant]
+        now = self._now
+        since = edits(now.restored, before.restored, self._state.current_settings())
+        found = {edit.name: edit for edit in since} | found
+        is_edited = bool(recorded.command_differences(before, now))
+        return [edit for edit in found.values() if edit.is_constant or is_edited]
+
+    def _progress(self, folder: str, lineage: str) -> Progress:
+        """A run without a step has not begun anew if it gets here, so it is only unfinished."""
+        with contextlib.suppress(UnbrokenError, OSError):
+            repository = Repository.open(tier_at(folder), lineage)
+            events = last_events(repository.tier, lineage, repository.log.state.generations)
+            if is_finished(events):
+                wanted, planned = self._job.max_steps, planned_steps(events)
+                may_grow = wanted is None or planned is None or wanted > planned
+                return Progress.EXTENDED if may_grow and self._job.can_extend else Progress.FINISHED
+        return Progress.UNFINISHED
+
+    def _warning(self, found: _Assessment, config: RunConfig, step: int) -> str:
+        lines = [f"WARNING: this launch differs from the run, which continues from step {step}:"]
+        lines += [f"  {one.effect}: {one.text}" for one in found.differences]
+        flags = branch_flags(self._edits, self._now.restored)
+        if flags and config.lineage in (MAIN_LINEAGE, self._head_lineage()):
+            branch = shlex.join(["unbroken", "branch", self._directory, "--switch", *flags])
+            if not (arguments := _printable_arguments()):
+                branch += "  # and then the same command"
+            else:
+                branch += f" && unbroken run {arguments}"
+            lines += ["To apply the ignored settings from here on, stop the job and run:"]
+            lines += [f"  {branch}"]
+        advice = _anew_advice("To train anew:") or "To train anew, use a new run folder."
+        return "\n".join([*lines, advice])
+
+    def _head_lineage(self) -> str:
+        return find_head(self._directory, read_heads(self._directory)).lineage
+
+
+def _is_same_launch(before: LaunchSettings | None) -> bool:
+    if before is None:
+        record = launch_record()
+        return record is not None and record.history.last_launch == record.history.launch
+    return bool(before.launch) and before.launch == launch_id()
+
+
+def _command_differences(before: LaunchSettings | None, now: LaunchSettings) -> list[Difference]:
+    if before is None:
+        record = launch_record()
+        is_changed = _attachment() is not None and record is not None and record.differs
+        return [Difference(Kind.COMMAND, "the arguments or the files differ")] if is_changed else []
+    is_attached = _attachment() is not None
+    differences = recorded.command_differences(before, now, may_evaluate=not is_attached)
+    # Alone, another seed may come from the clock.
+    is_reseeded = now.seed is not None and max(now.seed, before.seed or 0) < _MAX_CHOSEN_SEED
+    if differences and is_reseeded and now.seed != before.seed:
+        text = f"the seed {now.seed} (was {before.seed})"
+        return [*differences, Difference(Kind.HYPERPARAMETER, text, "ignored")]
+    return differences if is_attached or _is_users_script() else []
+
+
+def _is_users_script() -> bool:
+    """A notebook's kernel or a Ray worker has other arguments at each start."""
+    path = getattr(sys.modules.get("__main__"), "__file__", None)
+    return path is not None and not is_in_site_packages(path)
+
+
+def _setting_differences(
+    before: LaunchSettings, now: LaunchSettings, ignored_values: Collection[str] = ()
+) -> list[Difference]:
+    """A hyperparameter with the value of an ignored setting is that setting, under another name."""
+    split = recorded.only_split(before.hyperparameters, now.hyperparameters)
+    return [
+        Difference(
+            Kind.COMMAND if name in split else recorded.kind_of(name),
+            f"{name}={new} (was {old})",
+            "newly applied",
+        )
+        for name, old, new in recorded.changed(before.hyperparameters, now.hyperparameters)
+        if new not in ignored_values
+    ]
+
+
+def _kind_of_edit(edit: Edit, before: LaunchSettings | None) -> Kind:
+    if before is not None and before.restored.get(edit.name) == edit.value:
+        return Kind.DOUBTFUL  # the same command must resume
+    return recorded.kind_of(edit.name) if edit.is_constant else Kind.DOUBTFUL
+
+
+def _is_untrained_and_idle(folder: str, *, takes_over: bool) -> bool:
+    """Return True if no step can be restored, and no other job is about to make one."""
+    try:
+        # Memory comes first: an agent exits only after it has committed its snapshot.
+        agent = ask_agent((folder, MAIN_LINEAGE, 0))
+        facts = {} if agent is None else agent.facts
+        if facts.get("last_ready") or (facts.get("workers") and not takes_over):
+            return False
+        lease = read_lease(folder)
+        is_elsewhere = lease is not None and bool(lease.renewed) and not lease.has_local_pid
+        if (
+            lease
+            and is_elsewhere
+            and unix_time(SystemClock()) - to_unix(lease.renewed) < lease.expiry_s
+        ):
+            return False
+        repository = Repository.open(tier_at(folder))
+        state = repository.log.state
+        # Only the nodes' agents can tell what their disks hold, and they start later.
+        if environment(LOCAL_DISK_VARIABLE) and _has_journalled_step(repository):
+            return False
+    except (UnbrokenError, OSError):  # opening the run reports it
+        return False
+    has_lost_steps = bool(state.condemned) or any(one.base_step for one in state.generations)
+    return not has_lost_steps and not any(commit.step for commit in state.commits)
+
+
+def _has_journalled_step(repository: Repository) -> bool:
+    return any(
+        isinstance(record, StepRecord)
+        for generation in reversed(repository.log.state.generations)
+        for record in read_outline(repository.tier, MAIN_LINEAGE, generation.number, 1)
+    )
+
+
+def _refusal(directory: str, step: int, differences: Sequence[Difference]) -> str:
+    """A command may differ in what follows the training, such as a repaired evaluation."""
+    certain = [one for one in differences if one.kind > Kind.DOUBTFUL]
+    is_command = all(one.kind is Kind.COMMAND for one in certain)
+    template = _OTHER_COMMAND if is_command else _OTHER_JOB
+    text = template.format(directory=directory, step=step, differences=_listed(certain))
+    return text + _anew_advice("\nThis command trains anew:")
+
+
+def _listed(differences: Sequence[Difference]) -> str:
+    return "; ".join(one.text for one in differences)
+
+
+def _attachment() -> Attachment | None:
+    """Return None if the script calls unbroken itself."""
+    training = current_training()
+    is_attached = training is not None and training.is_in_numbered_folder
+    return training.attachment if training is not None and is_attached else None
+
+
+def _printable_arguments() -> str:
+    """Return those of `unbroken run --attach`, or "". A refusal reaches the journal and alerts."""
+    attachment = _attachment()
+    if attachment is None or has_credentials(os.fsencode(attachment.arguments)):
+        return ""
+    return attachment.arguments
+
+
+def _anew_advice(heading: str) -> str:
+    """Return the command with an unused run folder, or "" if it cannot be given."""
+    attachment = _attachment()
+    if attachment is None or not _printable_arguments():
+        return ""
+    names = (f"{attachment.directory.rstrip('/')}.{number}" for number in itertools.count(2))
+    folder = next(name for name in names if not has_run(name))
+    words = shlex.split(attachment.arguments)
+    for index, word in enumerate(words):
+        if word.partition("=")[0] == "--attach":
+            words[index : index + (1 if "=" in word else 2)] = ["--attach", folder]
+            break
+    return f"{heading}\n  unbroken run {shlex.join(words)}"
