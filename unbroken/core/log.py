@@ -44,9 +44,10 @@ def line_start(fd: int) -> str | None:
 
 
 def start_own_line(*, expects_bar: bool = False) -> None:
-    """Call before a message on standard error.
+    """End an unfinished line on standard error, such as a progress bar.
 
-    With `expects_bar`, a pipe gets a new line too, although that may leave an empty one.
+    Call before a message on standard error. With `expects_bar`, a pipe gets a new line too,
+    although that may leave an empty one.
     """
     with suppress(OSError, ValueError, AttributeError):  # the stream has no file
         sys.stderr.flush()

@@ -24,9 +24,9 @@ usual rate.
 
 
 class Fault(NamedTuple):
-    """`num_nodes` nodes are down from `start_s` to `end_s`.
+    """A failure of one or more nodes.
 
-    `node` is the name, if the source has one.
+    `num_nodes` nodes are down from `start_s` to `end_s`. `node` is the name, if the source has one.
     """
 
     start_s: float

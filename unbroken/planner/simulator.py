@@ -36,9 +36,10 @@ MAX_EVENTS = 5_000_000
 
 
 class Simulation(Struct, frozen=True, kw_only=True):
-    """Means over the replications.
+    """The result of simulating one policy.
 
-    `ci95` is a bootstrap interval of the mean ETTR; it does not cover errors in the inputs.
+    The figures are means over the replications. `ci95` is a bootstrap interval of the mean ETTR; it
+    does not cover errors in the inputs.
     """
 
     simulated: bool = True

@@ -9,9 +9,10 @@ from unbroken.reporting.ledger import CAUSES, Ledger
 
 
 class Cost(Struct, frozen=True, kw_only=True):
-    """Amounts in `currency`.
+    """What a run has spent and lost, and the forecast of its total.
 
-    The forecast assumes that the remaining steps cost as much as the earlier ones, losses included.
+    Amounts are in `currency`. The forecast assumes that the remaining steps cost as much as the
+    earlier ones, losses included.
     """
 
     currency: str

@@ -65,9 +65,10 @@ def require_floor(package: str, version: str | None) -> None:
 
 
 def require_torch() -> None:
-    """Call before importing the modules that need a supported torch.
+    """Raise BelowFloor if torch is older than the lowest supported version.
 
-    A missing torch is left to those imports.
+    Call before importing the modules that need a supported torch. A missing torch is left to those
+    imports.
     """
     require_floor(
         "torch", getattr(sys.modules.get("torch"), "__version__", None) or installed("torch")

@@ -282,9 +282,10 @@ class _Rollback(Reason):
 
 
 class Rollback(_Rollback, total=False):
-    """`at_most` is the newest step that the run may go back to, in decimal.
+    """The facts of a rollback to an earlier step.
 
-    If `discards` is "true", the later steps were wrong, so their repeats may differ.
+    `at_most` is the newest step that the run may go back to, in decimal. If `discards` is "true",
+    the later steps were wrong, so their repeats may differ.
     """
 
     discards: str

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 
 class StepPoint(NamedTuple):
-    """Sorts from old to new."""
+    """A step, and whether its state is taken at the boundary or early. Sorts from old to new."""
 
     step: int
     at_boundary: bool = True

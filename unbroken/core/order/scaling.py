@@ -15,7 +15,10 @@ _Positive = Annotated[int, Meta(ge=1)]
 
 
 class BatchScaling(Struct, frozen=True, kw_only=True):
-    """Each rank keeps its share of the batch. The sizes are those that the run was created with."""
+    """The rule that scales the global batch and the learning rate with the number of ranks.
+
+    Each rank keeps its share of the batch. The sizes are those that the run was created with.
+    """
 
     rule: Literal["linear", "sqrt"]
     world_size: _Positive

@@ -169,7 +169,10 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
 
 
 class Replan(Struct, frozen=True, tag="replan"):
-    """From rank 0, after a provisional `Plan`: all followers have joined."""
+    """A request for a new restore plan.
+
+    From rank 0, after a provisional `Plan`: all followers have joined.
+    """
 
 
 class Wait(Struct, frozen=True, kw_only=True, tag="wait"):
@@ -242,9 +245,9 @@ class OldSlots(Struct, frozen=True, kw_only=True, tag="old_slots"):
 
 
 class Slots(Struct, frozen=True, kw_only=True, tag="slots"):
-    """Carries the file descriptors of memory slots as ancillary data.
+    """The agent's reply to a request for slots.
 
-    `sizes` has the same order.
+    Carries the file descriptors of memory slots as ancillary data. `sizes` has the same order.
     """
 
     sizes: tuple[int, ...]
@@ -264,7 +267,10 @@ class Watch(Struct, frozen=True, kw_only=True, tag="watch"):
 
 
 class Watched(Struct, frozen=True, kw_only=True, tag="watched"):
-    """Carries the file descriptor of the rank's heartbeat page as ancillary data."""
+    """The agent's reply to `Watch`.
+
+    Carries the file descriptor of the rank's heartbeat page as ancillary data.
+    """
 
 
 class Ready(Struct, frozen=True, kw_only=True, tag="ready"):

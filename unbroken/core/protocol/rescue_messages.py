@@ -18,9 +18,10 @@ Address = tuple[str, int]
 
 
 class Enlist(Struct, frozen=True, kw_only=True, tag="enlist"):
-    """This connection serves a rescue for `rank`.
+    """A rank's offer to take part in rescues.
 
-    The echo carries the descriptor of the rank's step record.
+    This connection serves a rescue for `rank`. The echo carries the descriptor of the rank's step
+    record.
 
     Attributes:
         node_ranks: The ranks of this node.
@@ -76,7 +77,10 @@ class Hold(Struct, frozen=True, kw_only=True, tag="hold"):
 
 
 class Held(Struct, frozen=True, kw_only=True, tag="held"):
-    """The rank holds the boundary of `step`, or else `refusal` says why not."""
+    """A rank's reply to `Hold`.
+
+    The rank holds the boundary of `step`, or else `refusal` says why not.
+    """
 
     step: int = -1
     refusal: str = ""
@@ -102,7 +106,7 @@ class Give(Struct, frozen=True, kw_only=True, tag="give"):
 
 
 class Given(Struct, frozen=True, kw_only=True, tag="given"):
-    """The snapshots are READY, unless `refusal` says why not."""
+    """A rank's reply to `Give`. The snapshots are READY, unless `refusal` says why not."""
 
     refusal: str = ""
 

@@ -10,7 +10,10 @@ from unbroken.core.protocol.rank_ranges import ranges_of
 
 
 class ClockEntry(Struct):
-    """The ranks from `first_rank` to `last_rank` are at this generation and step."""
+    """One entry of a vector clock.
+
+    The ranks from `first_rank` to `last_rank` are at this generation and step.
+    """
 
     first_rank: int
     last_rank: int

@@ -18,7 +18,10 @@ rating to the job.
 
 
 class Wear(Struct, frozen=True):
-    """`disk_bytes` is the size of the run folder's file system, or 0 if it has none."""
+    """How many bytes a run writes to its disk in a day.
+
+    `disk_bytes` is the size of the run folder's file system, or 0 if it has none.
+    """
 
     daily_bytes: int
     disk_bytes: int

@@ -38,9 +38,10 @@ class Waiting(Struct, frozen=True, kw_only=True):
 
 
 class Board(Struct, frozen=True, kw_only=True):
-    """The state at the Unix time `time_s`.
+    """What a job waits for, and which parts it has left out.
 
-    `excluded` has the moves whose parts are out of the job.
+    It is the state at the Unix time `time_s`. `excluded` has the moves whose parts are out of the
+    job.
     """
 
     time_s: float = 0.0

@@ -57,9 +57,10 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 class Outage(Struct, frozen=True):
-    """An outage has lasted for `lasted_s` of at most `limit_s`.
+    """The progress of a wait for an outage to end.
 
-    The next attempt starts after `pause_s`.
+    An outage has lasted for `lasted_s` of at most `limit_s`. The next attempt starts after
+    `pause_s`.
     """
 
     lasted_s: float

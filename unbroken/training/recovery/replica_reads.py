@@ -44,9 +44,10 @@ Take = Callable[[Piece, Buffer], None]
 
 
 class _Offer(Struct, frozen=True, array_like=True):
-    """Ranks with the same non-empty `key` need the same pieces.
+    """What a rank tells the others before they share the reading of a checkpoint.
 
-    `loaders` is this rank's part of all loader states.
+    Ranks with the same non-empty `key` need the same pieces. `loaders` is this rank's part of all
+    loader states.
     """
 
     key: str = ""
