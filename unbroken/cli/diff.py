@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
+from unbroken.cli.output import (
+    JsonOption,
+    console,
+    errors_as_exit_codes,
+    mention_other_trainings,
+    print_json,
+    styled,
+)
 from unbroken.cli.progress import showing_progress
 
 if TYPE_CHECKING:
@@ -24,10 +31,16 @@ def command(
         typer.Argument(
             metavar="A",
             help=f"{_PLACE}. Default step: the newest that both have.",
+            callback=mention_other_trainings,
             show_default=False,
         ),
     ],
-    b: Annotated[str, typer.Argument(metavar="B", help=_PLACE + ".", show_default=False)],
+    b: Annotated[
+        str,
+        typer.Argument(
+            metavar="B", help=_PLACE + ".", callback=mention_other_trainings, show_default=False
+        ),
+    ],
     as_json: JsonOption = False,
 ) -> None:
     """Compare two checkpoints and find where the runs diverge.

@@ -12,7 +12,14 @@ import typer
 from msgspec.structs import replace
 
 from unbroken.cli import planning
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, seconds
+from unbroken.cli.output import (
+    JsonOption,
+    console,
+    errors_as_exit_codes,
+    mention_other_trainings,
+    print_json,
+    seconds,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.ports import SystemClock, unix_time
 
@@ -34,7 +41,9 @@ def command(
     directory: Annotated[
         str,
         typer.Argument(
-            metavar="DIR", help="Run folder, or health_dir if the job has no run in a folder."
+            metavar="DIR",
+            help="Run folder, or health_dir if the job has no run in a folder.",
+            callback=mention_other_trainings,
         ),
     ],
     node: Annotated[

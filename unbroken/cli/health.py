@@ -17,6 +17,7 @@ from unbroken.cli.output import (
     JsonOption,
     console,
     errors_as_exit_codes,
+    mention_other_trainings,
     print_json,
     seconds,
     styled,
@@ -207,7 +208,10 @@ def train(
     run: Annotated[
         str | None,
         typer.Option(
-            "--from", metavar="DIR", help="Take both costs from the planner, for this run."
+            "--from",
+            metavar="DIR",
+            help="Take both costs from the planner, for this run.",
+            callback=mention_other_trainings,
         ),
     ] = None,
     settings: planning.SetOption = None,

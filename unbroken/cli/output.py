@@ -16,11 +16,27 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
+from unbroken.cli.other_trainings import describe_other_trainings
 from unbroken.core.errors import MissingExtra, UnbrokenError
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import start_own_line, terminal_safe
 from unbroken.core.options.intervals import to_seconds
+
+
+def mention_other_trainings(context: typer.Context, reference: str | None) -> str | None:
+    """Say so if a run is only the first of its command's trainings, and return `reference`.
+
+    Use it as the `callback` of each parameter that names an existing run.
+    """
+    # A hint must not fail a command. The command itself reports a run that it cannot read.
+    with suppress(Exception):
+        line = describe_other_trainings(reference) if reference else ""
+        if line and line != context.meta.get("other_trainings"):  # `diff` may name a run twice
+            context.meta["other_trainings"] = line
+            say(line)
+    return reference
+
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
 DirArgument = Annotated[
@@ -28,6 +44,7 @@ DirArgument = Annotated[
     typer.Argument(
         metavar="DIR",
         help="Run folder or URL (s3://bucket/run). DIR@NAME selects a branch.",
+        callback=mention_other_trainings,
         show_default=False,
     ),
 ]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import console
+from unbroken.cli.output import console, mention_other_trainings
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.options.intervals import to_seconds
 from unbroken.planner.quantities import Money, to_money, to_number
@@ -34,7 +34,13 @@ PresetOption = Annotated[
     ),
 ]
 FromOption = Annotated[
-    str | None, typer.Option("--from", metavar="DIR", help="Use the values measured in this run.")
+    str | None,
+    typer.Option(
+        "--from",
+        metavar="DIR",
+        help="Use the values measured in this run.",
+        callback=mention_other_trainings,
+    ),
 ]
 SetOption = Annotated[
     list[str] | None,

@@ -16,6 +16,7 @@ from unbroken.cli.output import (
     LineageOption,
     console,
     errors_as_exit_codes,
+    mention_other_trainings,
     print_json,
     seconds,
 )
@@ -39,7 +40,10 @@ def replicate(
     source: Annotated[
         str,
         typer.Argument(
-            metavar="SRC", help="Run folder or URL. SRC@NAME selects a branch.", show_default=False
+            metavar="SRC",
+            help="Run folder or URL. SRC@NAME selects a branch.",
+            callback=mention_other_trainings,
+            show_default=False,
         ),
     ],
     destination: Annotated[
