@@ -117,12 +117,17 @@ def judge(plain, got, rules):
         findings.append((Verdict.FAILED, "it hangs"))
     elif got.code == plain.code:
         findings += [(verdict or wrong, why) for verdict, why in _differences(plain, got, rules)]
-    elif got.code == REFUSED and messages and got.was_interrupted:
+    elif messages and got.was_interrupted and _is_stop(got.code, messages):
         findings.append((Verdict.STOPPED, " | ".join(messages[-3:])))
     else:
         findings.append((wrong, f"exit code {got.code}: {' | '.join(messages[-2:])}"))
     findings = sorted(dict.fromkeys(findings), key=lambda finding: -finding[0].severity)
     return findings[0][0] if findings else Verdict.EQUAL, [why for _, why in findings]
+
+
+def _is_stop(code, messages):
+    """A killed preparation fails as it would without us, and the message gives the remedy."""
+    return code == REFUSED or any("before its training began" in text for text in messages)
 
 
 def _is_ours(path):

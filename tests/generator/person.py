@@ -17,6 +17,11 @@ from tests.rigs.terminal import Terminal
 
 ENDS = {"finishes": 4, "ctrl_c": 4, "dies_in_step_1": 2}
 EDITS = {"lr": 3, "scale": 3, "seeds": 3, "epochs": 2, "": 2}
+ASIDES = {"": 2, "exports": 1, "environment": 1}
+"""What the person also does before a launch: turn on debugging in the shell script, or in the
+environment. No program reads those variables, so that must change nothing.
+"""
+DEBUGGING = {"NCCL_DEBUG": "INFO", "VERBOSE_LOGS": "1"}
 
 
 class Launch(NamedTuple):
@@ -25,6 +30,7 @@ class Launch(NamedTuple):
     edit: str
     end: str
     fraction: float
+    aside: str = ""
 
 
 def launches_of(seed):
@@ -36,7 +42,8 @@ def launches_of(seed):
     launches = [Launch("", draw(ENDS), 0.75 * draws.random())]
     if draws.random() < 0.2:
         launches.append(Launch(draw(EDITS), draw(ENDS), 0.5 * draws.random()))
-    return [*launches, Launch(draw(EDITS), "finishes", 0)]
+    launches.append(Launch(draw(EDITS), "finishes", 0))
+    return [launches[0], *(launch._replace(aside=draw(ASIDES)) for launch in launches[1:])]
 
 
 def edited(program, name):
@@ -124,7 +131,7 @@ class PersonTrial(Trial):
                 start = len(self._output())
                 has_trained = has_trained and not launch.edit
                 self.marks = []
-                self._job = self._launch()
+                self._job = self._launch(**self._turn_on_debugging(launch.aside))
             try:
                 was_interrupted = self._end(launch)
             except Hang:
@@ -132,6 +139,9 @@ class PersonTrial(Trial):
             self._note(f"exit code {self._job.code}")
             self.struck.append("+".join(filter(None, [launch.edit, launch.end])))
             has_trained |= ["step", 0] in self.marks
+            is_unedited = number and not any(one.edit for one in self._launches[: number + 1])
+            if is_unedited and "gets the new run folder" in self._output()[start:]:
+                findings.append((Verdict.FAILED, "a finished training has begun again"))
             files = read_files(self._work)
             said = self._output()[start:] + "".join(
                 data.decode(errors="replace")
@@ -175,6 +185,16 @@ class PersonTrial(Trial):
             return ["the argument|seed"]
         named_by = self._program.values["named_by"].format(name=name, upper=name.upper())
         return [re.escape(named_by)] if name else []
+
+    def _turn_on_debugging(self, aside):
+        """Return the launch's further variables."""
+        script = self._work / "job.sh"
+        if aside == "exports" and script.exists():
+            exports = "".join(f"export {name}={value}\n" for name, value in DEBUGGING.items())
+            self._note("exports variables in the script")
+            script.write_text(exports + script.read_text())
+            return {}
+        return DEBUGGING if aside else {}
 
     def _end(self, launch):
         """Return True if the person or a fault has interrupted the launch."""

@@ -48,7 +48,7 @@ def after_remedy(program, message):
     if is_about_check and "shell_skips_existing" in program.names:
         names = tuple(name for name in program.names if name != "shell_skips_existing")
         return replace(program, names=names), {}
-    return program, dict(re.findall(r"(UNBROKEN_IF_CHANGED)=(continue)", message))
+    return program, dict(re.findall(r"(UNBROKEN_IF_CHANGED)=([a-z,]*[a-z])", message))
 
 
 @dataclass

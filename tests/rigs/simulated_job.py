@@ -168,6 +168,7 @@ class Node(virtual_job.Launcher):
             argv=command.program,
             links=self.links,
             devices=command.devices,
+            grace_s=command.grace_s,
         )
         around = Surroundings(
             monitor=self.monitor,

@@ -6,14 +6,13 @@ import signal
 
 from msgspec import Struct, structs
 
-from unbroken.cluster.launcher.evidence import NOT_REOPENED
+from unbroken.cluster.attached.state import NOT_REOPENED, Verdict
 from unbroken.core.errors import Refused
 from unbroken.core.restarts.failures import describe
 
-CUT_SHORT = (
-    "the run in {directory} was not opened, although its program was interrupted after that "
-    "training. If the script skips it because its output exists, remove that check. If nothing is "
-    "missing, set UNBROKEN_IF_CHANGED=continue"
+NOT_PREPARED = (
+    "It is not run again, because it could skip what it has left half made. Remove that, and start "
+    "the command again"
 )
 
 
@@ -33,12 +32,11 @@ class EndFacts(Struct, frozen=True, kw_only=True):
         end_signal: The signal that has asked this launcher to end.
         stop_is_failure: A scheduler must not take a stopped job for a finished one.
         has_other_nodes, has_rendezvous: The job has several nodes, and our own leader for them.
-        script_code: The exit code of an attached script that is not run again, or minus a signal.
-        has_inner_launcher: The script has started a launcher, which has made its own restarts.
-        inner: How the last of those has ended, or None if it has died.
+        verdict: What the end of an attached command's last round means.
+        has_run: That command has begun a training.
+        inner: How the last launcher inside it has ended, or None if it has died.
         awaited: An unfinished run that a restart has not opened again.
-        skipped: An unfinished run of an earlier launch that the command has left out.
-        cut_short: One that it has left out, whose program was interrupted after the training.
+        left_out: Why a command that has ended with 0 has not done its work.
     """
 
     leader: ExitStatus | None
@@ -46,39 +44,37 @@ class EndFacts(Struct, frozen=True, kw_only=True):
     stop_is_failure: bool = False
     has_other_nodes: bool = False
     has_rendezvous: bool = False
-    script_code: int = 0
-    has_inner_launcher: bool = False
+    verdict: Verdict = Verdict()
+    has_run: bool = True
     inner: ExitStatus | None = None
     awaited: str = ""
-    skipped: str = ""
-    cut_short: str = ""
+    left_out: str = ""
 
 
 def exit_status(facts: EndFacts) -> ExitStatus:
     """Return the first that applies: the training's failure or stop, the script's own failure, a
     run that was left unfinished (I25), and success.
     """
-    training = facts.inner if facts.has_inner_launcher else _own_status(facts)
-    script_code = facts.script_code if facts.script_code >= 0 else 128 - facts.script_code
-    ended = f"the command ended with {describe(facts.script_code)}"
+    verdict, stop = facts.verdict, facts.end_signal
+    training = facts.inner if verdict.is_delegated else _own_status(facts)
+    script_code = verdict.script_code if verdict.script_code >= 0 else 128 - verdict.script_code
+    ended = f"the command ended with {describe(verdict.script_code)}"
     if training is None:
         return ExitStatus(script_code or 1, f"{ended}, and the launcher inside it did not finish")
     if training.code or training.end_signal:
         return training
-    if script_code and facts.awaited:
+    # A launcher inside the command does not know what an earlier one has left unfinished.
+    if facts.awaited and (script_code or (verdict.is_delegated and stop is None)):
         reason = f"the run in {facts.awaited} was not reopened. {NOT_REOPENED}"
-        return ExitStatus(script_code, reason)
+        return ExitStatus(script_code or Refused.exit_code, reason)
+    if script_code and not facts.has_run:
+        return ExitStatus(script_code, f"{ended} before its training began. {NOT_PREPARED}")
     if script_code:
         return ExitStatus(script_code, f"{ended} after its training had finished")
-    if (stop := facts.end_signal) is not None:
+    if stop is not None:
         reason = f"{stop.name} has ended the command after its training had finished"
         return ExitStatus(128 + stop, reason, stop.name)
-    if facts.skipped:
-        reason = f"the run in {facts.skipped} was not opened. {NOT_REOPENED}"
-        return ExitStatus(Refused.exit_code, reason)
-    if facts.cut_short:
-        return ExitStatus(Refused.exit_code, CUT_SHORT.format(directory=facts.cut_short))
-    return training
+    return ExitStatus(Refused.exit_code, facts.left_out) if facts.left_out else training
 
 
 def _own_status(facts: EndFacts) -> ExitStatus:

@@ -164,7 +164,7 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
     finally:
         signal.set_wakeup_fd(-1)
         restore()
-    ended = Ended(msgspec.json.encode(outcome).decode(), outcome.is_spare)
+    ended = Ended(msgspec.json.encode(outcome).decode(), outcome.is_spare, bool(outcome.end_signal))
     is_reported = tell(ended, attachment.link) is not None
     if not (outcome.exit_code or outcome.end_signal):
         return

@@ -25,10 +25,11 @@ from unbroken.store.heads import Head, Heads, free_name, holds_run, read_heads, 
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import absolute, tier_at
 from unbroken.training.config import Options, RunConfig, configure
-from unbroken.training.launches.attempts import attempt, opened_so_far
+from unbroken.training.launches.attempts import opened_so_far
 from unbroken.training.launches.going_back import current_head, may_go_back, on_branch, switch_to
 from unbroken.training.launches.moved_folder import earlier_folder
 from unbroken.training.launches.relaunch import begin_anew_if_untrained
+from unbroken.worker.start_reason import attempt
 
 _BATCH_SIZES = "/loader/split/batch", "/options/data/batch"
 """Where a checkpoint holds the batch size: once it has changed, and when the run was created."""

@@ -39,7 +39,6 @@ from unbroken.integrations.unprotected_run import UnprotectedRun
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
-from unbroken.training.launches.attempts import attempt
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.carried import CarriedVariables
 from unbroken.training.own_loops.controls import Controls
@@ -47,6 +46,7 @@ from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loops.held.roots import calling_code
 from unbroken.training.own_loops.own_anomalies import Overflows
 from unbroken.training.own_loops.updates import Updates
+from unbroken.worker.start_reason import attempt
 
 MAX_ITERATIONS = 2000
 """No script is expected to accumulate the gradients of so many iterations."""

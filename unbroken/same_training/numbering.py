@@ -2,46 +2,50 @@
 
 One process starts its trainings in a fixed order. A shell script does not: it may run them at the
 same time, or skip those whose results exist. Its programs are therefore told apart by their
-arguments and by the variables that the script has set.
+arguments and by the variables that the script has set. A variable that a run's program has not read
+does not count. Where no run has the same words, the choice is a guess, and `rule.py` checks it.
 """
 
 from __future__ import annotations
 
 import itertools
-import re
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import date
+from pathlib import Path
+from typing import NamedTuple
 
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import is_alive
+from unbroken.core.launch.permissions import EVERYTHING, Permission, Permissions, allowing
+from unbroken.same_training.programs import Description, Words
 from unbroken.same_training.runs import Runs
-from unbroken.worker.record.command import OF_THE_HOST, without_addresses, without_launch
-from unbroken.worker.record.credentials import has_credentials
+from unbroken.worker.record.inputs import MAX_FILE_BYTES, sampled_digest
 from unbroken.worker.record.launch_record import short_digest
-
-_LENGTH_FLAG = re.compile(r"(?:^|[-_.])(?:epochs?|steps|iters?|iterations)[ =]\S+$", re.IGNORECASE)
 
 AMBIGUOUS = (
     "the unfinished run in {directory} was begun with other arguments, although the command is the "
     "same. If the script has skipped that training because its output exists, remove that check. "
-    "If this is that training, set UNBROKEN_IF_CHANGED=continue"
+    "If this is that training, set {allowing}"
+)
+NEW_FOLDER = (
+    "{script} gets the new run folder {directory}, because its arguments or variables are not "
+    "those of the finished run in {other}"
 )
 
 
-def identity(
-    argv: Sequence[str], variables: Mapping[str, str], inherited: Mapping[str, str]
-) -> Program:
-    """Describe a program by what tells it from the command's others, at any launch."""
-    pairs = itertools.pairwise(["", *without_addresses(argv)])
-    words = [word if word.startswith("--") else f"{before} {word}" for before, word in pairs]
-    for name, value in variables.items():
-        if inherited.get(name) != value and not OF_THE_HOST.match(name):
-            word = f"{name}={value}"
-            if not has_credentials(word.encode(errors="replace")):
-                words.append(word)
-    digests = {word: short_digest(without_launch(word, inherited)) for word in words}
-    lengths = (digest for word, digest in digests.items() if _LENGTH_FLAG.search(word))
-    return Program(frozenset(digests.values()), frozenset(lengths))
+class Choice(NamedTuple):
+    """The run of one training.
+
+    Attributes:
+        is_guess: The script has given it other words than that run has. The rule checks the guess.
+        remark: Why it is not the run that a person might expect, or "".
+    """
+
+    number: int
+    is_guess: bool = False
+    remark: str = ""
 
 
 @dataclass
@@ -49,38 +53,49 @@ class Program:
     """A process that restarts as a whole, with the ranks that it starts.
 
     Attributes:
-        words: Digests of its arguments and variables. Empty for the command itself.
-        lengths: Those among them that say how long it trains.
-        numbers: Those of its trainings, in order. They outlive its restarts.
+        description: Empty for the command itself.
+        choices: The runs of its trainings, in order. They outlive its restarts.
         num_ended: How many of them have ended since its last start.
         trainer: The process that has begun the training in progress, or 0.
         tasks: The words of its children's trainings since its last start, by number.
     """
 
-    words: frozenset[str] = frozenset()
-    lengths: frozenset[str] = frozenset()
-    numbers: list[int] = field(default_factory=list)
+    description: Description = field(default_factory=Description)
+    choices: list[Choice] = field(default_factory=list)
     num_ended: int = 0
     trainer: int = 0
     tasks: dict[int, frozenset[str]] = field(default_factory=dict)
+
+    @property
+    def words(self) -> frozenset[str]:
+        return self.description.words.all
+
+    @property
+    def numbers(self) -> list[int]:
+        return [choice.number for choice in self.choices]
 
 
 class Numbering:
     """The numbers of one command's trainings, counted from 1.
 
     Args:
-        command: A digest of the command and of its script.
-        takes_edits: `if_changed` is "continue".
+        argv: The command.
+        requeued_on: The day of this launch, if a scheduler may have started it again.
 
     Attributes:
+        command: A digest of the command and of its script.
         programs: By the pid of their placeholder. 0 is the command itself.
     """
 
-    def __init__(self, command: str, runs: Runs, *, takes_edits: bool) -> None:
-        self.command = command
+    def __init__(
+        self, argv: Sequence[str], runs: Runs, allowed: Permissions, requeued_on: date | None
+    ) -> None:
+        self.command = short_digest("\0".join(word + sampled_digest(word) for word in argv))
+        self._argv = argv
         self._runs = runs
         self._notes = runs.notes
-        self._takes_edits = takes_edits
+        self._allowed = allowed
+        self._requeued_on = requeued_on
         self.programs = {0: Program()}
         self._taken: set[int] = set()
 
@@ -111,32 +126,27 @@ class Numbering:
             program.num_ended = index + 1
             program.trainer = 0
 
-    def number(self, placeholder: int, index: int, *, takes: bool, by_order: bool) -> int:
-        """Return the number of a training. All of its ranks get the same.
+    def choose(self, placeholder: int, index: int, *, takes: bool, by_order: bool) -> Choice:
+        """Return the run of a training. All of its ranks get the same.
 
         Args:
             takes: The training begins. Otherwise the caller only looks ahead.
-            by_order: Ignore the program's identity, because other nodes must choose alike.
+            by_order: Ignore the program's words, because other nodes must choose alike.
 
         Raises:
             Refused: The training may or may not be that of an unfinished run.
         """
         program = self.program(placeholder)
-        if index < len(program.numbers):
-            return program.numbers[index]
+        if index < len(program.choices):
+            return program.choices[index]._replace(remark="")
         if by_order or not program.words:
-            number = self._first_outside(self._taken | self._of_tasks())
+            choice = Choice(self._first_outside(self._taken | self._of_tasks()))
         else:
-            number = self._nearest(program.words)
-            if self._is_anothers(number, program):
-                if self._runs.is_finished(number):
-                    number = self._unused()
-                elif takes and not self._takes_edits:
-                    raise Refused(AMBIGUOUS.format(directory=self._runs.directory_of(number)))
+            choice = self._by_words(program.description, takes=takes)
         if takes:
-            program.numbers.append(number)
-            self._taken.add(number)
-        return number
+            program.choices.append(choice)
+            self._taken.add(choice.number)
+        return choice
 
     def number_of_task(self, placeholder: int, task: str) -> int:
         """Begin a training in a child of `multiprocessing`, and return its number.
@@ -155,13 +165,16 @@ class Numbering:
         program.tasks[number] = words
         return number
 
-    def words_of(self, placeholder: int, number: int) -> frozenset[str]:
+    def words_of(self, placeholder: int, number: int) -> Words:
         program = self.program(placeholder)
-        return program.tasks.get(number, program.words)
+        if number in program.tasks:
+            return Words(all=program.tasks[number])
+        return program.description.words
 
     def has_trained(self, placeholder: int, number: int) -> bool:
         """Return True if an earlier start of this very program has opened that run."""
-        return bool(placeholder) and self.program(placeholder).words == self._notes()[number].words
+        program = self.program(placeholder).description
+        return bool(placeholder) and not any(self._differences(program, number))
 
     def comes_later(self, placeholder: int, number: int) -> bool:
         """Return True if the command will probably open an existing run after this one."""
@@ -186,34 +199,76 @@ class Numbering:
             for number, note in self._notes().items()
             if number not in self._taken and note.command == self.command
             # A spare of a job with several nodes opens no run.
-            if note.is_running and note.has_one_node and not self._takes_edits
+            if note.is_running and note.has_one_node and Permission.SKIPPED not in self._allowed
         ]
 
-    def _nearest(self, words: frozenset[str]) -> int:
+    def _by_words(self, program: Description, *, takes: bool) -> Choice:
+        number = self._nearest(program)
+        note = self._notes().get(number)
+        if note is None or not note.words:
+            return Choice(number)
+        new, gone = self._differences(program, number)
+        if not (new or gone):
+            return Choice(number)
+        directory = self._runs.directory_of(number)
+        if self._runs.is_finished(number) and not self._takes_finished(program, number):
+            number = self._unused()
+            unused = self._runs.directory_of(number)
+            remark = NEW_FOLDER.format(script=program.script, directory=unused, other=directory)
+            return Choice(number, remark=remark)
+        if Permission.ARGUMENTS in self._allowed:
+            return Choice(number)
+        # A script may add a flag to resume. But if an unchanged one passes other values, it has
+        # probably skipped a training.
+        if takes and gone and note.command == self.command and not self._is_of_start(program, new):
+            advice = allowing(Permission.ARGUMENTS)
+            raise Refused(AMBIGUOUS.format(directory=directory, allowing=advice))
+        typed = {word.rpartition("=")[2] for word in self._argv}
+        return Choice(number, is_guess=not typed.issuperset(program.values(new)))
+
+    def _nearest(self, program: Description) -> int:
         """Return the free run whose program was most alike, or else a new number."""
         used = self._taken | self._of_tasks()
         free = {number: note for number, note in self._notes().items() if number not in used}
-        equal = [number for number, note in free.items() if note.words == words]
+        equal = [number for number, note in free.items() if note.words == program.words.all]
         if equal or not free:
             return min(equal, default=self._unused())
         if not all(note.words for note in free.values()):  # version 0.2.0 went by order
             return min(free)
-        return min(free, key=lambda number: (len(free[number].words ^ words), number))
 
-    def _is_anothers(self, number: int, program: Program) -> bool:
-        """A person may change an unfinished training's arguments, or make a finished one longer.
+        def distance(number: int) -> tuple[bool, int, int]:
+            new, gone = self._differences(program, number)
+            return not self._differs_only_in_dates(program, number), len(new | gone), number
 
-        A script may add one to resume it. But if an unchanged script passes other arguments, it has
-        probably skipped a training.
-        """
-        note = self._notes().get(number)
-        words = program.words
-        if note is None or note.words in (words, frozenset()):
+        return min(free, key=distance)
+
+    def _differences(self, program: Description, number: int) -> tuple[frozenset[str], ...]:
+        """Return the words that only the program has, and those that only the run has."""
+        stored = self._notes()[number].stored_words
+        read = self._runs.variables_read(number) if stored.all != program.words.all else None
+        return program.words.not_in(stored, read), stored.not_in(program.words, read)
+
+    def _differs_only_in_dates(self, program: Description, number: int) -> bool:
+        new, gone = self._differences(program, number)
+        now = {program.words.undated.get(word, word) for word in new}
+        return now == {self._notes()[number].undated.get(word, word) for word in gone}
+
+    def _takes_finished(self, program: Description, number: int) -> bool:
+        """A person may make a finished training longer, and a requeue may come on another day."""
+        new, _ = self._differences(program, number)
+        if self._requeued_on is not None and self._differs_only_in_dates(program, number):
+            return program.has_only_dates_since(new, self._requeued_on)
+        is_edited = self._notes()[number].command != self.command
+        return is_edited and (program.only_sets_length(new) or self._allowed == EVERYTHING)
+
+    def _is_of_start(self, program: Description, new: frozenset[str]) -> bool:
+        """Whether a requeue explains these words. Nobody is there to answer a refusal."""
+        if self._requeued_on is None:
             return False
-        if note.command == self.command:
-            return not note.words <= words or self._runs.is_finished(number)
-        is_longer = bool(words - note.words) and words - note.words <= program.lengths
-        return not (is_longer or self._takes_edits) and self._runs.is_finished(number)
+        scripts = filter(os.path.isfile, self._argv)
+        small = [path for path in scripts if os.path.getsize(path) <= MAX_FILE_BYTES]
+        texts = [Path(path).read_text(errors="replace") for path in small]
+        return not program.is_chosen(new, " ".join([*self._argv, *texts]))
 
     def _of_tasks(self) -> set[int]:
         return {number for number, note in self._notes().items() if note.is_task}

@@ -7,7 +7,11 @@
 | is finished, and gets more steps| also resumes, unless a hyperparameter differs         |
 | is finished                     | is refused, because it would save the old weights     |
 
-`relaunch.py` collects the facts, and acts.
+A restart or a requeue resumes with a warning, because nobody is there to answer. Two findings stop
+any start: a split of the data that was drawn again, and other hyperparameters in a run that the
+launcher has only guessed for a sweep's training.
+
+`training/launches/relaunch.py` collects the facts, and acts.
 """
 
 from __future__ import annotations
@@ -16,6 +20,12 @@ import enum
 from collections.abc import Sequence
 
 from msgspec import Struct
+
+from unbroken.core.launch.permissions import (
+    Permission,
+    Permissions,
+)
+from unbroken.worker.start_reason import StartReason
 
 
 class Progress(enum.Enum):
@@ -37,6 +47,8 @@ class Kind(enum.IntEnum):
     HYPERPARAMETER = 2
     JOB = 3
     """The initial weights or the data."""
+    SPLIT = 4
+    """Other rows of the same data, among which are probably those that were held out."""
 
 
 class Difference(Struct, frozen=True):
@@ -61,23 +73,47 @@ _REFUSED_FROM = {
 }
 
 
-def decide(
-    progress: Progress, differences: Sequence[Difference], *, must_go_on: bool, may_refuse: bool
-) -> Action:
-    """Return what a launch does. The function is pure.
+class Start(Struct, frozen=True, kw_only=True):
+    """What the rule knows of a start, apart from its differences.
 
-    Args:
-        must_go_on: No person has started the launch, or they have set `if_changed` to "continue".
+    Attributes:
         may_refuse: False for `follow` and `Run`, whose scripts may change anything on purpose while
             they have steps to train.
+        is_guess: The launcher has guessed the run, for a program with other arguments.
     """
+
+    reason: StartReason = StartReason.RELAUNCH
+    allowed: Permissions = frozenset()
+    may_refuse: bool = True
+    is_guess: bool = False
+
+    @property
+    def accepts_changes(self) -> bool:
+        """Whether the user has asked to go on with the stored state."""
+        return not self.allowed.isdisjoint({Permission.SETTINGS, Permission.DATA})
+
+
+def decide(progress: Progress, differences: Sequence[Difference], start: Start) -> Action:
+    """Return what a start does. The function is pure."""
     if not differences:
         return Action.RESUME
-    if must_go_on:
-        return Action.WARN
     if progress is Progress.UNTRAINED:
-        return Action.BEGIN_ANEW
-    is_other = max(one.kind for one in differences) >= _REFUSED_FROM[progress]
-    if is_other and (may_refuse or progress is Progress.FINISHED):
-        return Action.REFUSE
-    return Action.WARN
+        must_go_on = start.reason.is_automatic or start.accepts_changes
+        return Action.WARN if must_go_on else Action.BEGIN_ANEW
+    return Action.REFUSE if lacking(progress, differences, start) else Action.WARN
+
+
+def lacking(progress: Progress, differences: Sequence[Difference], start: Start) -> Permissions:
+    """Return the permissions that a start needs to go on with a trained run, and does not have."""
+    needed = set()
+    is_checked = start.may_refuse or progress is Progress.FINISHED
+    for kind in {one.kind for one in differences}:
+        if kind is Kind.SPLIT:
+            if start.may_refuse and progress is not Progress.FINISHED:
+                needed.add(Permission.SPLIT)
+            continue
+        if start.is_guess and kind >= Kind.HYPERPARAMETER and start.reason != StartReason.RESTART:
+            needed.add(Permission.ARGUMENTS)
+        if is_checked and kind >= _REFUSED_FROM[progress] and not start.reason.is_automatic:
+            needed.add(Permission.DATA if kind is Kind.JOB else Permission.SETTINGS)
+    return frozenset(needed - start.allowed)

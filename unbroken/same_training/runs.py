@@ -12,6 +12,9 @@ from msgspec import Struct
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.launch.attachment import Attachment
 from unbroken.core.limits import MAX_RANKS_READ
+from unbroken.same_training.inputs import VARIABLE
+from unbroken.same_training.programs import Words
+from unbroken.same_training.settings import read_launches
 from unbroken.store.heads import locate
 from unbroken.store.logs.ending import is_finished, last_events
 from unbroken.store.repository import Repository
@@ -30,7 +33,8 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Describes the training of a run. It is stored: see docs/format.md.
 
     Attributes:
-        words, command: See `numbering.py`.
+        words, variables, undated: See `Words`.
+        command: See `Numbering`.
         is_task: A child of `multiprocessing` has trained it.
         launched_s, opened_s: When its first launch began, and when the run was created.
         folders: The working directories of its processes.
@@ -47,6 +51,12 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     folders: frozenset[str] = frozenset()
     streams: frozenset[str] = frozenset()
     is_running: bool = False
+    variables: dict[str, str] = {}
+    undated: dict[str, str] = {}
+
+    @property
+    def stored_words(self) -> Words:
+        return Words(all=self.words, variables=self.variables, undated=self.undated)
 
 
 class Runs:
@@ -60,6 +70,7 @@ class Runs:
         self.directory_of = attachment.directory_of
         self._private = private
         self._notes: dict[int, RunNote] = {}
+        self._read: dict[int, set[str] | None] = {}
 
     def notes(self) -> dict[int, RunNote]:
         """Until it has found a run, each call looks again: another node may create one."""
@@ -82,6 +93,15 @@ class Runs:
         with contextlib.suppress(OSError, UnbrokenError):
             notes += decoded(tier_at(self.directory_of(number)).read(NOTES), RunNote)
         return notes[-1]
+
+    def variables_read(self, number: int) -> set[str] | None:
+        """Return the names of those that the run's program has read, or None without a record."""
+        if number not in self._read:
+            launches = read_launches(self.directory_of(number))
+            inputs = {name for launch in launches for name in launch.inputs}
+            names = {name.removeprefix(VARIABLE) for name in inputs if name.startswith(VARIABLE)}
+            self._read[number] = names if inputs else None
+        return self._read[number]
 
     def is_finished(self, number: int) -> bool:
         return bool(run_is_finished(self.directory_of(number)))

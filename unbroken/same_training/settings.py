@@ -12,11 +12,11 @@ from msgspec import Struct, structs
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.same_training.inputs import DIGEST, arguments_by_name, inputs_by_name, is_same_code
 from unbroken.same_training.rule import Difference, Kind
 from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.attach.trainings import current_training
 from unbroken.worker.job_files.current import is_output
-from unbroken.worker.record.command import DIGEST, arguments_by_name, inputs_by_name, is_same_code
 from unbroken.worker.record.current import record_of_program
 from unbroken.worker.record.storage import FOLDER, decoded, encoded
 
@@ -32,12 +32,13 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         launch: Its id, or "" without our launcher.
         step: The step from which it has trained.
-        is_accepted: `if_changed` was "continue", so the run is its own even without a new step.
-        arguments, inputs: See `worker/record/command.py`.
+        is_accepted: `if_changed` allowed its changes, so the run is its own without a new step.
+        arguments, inputs: See `inputs.py`.
         hyperparameters: The settings that a restore leaves to the script.
         restored: The script's values of those that a restore replaces.
         seed: That of torch's generator.
-        start: A digest of the initial weights and the data.
+        start: A digest of the initial weights and all rows of the data, if those could be read.
+        sampled_start: One of the weights and of some rows, which every launch can compute.
     """
 
     launch: str = ""
@@ -50,6 +51,7 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     restored: dict[str, str] = {}
     seed: int | None = None
     start: str = ""
+    sampled_start: str = ""
 
 
 def own_command() -> LaunchSettings:
@@ -79,7 +81,8 @@ def add_launch(directory: str, earlier: Sequence[LaunchSettings], now: LaunchSet
     """Record a launch, unless the last entry says the same. The run works without the record."""
     if earlier and earlier[-1].step <= now.step:
         last = earlier[-1]
-        if structs.replace(last, step=now.step, seed=now.seed, start=now.start) == now:
+        starts = {"start": now.start, "sampled_start": now.sampled_start}
+        if structs.replace(last, step=now.step, seed=now.seed, **starts) == now:
             return
     with contextlib.suppress(OSError, UnbrokenError, UnicodeError):
         tier_at(directory).append(PATH, encoded([now]))
@@ -116,6 +119,12 @@ def command_differences(
         kind = Kind.COMMAND if is_certain else Kind.DOUBTFUL
         differences.append(Difference(kind, _describe(name, old, new)))
     return differences
+
+
+def has_other_start(before: LaunchSettings, now: LaunchSettings) -> bool:
+    """Compare the initial weights and the data, as far as both launches have read them."""
+    pairs = ((before.start, now.start), (before.sampled_start, now.sampled_start))
+    return any(old and new and old != new for old, new in pairs)
 
 
 def changed(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:

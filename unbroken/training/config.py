@@ -20,6 +20,11 @@ from msgspec.structs import replace
 from unbroken.checkpoint.importing.spec import StartFrom, check_start_from
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.journal.records import MAIN_LINEAGE, Best, Keep
+from unbroken.core.launch.permissions import (
+    Permissions,
+    check_permissions,
+    parse_permissions,
+)
 from unbroken.core.launch.replay import Replay, replay_in_force
 from unbroken.core.launch.trial import Trial, trial_in_force
 from unbroken.core.limits import (
@@ -113,7 +118,8 @@ class Options(TypedDict, total=False):
         if_unprotected: What to do while snapshots cannot be saved: "continue" (default) with a
             warning, or "stop" with `GaveUp`.
         if_changed: What a launch does if its settings, initial weights or data show that the run is
-            another experiment's: "stop" (default) with `Refused`, or "continue".
+            another experiment's: "stop" (default) with `Refused`, or "continue". Each refusal also
+            names a word that lifts only itself. Separate several with commas.
         variables: Outside `Run`, further variables to save, and after a "-" those to leave to the
             script: "trainer.pool,-monitor".
         lineage: Branch to train, created by `unbroken branch`. Default: "main".
@@ -159,7 +165,7 @@ class Options(TypedDict, total=False):
     hang_timeout: str | timedelta | None
     log_to: LogTo
     if_unprotected: Literal["continue", "stop"]
-    if_changed: Literal["stop", "continue"]
+    if_changed: str
     variables: str | list[str]
     lineage: str
     anomalies: Anomalies | Literal["skip", "stop", "ignore"]
@@ -405,11 +411,10 @@ class RunConfig:
         choice("continue", "stop"),
         "Whether training continues, with a warning, while its snapshots cannot be saved.",
     )
-    if_changed: Literal["stop", "continue"] = option(
+    if_changed: str = option(
         "stop",
-        choice("stop", "continue"),
-        "Whether a trainer continues a run that was created with other initial weights or other "
-        "data.",
+        check_permissions,
+        "Which refusals of a changed launch are lifted: none, all, or those with these words.",
     )
     variables: Variables = option(
         "",
@@ -506,6 +511,11 @@ class RunConfig:
         return (
             MAX_CHECKS_BACK * period + MAX_DOUBT_STEPS + 1 if self.reduce == "ring" else 2 * period
         )
+
+    @property
+    def permissions(self) -> Permissions:
+        """What `if_changed` allows."""
+        return parse_permissions(self.if_changed)
 
     @property
     def copies_to(self) -> str | None:

@@ -24,10 +24,10 @@ from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.planner.steering import RECENT_FAILURES, Decision, Situation
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval
 from unbroken.store.tiers.choose import absolute, local_folder
-from unbroken.training.launches.attempts import attempt
 from unbroken.training.progress import Counters
 from unbroken.training.settings import RunSettings
 from unbroken.training.timing import Timings
+from unbroken.worker.start_reason import attempt
 
 PERIOD_S = 30.0
 MIN_GAP_S = 5.0

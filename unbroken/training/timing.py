@@ -20,11 +20,11 @@ from unbroken.data.loader import Source
 from unbroken.planner.tuning import Observed
 from unbroken.training.connections import Connections
 from unbroken.training.external_source import ExternalSource
-from unbroken.training.launches.attempts import attempt
 from unbroken.training.launches.recorded_launch import has_compared_inputs
 from unbroken.training.settings import RunSettings
 from unbroken.worker.attach.shown_command import own_command
 from unbroken.worker.standby.parking import was_standby
+from unbroken.worker.start_reason import attempt
 
 MIN_PAUSE_S = 0.05
 _MIN_STALLS = 3

@@ -164,6 +164,7 @@ class Answer(Struct, kw_only=True):
     Attributes:
         variables: Tells a placeholder to start its program, with these further variables.
         index, number: Those of the training.
+        is_guess: The launcher has guessed that run, whose program had other arguments.
         is_finished: The run was at its end already.
         versions: The copies to read in place of some files.
         joined: Open files that have got their old bytes back. Writes must continue at their end.
@@ -173,6 +174,7 @@ class Answer(Struct, kw_only=True):
     variables: dict[str, str] | None = None
     index: int = 0
     number: int = 0
+    is_guess: bool = False
     is_finished: bool = False
     versions: dict[str, str] = {}
     joined: list[str] = []

@@ -259,6 +259,7 @@ class Ended(Struct, frozen=True, tag=True):
 
     outcome: str
     is_spare: bool = False
+    is_stopped: bool = False
 
 
 class Report(Struct, frozen=True, tag=True):
@@ -307,19 +308,14 @@ Request = (
 )
 
 
-class Launch(Struct, kw_only=True):
-    """What the launcher knows.
+class Conditions(Struct, kw_only=True):
+    """What the parts of a launcher tell its workers. Each field has one writer.
 
     Attributes:
         id: Names the launch. It is equal on all nodes and in all automatic restarts.
         round: Names this start of the workers, on all nodes.
-        runs: The runs that its workers have opened, in order.
-        awaited: The folder of a run that an earlier attempt has left unfinished, until this one
-            opens it.
-        is_stopping: It has passed on a stop signal, which a script's own handler may have consumed.
         is_supervised: It runs all ranks, and is started again if it dies. Its workers then commit
             their step.
-        restart: Why it signals its workers in order to restart them, or "".
         is_undecided: It is not known yet whether this Slurm task is a job of its own.
         is_forming: It is meeting the supervisors of the other copies of its command.
         variables: Those of the round, if the platform has given the command its ranks.
@@ -343,16 +339,11 @@ class Launch(Struct, kw_only=True):
     id: str = ""
     round: str = ""
     keeps_survivors: bool = False
-    runs: list[Opened] = []
-    awaited: str = ""
-    is_stopping: bool = False
     is_supervised: bool = False
-    restart: str = ""
     is_undecided: bool = False
     is_forming: bool = False
     variables: dict[str, str] = {}
     refused: bytes = b""
-    num_trained: int = 0
     faults: dict[str, Finding] = {}
     has_spares: bool = False
     standbys: Literal["none", "starting", "ready"] = "none"
@@ -367,6 +358,24 @@ class Launch(Struct, kw_only=True):
     needed_mount: str = ""
     directory: str = ""
     has_ended: bool = False
+
+
+class Launch(Conditions, kw_only=True):
+    """The answer to every request: the conditions, and a view of `cluster/attached/state.py`.
+
+    Attributes:
+        runs: The runs that its workers have opened, in order.
+        awaited: The folder of a run that an earlier attempt has left unfinished, until this one
+            opens it.
+        is_stopping: It has passed on a stop signal, which a script's own handler may have consumed.
+        restart: Why it signals its workers in order to restart them, or "".
+    """
+
+    runs: list[Opened] = []
+    awaited: str = ""
+    is_stopping: bool = False
+    restart: str = ""
+    num_trained: int = 0
 
 
 class Notice(Struct, frozen=True, kw_only=True):

@@ -19,11 +19,15 @@ from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import attachment_in_force
+from unbroken.core.launch.permissions import (
+    permissions_in_force,
+)
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import environment
 from unbroken.core.scheduler.platforms import own_copy
+from unbroken.core.scheduler.scheduler_job import is_requeued
 from unbroken.worker.attach.placeholder import is_training_program
 from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
 from unbroken.worker.attached_link import ask, own_placeholder
@@ -189,10 +193,10 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         directory=directory if exists else awaited,
         must_find=bool(awaited),
         is_attached=attachment is not None,
-        takes_edits=early_option("run", "if_changed") == "continue",
+        allowed=permissions_in_force(),
         launched_s=os.path.getmtime(link),
         slurm_job=environment("SLURM_JOB_ID"),
-        is_requeued=environment("SLURM_RESTART_COUNT", "0") != "0",
+        is_requeued=is_requeued(),
         has_other_nodes=environment("GROUP_WORLD_SIZE", "1") != "1",
         has_delegated=lambda: not has_trained() and _num_trained(link) > num_trained,
         is_training_program=is_training_program,
@@ -234,6 +238,16 @@ def _rank() -> int:
 def _copy() -> int | None:
     copy = own_copy({os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.items()})
     return None if copy is None else copy.index
+
+
+def is_shell_script(argv: Sequence[str]) -> bool:
+    """Return True if a shell runs this command, by its name or by its first line."""
+    if os.path.basename(argv[0]) in _SHELLS or argv[0].endswith(".sh"):
+        return True
+    with contextlib.suppress(OSError), open(argv[0], "rb") as file:
+        line = os.fsdecode(file.readline(256))
+        return line.startswith("#!") and any(os.path.basename(x) in _SHELLS for x in line.split())
+    return False
 
 
 def recorded_command(argv: list[str]) -> list[str]:

@@ -88,10 +88,32 @@ def test_trainings_in_the_background_are_protected_and_a_server_lives_on(tmp_pat
     os.kill(server, signal.SIGKILL)
 
 
-def test_a_command_without_a_run_starts_again_after_a_kill(tmp_path):
-    once = "import os; os.path.exists('up') or (open('up', 'w').close(), os.kill(os.getpid(), 9))"
-    (tmp_path / "fit.py").write_text(once)
-    assert shell(tmp_path, "python fit.py", "true").finish().outcome["restarts"] == 1
+HALF_MADE = (
+    "import os; open('data', 'a').close(); os.path.exists('room') or os.kill(os.getpid(), 9)"
+)
+
+
+@pytest.mark.parametrize(
+    ("preparation", "code"),
+    [
+        ("python prepare.py || exit", 137),
+        ("python prepare.py", 4),
+        ("sh -c 'touch data; [ -f room ] || kill -9 $$' || exit", 137),
+    ],
+)
+def test_a_killed_preparation_is_no_success_and_the_remedy_works(
+    tmp_path, plain, preparation, code
+):
+    (tmp_path / "prepare.py").write_text(HALF_MADE)
+    lines = "echo once >> starts", f"if [ ! -f data ]; then {preparation}; fi", f"{TRAIN} 1"
+    job = shell(tmp_path, *lines).finish(code)
+    assert not weights(job) and "Remove" in job.errors
+    assert (tmp_path / "starts").read_text() == "once\n"
+    if "python" in preparation:
+        assert not weights(shell(tmp_path, *lines).finish(4)), "the script skips the preparation"
+    (tmp_path / "data").unlink()
+    (tmp_path / "room").touch()
+    assert weights(shell(tmp_path, *lines).finish()) == {"weights-1": plain["weights-1"]}
 
 
 def test_a_launcher_inside_the_script_has_time_to_restart_after_a_hang(tmp_path, plain):

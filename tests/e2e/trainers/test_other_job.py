@@ -49,11 +49,11 @@ def test_I24_another_job_is_stopped_and_may_continue_on_purpose(
     driver(directory, Keeper) if is_finished else scripts.fail(driver, directory, Keeper, 5)
     with pytest.raises(
         unbroken.Refused,
-        match=f"another job: the {named} differ.*new run folder.*UNBROKEN_IF_CHANGED=continue",
+        match=f"another job: the {named} differ.*new run folder.*UNBROKEN_IF_CHANGED=data",
     ):
         driver(directory, Keeper, **change)
     with monkeypatch.context() as patch, pytest.warns(unbroken.EnvironmentChanged, match=named):
-        patch.setenv("UNBROKEN_IF_CHANGED", "continue")
+        patch.setenv("UNBROKEN_IF_CHANGED", "data")
         driver(directory, Keeper, steps=12, **change)
     driver(directory, Keeper, steps=16, **change)  # the run now belongs to this job
     assert unbroken.open(directory).steps()[-1].step == 16
@@ -113,16 +113,17 @@ def test_a_job_that_slurm_has_requeued_is_never_stopped(directory, monkeypatch):
 
 
 @pytest.mark.long
-def test_I26_a_restart_that_builds_another_split_says_so(directory, monkeypatch, capfd):
+def test_I26_a_restart_that_builds_another_split_stops(directory, monkeypatch, capfd):
     splits = [
         torch.utils.data.Subset(rows(num=48), random.Random(seed).sample(range(48), 32))
         for seed in (1, 2)
     ]
     scripts.fail(scripts.accelerate, directory, Keeper, 3, data=splits[0])
-    monkeypatch.setattr(
-        "unbroken.training.own_loops.identity.job.opened_so_far", lambda: [("", str(directory))]
-    )
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
     scripts.fail(scripts.accelerate, directory, Keeper, 5, data=splits[0])
     assert "WARNING" not in capfd.readouterr().err
+    with pytest.raises(unbroken.Refused, match=r"another split.*IF_CHANGED=split"):
+        scripts.accelerate(directory, Keeper, data=splits[1])
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "split")
     with pytest.warns(unbroken.EnvironmentChanged, match="another split"):
         scripts.accelerate(directory, Keeper, data=splits[1])

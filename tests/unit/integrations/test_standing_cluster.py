@@ -39,7 +39,7 @@ def test_workers_get_the_settings_but_no_secret_and_no_pid_of_this_host(monkeypa
 
 def test_stop_signals_for_a_remote_worker_go_to_its_driver(links):
     relay(links, link.Joined("trainer", is_managed=True))
-    assert links.members == [(DRIVER.pid, "trainer")] and links.relays == {os.getpid()}
+    assert links.state.command.living_members == [DRIVER.pid] and links.relays == {os.getpid()}
 
 
 def test_the_launcher_follows_a_run_whose_agents_are_elsewhere(links, tmp_path):

@@ -2,13 +2,19 @@
 
 import itertools
 import os
+import shutil
+from datetime import date
 
 import pytest
 
+from tests.rigs.paths import ROOT
 from tests.rigs.recorded import attached_command
+from unbroken.cluster.attached.events import Ending
 from unbroken.core.errors import Fenced
-from unbroken.worker.attached_link import Exited, RunOpened, Starting, Training
+from unbroken.same_training.settings import LaunchSettings, add_launch
+from unbroken.worker.attached_link import RunOpened, Starting, Training
 
+GOLDEN = ROOT / "tests/golden/launch_notes"
 PIDS = itertools.count(1 << 23)
 
 
@@ -16,28 +22,39 @@ class Sweep:
     def __init__(self, folder):
         self.folder = folder
         self.finished = set()
+        self.said = []
         self.launch()
 
     def launch(self, command="job.sh"):
         if hasattr(self, "launcher"):
             self.launcher.close(is_finished=False)
-        self.launcher = attached_command(self.folder / "run", self.folder, command=[command])
+        self.launcher = attached_command(
+            self.folder / "run", self.folder, self.said.append, [command]
+        )
 
-    def train(self, arguments, *, finishes=True, **variables):
+    def train(self, arguments, *, finishes=True, reads=("SEED",), **variables):
         """Return the training's number, or the refusal."""
         pid = next(PIDS)
         self.launcher.answer(pid, Starting(["train.py", *arguments.split()], variables))
         answer = self.launcher.answer(os.getpid(), Training(None, True, True, placeholder=pid))
+        self.is_guess = answer.is_guess
         if answer.refusal:
             return answer.refusal
         run = self.folder / ("run" if answer.number == 1 else f"run-{answer.number}")
         run.mkdir(exist_ok=True)
         (run / "run.json").touch()
+        inputs = dict.fromkeys(["the file train.py", *(f"the variable {x}" for x in reads)], "")
+        add_launch(str(run), [], LaunchSettings(inputs=inputs))
         opened = RunOpened(answer.number, 0, False, False, True, str(self.folder), placeholder=pid)
         self.launcher.answer(pid, opened)
         if finishes:
             self.finished.add(str(run))
         return answer.number
+
+    def prepare(self, arguments="", ending=Ending.BY_ITSELF):
+        pid = next(PIDS)
+        self.launcher.answer(pid, Starting(["prepare.py", *arguments.split()], {}))
+        self.launcher.program_ended(pid, ending)
 
 
 @pytest.fixture
@@ -59,8 +76,8 @@ def test_a_relaunch_finds_each_run_although_the_script_skips_or_reorders(sweep, 
     assert [train("1"), train("2", finishes=False)] == [1, 2]
     sweep.launch()
     assert [train(seed) for seed in order] == list(map(int, order))
-    skipped = sweep.launcher.skipped_run(has_trained=True, has_opened=True)
-    assert bool(skipped) == ("2" not in order)
+    skipped = sweep.launcher.left_out(has_trained=True, has_opened=True)
+    assert ("run-2 was not opened. The program" in skipped) == ("2" not in order)
 
 
 def test_equal_commands_get_their_runs_in_order(sweep):
@@ -80,9 +97,104 @@ def test_a_script_may_add_a_flag_and_name_its_output_after_the_launch(sweep, mon
 def test_other_arguments_continue_an_unfinished_run_only_after_an_edit(sweep):
     sweep.train("--lr 1", finishes=False)
     sweep.launch()
-    assert "UNBROKEN_IF_CHANGED=continue" in sweep.train("--lr 2")
+    assert "UNBROKEN_IF_CHANGED=arguments" in sweep.train("--lr 2")
     sweep.launch("edited.sh")
-    assert sweep.train("--lr 2") == 1
+    assert sweep.train("--lr 2") == 1 and sweep.is_guess
+
+
+def test_an_argument_that_the_person_has_typed_is_no_guess(sweep):
+    sweep.train("--lr 1", finishes=False)
+    sweep.launch("--rate=2")
+    assert sweep.train("--lr 2") == 1 and not sweep.is_guess
+
+
+@pytest.mark.parametrize("first", [{}, {"NCCL_DEBUG": "WARN"}, {"VERBOSE": "1"}])
+def test_I29_only_a_variable_that_the_program_has_read_makes_another_training(sweep, first):
+    assert [sweep.train("--lr 1", **first), sweep.train("--lr 2", finishes=False)] == [1, 2]
+    sweep.launch("edited.sh")
+    assert [sweep.train(f"--lr {lr}", NCCL_DEBUG="INFO") for lr in (1, 2)] == [1, 2]
+    assert not sweep.is_guess and not sweep.said
+    sweep.launch("seeded.sh")
+    assert sweep.train("--lr 1", SEED="7") == 3
+    assert "train.py gets the new run folder" in sweep.said[0]
+
+
+@pytest.fixture
+def requeue(sweep, monkeypatch):
+    def requeue():
+        monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+        sweep.launch()
+
+    return requeue
+
+
+def test_a_requeue_on_another_day_finds_the_finished_runs_too(sweep, requeue):
+    assert [sweep.train(f"--name {x}-2020-01-02", finishes=x == "a") for x in "ab"] == [1, 2]
+    requeue()
+    assert [sweep.train(f"--name {x}-{date.today()}") for x in "bac"] == [2, 1, 3]
+
+
+def test_an_old_date_selects_data_and_is_not_handed_a_finished_run(sweep, requeue):
+    sweep.train("--data 2020-01-02")
+    requeue()
+    assert sweep.train("--data 2020-01-03") == 2
+
+
+@pytest.mark.parametrize(
+    ("value", "resumes"), [("/tmp/tmp.x8Kq", True), ("20200103", True), ("2", False), ("l1", False)]
+)
+def test_a_requeue_resumes_unless_the_script_has_skipped_to_another_training(
+    sweep, requeue, tmp_path, monkeypatch, value, resumes
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "job.sh").write_text("for loss in mse l1; do :; done")
+    sweep.launch()
+    sweep.train("--x mse", finishes=False)
+    requeue()
+    found = sweep.train(f"--x {value}")
+    assert found == 1 if resumes else "was begun with other arguments" in found
+
+
+@pytest.mark.parametrize("is_relaunched", [False, True])
+def test_no_training_begins_after_a_killed_preparation_that_has_not_run_again(sweep, is_relaunched):
+    sweep.prepare("1")
+    assert sweep.train("1") == 1
+    sweep.prepare("2", Ending.KILLED_PREPARATION)
+    if is_relaunched:
+        sweep.launch()
+        sweep.prepare("1")
+        assert sweep.train("1") == 1
+    assert "prepare.py was killed" in sweep.train("2")
+    sweep.prepare("2")
+    sweep.launch()
+    assert sweep.train("2") == 2
+
+
+def test_a_killed_preparation_is_no_success_unless_the_user_allows_it(sweep, monkeypatch):
+    sweep.prepare(ending=Ending.KILLED_PREPARATION)
+    refusal = sweep.launcher.left_out(has_trained=False, has_opened=False)
+    assert refusal.endswith("UNBROKEN_IF_CHANGED=preparation")
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "settings")
+    sweep.launch()
+    assert sweep.train("").endswith("UNBROKEN_IF_CHANGED=settings,preparation")
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "settings,preparation")
+    sweep.launch()
+    assert sweep.train("") == 1
+
+
+def test_the_stored_notes_stay_readable(sweep):
+    """`--lr 1` is unfinished in a note of 0.4.0, and `--lr 2` in one with variables and dates."""
+    for name, golden in [("run", "training_0.4.0"), ("run-2", "training")]:
+        (sweep.folder / name / ".launch").mkdir(parents=True)
+        (sweep.folder / name / "run.json").touch()
+        shutil.copy(GOLDEN / f"{golden}.notes", sweep.folder / name / ".launch/training.notes")
+    shutil.copy(GOLDEN / "preparation.notes", sweep.folder / "run/.launch")
+    sweep.launch()
+    assert "prepare.py was killed" in sweep.train("--lr 3")
+    sweep.launch()
+    sweep.prepare("2")
+    assert sweep.train("--lr 2 --name 2020-01-02", SEED="1") == 2 and not sweep.is_guess
+    assert sweep.train("--lr 1", SEED="1") == 1 and not sweep.is_guess
 
 
 def test_a_second_launch_is_refused_until_the_first_has_ended(sweep, tmp_path, monkeypatch):
@@ -120,6 +232,7 @@ def test_the_tasks_of_a_pool_find_their_runs_in_any_order(sweep, tmp_path):
 def test_a_script_may_skip_only_a_program_that_has_ended(sweep, has_ended):
     sweep.train("1")
     if has_ended:
-        sweep.launcher.answer(0, Exited(0, placeholder=next(PIDS) - 1))
+        sweep.launcher.program_ended(next(PIDS) - 1, Ending.BY_ITSELF)
     sweep.launch()
-    assert bool(sweep.launcher.cut_short_run()) != has_ended
+    left_out = sweep.launcher.left_out(has_trained=False, has_opened=True)
+    assert left_out.endswith("UNBROKEN_IF_CHANGED=skipped") != has_ended

@@ -9,6 +9,8 @@ from unittest import mock
 
 import pytest
 
+from unbroken.cluster.attached.events import RunExpected
+from unbroken.cluster.attached.state import Member
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.host.os import short_socket_path
 from unbroken.worker import link as link_module
@@ -82,14 +84,15 @@ def test_the_launcher_answers_while_it_can_start_no_thread(links, path):
 
 @pytest.mark.parametrize("is_spare", [False, True])
 def test_a_restarted_launcher_that_ends_as_a_spare_had_no_run_to_reopen(links, path, is_spare):
-    links.launch.awaited = "/run"
+    links.apply(RunExpected("/run"))
     assert tell(Ended("{}", is_spare=is_spare), path).awaited == ("" if is_spare else "/run")
 
 
 def test_messages_may_be_larger_than_a_packet(links, path):
     for number in range(20):
         tell(Opened(f"/{number}" * 10_000, "main", 0, 0), path)
-    assert len(tell(Ended("x" * 2**21), path).runs) == 20 and len(links.outcomes[0]) == 2**21
+    assert len(tell(Ended("x" * 2**21), path).runs) == 20
+    assert len(links.state.command.outcomes[0].outcome) == 2**21
 
 
 @pytest.mark.parametrize(
@@ -111,4 +114,4 @@ def test_a_process_behind_a_shell_reaches_the_launcher(links, path):
     pid = subprocess.check_output(
         shell, env=os.environ | {"UNBROKEN_LAUNCH_FILE": path}, timeout=60
     )
-    assert links.members == [(int(pid), "trainer")]
+    assert links.state.command.members == {int(pid): Member(role="trainer")}

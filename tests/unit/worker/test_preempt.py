@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from unbroken.cluster.attached.events import Stopping
 from unbroken.core.ports import SystemClock, stop_signals
 from unbroken.worker.preempt import EVALUATION_S, LONG_EVALUATION_S, StopRequest, evaluation_s
 
@@ -259,7 +260,7 @@ def test_what_the_launcher_was_told_before_there_was_a_run_is_not_lost(links) ->
     early, late = StopRequest(SystemClock()), StopRequest(SystemClock())
     early.install()
     assert not early.requested
-    links.launch.is_stopping = True
+    links.apply(Stopping())
     early.underway()
     late.install()
     assert (early.requested, late.requested, late.name) == (True, True, "SIGTERM")

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from unbroken.cluster.attached.events import Pausing, Stopping
+
 pytestmark = pytest.mark.long
 
 
@@ -291,6 +293,7 @@ def test_no_torch_is_loaded_for_the_program(tmp_path: Path) -> None:
 
 RESTARTED = """
 import atexit, gzip, threading, time
+from unbroken.cluster.attached.events import Pausing, Stopping
 from unbroken.worker.preempt import StopRequest
 
 class Slow:
@@ -316,7 +319,9 @@ def test_a_planned_restart_skips_the_teardown_and_loses_no_output(
     tmp_path, links, is_stopping, said
 ):
     (tmp_path / "train.py").write_text(RESTARTED)
-    links.launch.restart, links.launch.is_stopping = "node 1 is drained", is_stopping
+    links.apply(Pausing("node 1 is drained"))
+    if is_stopping:
+        links.apply(Stopping())
     done = worker(tmp_path, "train.py", UNBROKEN_LAUNCH_FILE=links.path)
     assert (done.returncode, done.stdout) == (0, said)
     if not is_stopping:

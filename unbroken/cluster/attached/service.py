@@ -8,19 +8,29 @@ import itertools
 import os
 import threading
 from collections.abc import Callable, Sequence
+from datetime import date
 from pathlib import Path
 
 from msgspec import structs
 
 from unbroken.cluster.attached import second_launch
+from unbroken.cluster.attached.events import Ending
+from unbroken.cluster.attached.state import NOT_REOPENED
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import descendants, is_alive
 from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import Attachment
-from unbroken.core.options.settings import early_option
+from unbroken.core.launch.permissions import (
+    Permission,
+    allowing,
+    permissions_in_force,
+)
 from unbroken.core.ports import Clock, unix_time, whole_environment
-from unbroken.same_training.numbering import Numbering, identity
+from unbroken.core.scheduler.scheduler_job import is_requeued, launch_of_job
+from unbroken.same_training.numbering import Numbering, Program
+from unbroken.same_training.preparations import Preparations
+from unbroken.same_training.programs import describe
 from unbroken.same_training.runs import RunNote, Runs, run_is_finished
 from unbroken.store.tiers.choose import local_folder
 from unbroken.worker import attached_link as messages
@@ -29,12 +39,16 @@ from unbroken.worker.job_files.comparison import Comparison
 from unbroken.worker.job_files.keeper import FileKeeper, detach, put_back_displaced
 from unbroken.worker.job_files.known_files import KnownFiles, open_for_writing
 from unbroken.worker.job_files.versions import SMALL_BYTES, VersionStore, spare_bytes
-from unbroken.worker.record.inputs import sampled_digest
-from unbroken.worker.record.launch_record import short_digest
 from unbroken.worker.record.storage import FOLDER
 
 SCRATCH_PREFIX = "unbroken-run-"
 """Of a launcher's private folder."""
+
+CUT_SHORT = (
+    "the run in {directory} was not opened, although its program was interrupted after that "
+    "training. If the script skips it because its output exists, remove that check. If nothing is "
+    "missing, set {allowing}"
+)
 
 CLOSE_TIMEOUT_S = 10.0
 """A request may hang on a file server. The next launch then finishes its work."""
@@ -64,9 +78,15 @@ class AttachedCommand:
         self._launched_s = unix_time(clock)
         self._inherited = open_for_writing([os.getpid()])
         self._runs = Runs(attachment, Path(scratch, "record"))
-        command = short_digest("\0".join(word + sampled_digest(word) for word in argv))
-        self._takes_edits = early_option("run", "if_changed") == "continue"
-        self._numbering = Numbering(command, self._runs, takes_edits=self._takes_edits)
+        self._allowed = permissions_in_force()
+        today = date.fromtimestamp(self._launched_s)
+        is_automatic = is_requeued() or bool(launch_of_job())
+        self._numbering = Numbering(
+            argv, self._runs, self._allowed, requeued_on=today if is_automatic else None
+        )
+        self._preparations = Preparations(attachment.directory)
+        if Permission.PREPARATION in self._allowed:
+            self._preparations.forget_all()
         self._launch_lock = second_launch.LaunchLock(attachment.directory)
         self._mutex = threading.Lock()
         self._restarted: list[int] = []
@@ -104,8 +124,6 @@ class AttachedCommand:
             while self._restarted:
                 self._numbering.restart(self._restarted.pop(0))
             try:
-                if isinstance(request, messages.Exited):
-                    self._program_ended(request.placeholder)
                 if isinstance(request, messages.AboutTraining):
                     return self._answer_about_training(pid, request)
                 return self._keeping.call(lambda: self._try_files(pid, request)) or Answer()
@@ -124,13 +142,22 @@ class AttachedCommand:
                 except Refused as loss:
                     self._say(f"WARNING: {loss}")
 
-    def skipped_run(self, *, has_trained: bool, has_opened: bool) -> str:
-        """Return an unfinished run that the command has left out, or "" (I25).
+    def left_out(self, *, has_trained: bool, has_opened: bool) -> str:
+        """Return why a command that has ended with 0 has not done its work (I25), or "".
 
         Args:
             has_trained: A training has ended under the numbering of this launcher.
             has_opened: The command has opened any run.
         """
+        if skipped := self._skipped_run(has_trained=has_trained, has_opened=has_opened):
+            return f"the run in {skipped} was not opened. {NOT_REOPENED}"
+        for directory in self._numbering.cut_short():
+            return CUT_SHORT.format(directory=directory, allowing=allowing(Permission.SKIPPED))
+        # What was killed may have been the training itself, before it had loaded a trainer.
+        is_exempt = has_opened or Permission.PREPARATION in self._allowed
+        return "" if is_exempt else self._preparations.refusal()
+
+    def _skipped_run(self, *, has_trained: bool, has_opened: bool) -> str:
         if has_trained:
             return next(iter(self._numbering.skipped()), "")
         if has_opened:
@@ -144,6 +171,8 @@ class AttachedCommand:
         with self._launch_lock, self._keeping.guard(), contextlib.suppress(OSError):
             if not self._mutex.acquire(timeout=CLOSE_TIMEOUT_S):
                 return
+            if is_finished:
+                self._preparations.forget_all()
             for backup in self._inputs.values():
                 backup.remove()
             if "_keeper" in vars(self):
@@ -154,23 +183,25 @@ class AttachedCommand:
                     folder = local_folder(self._runs.directory_of(number), FOLDER)
                     put_back_displaced(os.path.realpath(f"{folder}/{FOLDER}/kept"), self._say)
 
-    def cut_short_run(self) -> str:
-        """Return a run that the command has left out, although its program was interrupted."""
-        return next(iter(self._numbering.cut_short()), "")
-
-    def _program_ended(self, placeholder: int) -> None:
-        program = self._numbering.program(placeholder)
-        for number in self._runs.notes().keys() & {*program.numbers, *program.tasks}:
-            note = self._runs.notes()[number]
-            self._runs.write_note(number, structs.replace(note, is_running=False))
+    def program_ended(self, placeholder: int, ending: Ending) -> None:
+        """Note a program's end for later launches. Call before its parent goes on."""
+        with self._mutex:
+            program = self._numbering.program(placeholder)
+            if ending is Ending.KILLED_PREPARATION:
+                self._preparations.killed(program.description.key, program.description.script)
+            elif ending is Ending.BY_ITSELF:
+                for number in self._runs.notes().keys() & {*program.numbers, *program.tasks}:
+                    note = self._runs.notes()[number]
+                    self._runs.write_note(number, structs.replace(note, is_running=False))
 
     def _answer_about_training(self, pid: int, request: messages.AboutTraining) -> Answer:
         numbering = self._numbering
         placeholder = request.placeholder
         match request:
             case messages.Starting():
-                program = identity(request.argv, request.variables, whole_environment())
-                numbering.programs[pid] = program
+                description = describe(request.argv, request.variables, whole_environment())
+                numbering.programs[pid] = Program(description)
+                self._preparations.started(description.key)
             case messages.TrainingEnded():
                 numbering.ended(placeholder, request.index)
             case messages.Training() if request.task:
@@ -178,9 +209,10 @@ class AttachedCommand:
                 number = numbering.number_of_task(placeholder, request.task)
                 # A pool's worker has no launch record, and so never reports its run.
                 before = self._runs.notes().get(number, RunNote(has_one_node=True))
-                words = numbering.words_of(placeholder, number)
+                words = numbering.words_of(placeholder, number).all
                 note = structs.replace(before, words=words, command=numbering.command, is_task=True)
                 self._runs.write_note(number, note)
+                self._require_prepared(number)
                 return Answer(number=number)
             case messages.Training():
                 index = request.index
@@ -188,13 +220,23 @@ class AttachedCommand:
                     index = numbering.next_index(placeholder)
                     if request.begins and not request.is_managed:
                         numbering.program(placeholder).trainer = pid
-                number = numbering.number(
+                choice = numbering.choose(
                     placeholder, index, takes=request.begins, by_order=not request.has_one_node
                 )
                 if request.begins and request.has_one_node:
                     self._launch_lock.take()
-                return Answer(index=index, number=number)
+                if request.begins:
+                    self._require_prepared(choice.number)
+                if request.begins and choice.remark:
+                    self._say(choice.remark)
+                return Answer(index=index, number=choice.number, is_guess=choice.is_guess)
         return Answer()
+
+    def _require_prepared(self, number: int) -> None:
+        """A finished training reads no data, and may come before that preparation in a sweep."""
+        refusal = "" if Permission.PREPARATION in self._allowed else self._preparations.refusal()
+        if refusal and not self._runs.is_finished(number):
+            raise Refused(refusal)
 
     # Files
 
@@ -286,7 +328,7 @@ class AttachedCommand:
         has_later = self._numbering.comes_later(request.placeholder, number)
         answer = Answer() if has_later else self._settle(pid, request, is_repeat=True)
         answer.is_finished = True
-        is_strict = has_later and not self._takes_edits
+        is_strict = has_later and Permission.OVERWRITTEN not in self._allowed
         answer.versions = keeper.show_end(
             number, request.step, self._open_files(pid), is_strict=is_strict
         )
@@ -296,9 +338,12 @@ class AttachedCommand:
         before = self._runs.notes().get(request.number, RunNote())
         others = [note.streams for one, note in self._runs.notes().items() if one in self._live]
         words = self._numbering.words_of(request.placeholder, request.number)
-        is_same = before.command == self._numbering.command and before.words <= words
+        if before.command == self._numbering.command and before.words <= words.all:
+            words = before.stored_words  # a flag that the script adds to resume is not kept
         note = RunNote(
-            words=before.words if is_same else words,
+            words=words.all,
+            variables=dict(words.variables),
+            undated=dict(words.undated),
             command=self._numbering.command,
             is_task=before.is_task,
             is_running=bool(request.placeholder),
@@ -320,6 +365,7 @@ class AttachedCommand:
         comparison = Comparison(
             is_repeat=is_repeat,
             is_same_code=not request.is_changed,
+            may_convert_twice=Permission.REWRITES in self._allowed,
             open_files=self._open_files(pid),
             seekable=self._open_files(pid, alone=True),
         )

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from unbroken.agent.disk_space import usable_bytes
+from unbroken.cluster.attached.state import NOT_REOPENED
 from unbroken.cluster.launcher.lost_paths import LostPaths
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor
 from unbroken.cluster.launcher.root_cause import (
@@ -41,12 +42,6 @@ being waited out.
 
 WEDGED_S = 15.0
 """The watchdog needs a few seconds to write the stacks and to have the last step rescued."""
-
-NOT_REOPENED = (
-    "The program has ended before its training loop, so the training is unfinished. If it refuses "
-    "its own earlier output, add its option to resume or to overwrite, and start the command "
-    "again. The run continues from its last snapshot."
-)
 
 
 class Evidence:
@@ -83,7 +78,7 @@ class Evidence:
 
         A file server's clients are left to wait, and an inner launcher's workers to that launcher.
         """
-        if now_s - self._looked_s < WEDGED_S or self._pool.links.inner_paths:
+        if now_s - self._looked_s < WEDGED_S or self._pool.links.state.command.sockets:
             return False
         progress, was_hung = self._monitor.progress(), self._is_hung
         is_storage = progress.late is not None and progress.late.kind == "storage"
@@ -93,7 +88,7 @@ class Evidence:
 
     def is_repeat(self, previous: Failure | None) -> bool:
         """Return True if workers have raised an error without getting past the previous failure."""
-        codes = self._pool.codes.values()
+        codes = self._pool.failures.values()
         if previous is None or any(
             code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for code in codes
         ):
@@ -194,10 +189,11 @@ class Evidence:
         blamed = replace(
             failure, rank=pool.assignment.ranks[local], summary="", line="", batch="", message=""
         )
-        if pool.codes.get(local):
+        if local in pool.failures:
+            runs = pool.links.state.runs
             error = (
                 "exit code 0 before it had reopened the unfinished run in "
-                f"{pool.links.launch.awaited or pool.links.unfinished}"
+                f"{runs.awaited or runs.unfinished}"
             )
             said = last_line(pool.logs.files.error_files.get(local, ""))
             return replace(
@@ -217,7 +213,8 @@ class Evidence:
         # The script may have caught that error, and ended in another way.
         if failure.summary and failure.kind not in HANGS:
             failure = replace(failure, moment=attempt.moment)
-        if attempt.has_driver and failure.kind not in HANGS:
+        # The worker that has exited is then none of the ranks.
+        if self._pool.links.state.command.has_driver and failure.kind not in HANGS:
             failure = replace(failure, rank=-1)
         # All ranks exit with the same error.
         if failure.codes and (corrupt := [rank for rank in attempt.corrupt if rank in ranks]):

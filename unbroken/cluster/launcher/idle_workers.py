@@ -92,7 +92,7 @@ class IdleWorkers:
         if (
             not self._knows_all_nodes
             or not links.detects_hangs
-            or any(role == "launcher" for _, role in links.members)
+            or links.state.command.has_launcher
             or not self._pool.living
         ):
             return False
@@ -171,13 +171,14 @@ class IdleWorkers:
         if idleness.stage == "exit":
             self._around.say(f"WARNING: {text}, so the remaining processes are killed")
             for local, process in pool.living.items():
-                pool.exited(local, self._staged([process.pid]).exit_code)
+                pool.time_out(local, self._staged([process.pid]).exit_code)
             return
         when = "before" if idleness.stage == "start" else "after"
         self.hang = replace(
             idleness.late, text=f"{text} {when} the training loop.", seconds=lasted_s
         )
-        pool.codes.update(dict.fromkeys(pool.living, HANG_EXIT_CODE))
+        for local in pool.living:
+            pool.time_out(local, HANG_EXIT_CODE)
 
 
 def _order(stage: Stage) -> int:

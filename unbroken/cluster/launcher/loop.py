@@ -14,8 +14,10 @@ import contextlib
 import math
 import os
 import signal
+from collections.abc import Callable
 
 from unbroken.cluster.alerts.job_events import RecoveryAlerts
+from unbroken.cluster.attached.events import Pausing, RunExpected
 from unbroken.cluster.launcher.announcer import Announcer
 from unbroken.cluster.launcher.evidence import Evidence
 from unbroken.cluster.launcher.idle import Idle, ended
@@ -126,8 +128,8 @@ class Launcher:
     def end_signal(self, sig: signal.Signals | None) -> None:
         self._stop.end_signal = sig
 
-    def run(self) -> JobState:
-        """Return the job's last state.
+    def run(self, until: Callable[[], bool] = bool) -> JobState | None:
+        """Return the job's last state, or None once `until` says that another job takes its place.
 
         Raises Interrupted if a signal arrives while no worker has anything to finish.
         """
@@ -138,13 +140,14 @@ class Launcher:
             return ended(Refused.exit_code, f"node 0 ({self.meeting.node.host}) {error}. {fix}")
         with contextlib.closing(self.meeting), contextlib.closing(self._shortages):
             try:
-                while True:
+                while not until():
                     before = self.meeting.node
                     if (end := self.step()) is not None:
                         return end
                     # Otherwise the leader may have its answer already.
                     if self.meeting.node == before:
                         self._wait()
+                return None
             finally:
                 if self._idle.tester is not None:
                     self._idle.tester.stop()
@@ -252,7 +255,7 @@ class Launcher:
         launch.round = f"{name}-{job.round}"
         is_founder = not job.round and job.index_of(self.meeting.node.id) is not None
         if not is_founder and not self._rounds.job.members:
-            launch.awaited = job.run
+            self._pool.links.apply(RunExpected(job.run))
 
     def _start_workers(self, job: JobState) -> None:
         pool = self._pool
@@ -301,7 +304,8 @@ class Launcher:
         pool.links.poll()
         pool.poll()
         if not pool.codes and not self._can_stay() and self._evidence.is_wedged(self._now()):
-            pool.codes.update(dict.fromkeys(pool.living, HANG_EXIT_CODE))
+            for local in pool.living:
+                pool.time_out(local, HANG_EXIT_CODE)
         self._idle_workers.look(self.meeting.peek())
         self._shortages.look()
         self._around.launches.running()
@@ -378,7 +382,7 @@ class Launcher:
             if meeting.node.drain and meeting.node.index == 0:
                 # This launcher stays, and its coordinator would keep the lease from the next one.
                 self._around.monitor.release(wait=True)
-            pool.links.launch.restart = ""
+            pool.links.apply(Pausing())
         self._pause_until_s = math.inf
         self._idle.begin()
         self._leader.publish_progress(self.end_signal)
@@ -417,7 +421,7 @@ class Launcher:
         if action == "pause" and not self._is_pausing:
             self._say(f"{job.reason}; workers finish their step and commit")
             self._pause_until_s = self._now() + PAUSE_S
-            pool.links.launch.restart = job.reason
+            pool.links.apply(Pausing(job.reason))
             pool.send(signal.SIGTERM)
         return action != "kill" and self._now() <= self._pause_until_s
 
@@ -515,8 +519,8 @@ class Launcher:
     def _failure(self) -> Failure:
         causes = {
             local: code
-            for local, code in self._pool.codes.items()
-            if code and local not in self._replacer.cancelled
+            for local, code in self._pool.failures.items()
+            if local not in self._replacer.cancelled
         }
         return self._evidence.failure(
             causes, self._detected_s or self._now(), self._idle_workers.hang

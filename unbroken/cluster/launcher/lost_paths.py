@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from unbroken.core.host.mounts import mounts, not_mounted
 from unbroken.core.restarts.failures import Failure
-from unbroken.worker.link import Launch
+from unbroken.worker.link import Conditions
 
 _PATH = re.compile(r"""[^\s'"`:,()\[\]\0]*/[^\s'"`:,()\[\]\0]*""")
 _OF_THE_PROGRAM = ("script", "data", "refused", "storage", "unknown")
@@ -29,7 +29,7 @@ class LostPaths:
         self._directory = os.getcwd()
         self._needed: set[str] = set()
 
-    def prepare(self, launch: Launch, run: str | None) -> None:
+    def prepare(self, launch: Conditions, run: str | None) -> None:
         """Tell the next workers what is missing.
 
         They fail before the script can write below a mount point that it needs.

@@ -101,7 +101,7 @@ class ProgressMonitor:
         """True once this launcher's own workers have opened a run, and not those of a launcher
         inside its command.
         """
-        return bool(self._links.launch.runs)
+        return bool(self._links.state.runs.opened)
 
     def look(self) -> None:
         """Connect if the workers have opened a run, and discard pending notifications."""
@@ -205,7 +205,8 @@ class ProgressMonitor:
 
         Call before the launcher exits, because a container or a Slurm step ends with it.
         """
-        runs = {(run.directory, run.lineage, run.first_rank) for run in self._links.launch.runs}
+        opened = self._links.state.runs.opened
+        runs = {(run.directory, run.lineage, run.first_rank) for run in opened}
         with contextlib.ExitStack() as stack:
             running = set()
             self._links.launch.has_ended = True

@@ -37,10 +37,11 @@ class Shortages:
     def look(self) -> None:
         """Call periodically while the workers run."""
         links = self._pool.links
-        if not links.launch.runs:
+        opened = links.state.runs.opened
+        if not opened:
             return
         clock = self._around.clock
-        run = links.launch.runs[-1].directory
+        run = opened[-1].directory
         if run != self._run:
             self._run = run
             self._mark.remove()

@@ -52,15 +52,15 @@ class StopRequest:
         if self._pool.links.launch.replaces_signalled:
             self.obey()
             return
-        failed = set(self._pool.codes.values()) - {0}
+        failed = set(self._pool.failures.values())
         # After a failure, such a program ends its other ranks, and may pass on their code.
-        if self._pool.has_own_ranks:
+        if self._pool.links.state.has_ranks:
             failed = {code for code in failed if code < 0}
         asked = [sig for sig in stop_signals() if failed & {-sig, 128 + sig}]
         if asked and not any(code < 0 and -code not in asked for code in failed):
             ranks = [
                 self._pool.assignment.ranks[local]
-                for local, code in self._pool.codes.items()
+                for local, code in self._pool.failures.items()
                 if code in (-asked[0], 128 + asked[0])
             ]
             self._around.say(
@@ -82,4 +82,4 @@ class StopRequest:
         links.launch.stop_signal = (
             outer.stop_signal if outer is not None and outer.stop_signal else sig.name
         )
-        self.kill_at_s = self._now() + self._pool.ask_to_end(sig, self._around.grace_s)
+        self.kill_at_s = self._now() + self._pool.ask_to_end(sig)

@@ -41,10 +41,6 @@ POLL_S = 0.25
 _TOGETHER, _APART = "together", "apart"
 
 
-class OneJob(BaseException):
-    """The tasks must start again as one job."""
-
-
 class TaskVote:
     """One task's part in the decision.
 
@@ -218,12 +214,9 @@ def voting(
     vote = TaskVote(step, argv, links, timeouts, SystemClock())
     vote.start()
     with contextlib.closing(vote):
-        try:
-            yield vote
-        except OneJob:
-            if step.is_first:
-                say("the Slurm tasks open the same run, so they start again as one job")
-            raise
+        yield vote
+        if vote.is_one_job and step.is_first:
+            say("the Slurm tasks open the same run, so they start again as one job")
 
 
 @contextlib.contextmanager
@@ -243,7 +236,7 @@ def proof_of_sharing(location: str) -> Iterator[str]:
 
 
 class TaskOfItsOwn(JobOfOne):
-    """One task as a job of its own. Raises OneJob if the tasks decide otherwise."""
+    """One task as a job of its own. It stands still once the tasks have decided otherwise."""
 
     def __init__(self, endpoint: Endpoint, options: Options, clock: Clock, vote: TaskVote) -> None:
         super().__init__(endpoint, options, clock)
@@ -260,9 +253,10 @@ class TaskOfItsOwn(JobOfOne):
         ):
             self._reported = node.failure
             self._vote.report_failure()
-        if self._vote.is_one_job:
-            raise Interrupted(node.signal) if node.signal else OneJob
-        return super().job()
+        if self._vote.is_one_job and node.signal:
+            raise Interrupted(node.signal)
+        # The failure that has decided it is none of the job's.
+        return (self._vote.is_one_job and self.peek()) or super().job()
 
 
 def process_state() -> Callable[[], None]:

@@ -9,43 +9,31 @@ then form one job, which adopts the running commands as its workers. No code run
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from unbroken.cluster.attached.service import AttachedCommand
 from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Setup
 from unbroken.core.host.hosts import NODE_NAME_VARIABLE
 from unbroken.core.ports import Clock, environment
-from unbroken.core.restarts.devices import Devices
-from unbroken.core.scheduler.platforms import Copy
 from unbroken.core.scheduler.scheduler_job import launch_of_job
 from unbroken.worker.given_rank import export_hook
-from unbroken.worker.link import ATTEMPT_VARIABLE, Ranked
+from unbroken.worker.link import ATTEMPT_VARIABLE
 
 if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig
 
 
-class RankFound(BaseException):
-    """A process of the command waits for the supervisors to form a job."""
-
-    def __init__(self, copy: Copy, ranked: Ranked) -> None:
-        super().__init__(copy, ranked)
-        self.copy = copy
-        self.ranked = ranked
-
-
 class CopyPool(CommandPool):
-    """`poll` raises RankFound at most once. The command keeps running until the next `start`."""
+    """After `await_job`, the command keeps running, and the next `start` adopts it."""
 
     def __init__(
-        self, setup: Setup, clock: Clock, say: Callable[[str], None], grace_s: float, copy: Copy
+        self, setup: Setup, clock: Clock, say: Callable[[str], None], service: AttachedCommand
     ) -> None:
-        super().__init__(setup, clock, say, grace_s)
-        self._copy = self.links.copy = copy
+        super().__init__(setup, clock, say, service)
         self._is_in_job = False
         self._awaits_round = False
         export_hook()
@@ -55,18 +43,16 @@ class CopyPool(CommandPool):
         """A standby would meet the other ranks at the port of the running ones."""
         return super().can_stand_by and not self._is_in_job
 
-    def poll(self) -> None:
-        super().poll()
-        ranked = self.links.ranked
-        if ranked is not None and not (self._is_in_job or self.links.launch.is_stopping):
-            self._is_in_job = self._awaits_round = True
-            self.is_started = False
-            raise RankFound(self._copy, ranked)
+    def await_job(self) -> bool:
+        is_due = self.is_started and self.links.ranked is not None and not self._is_in_job
+        if not is_due or self.links.state.is_stopping:
+            return False
+        self._is_in_job = self._awaits_round = True
+        self.is_started = False
+        return True
 
     def join(self, config: LaunchConfig) -> None:
-        """Become a node of a job. The script chooses its devices, so none can be exchanged."""
-        self.setup = replace(self.setup, config=config)
-        self.devices = Devices()
+        super().join(config)
         self.links.launch.id = launch_of_job()  # or else the leader names it
 
     def start(self, assignment: Assignment) -> None:
@@ -74,11 +60,7 @@ class CopyPool(CommandPool):
         assignment = structs.replace(assignment, ranks=assignment.ranks[:1])
         if self._is_in_job:
             self.links.launch.variables = _job_variables(assignment)
-        if not self._awaits_round:
-            super().start(assignment)
-            return
-        self.assignment = assignment
-        self.is_started = True
+        super().start(assignment)
         self._awaits_round = self.links.launch.is_forming = False
 
     def close(self) -> None:

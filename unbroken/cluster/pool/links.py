@@ -11,6 +11,9 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from unbroken.cluster.attached.events import Said
+from unbroken.cluster.attached.machine import Machine
+from unbroken.cluster.attached.state import State
 from unbroken.core.host.os import peer_credentials, short_socket_path
 from unbroken.core.ports import environment
 from unbroken.core.protocol.pace import Pace
@@ -37,7 +40,6 @@ class Attempt:
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         paces, occupied: By rank.
         fits: What rank 0 has reported, if anything.
-        has_driver: A framework has started the ranks, so the worker that exits is not one of them.
     """
 
     skippable: int | None = None
@@ -50,15 +52,15 @@ class Attempt:
     paces: dict[int, Pace] = field(default_factory=dict)
     occupied: dict[int, link.Occupied] = field(default_factory=dict)
     fits: link.Fits | None = None
-    has_driver: bool = False
     has_trainer: bool = False
 
 
-class WorkerLinks:
-    """Answers in background threads, so that no worker waits for the launcher's loop.
+class WorkerLinks(Machine):
+    """The launcher's socket, and all that it has heard there. It answers in background threads, so
+    that no worker waits for the launcher's loop.
 
     Attributes:
-        launch: The answer to every request.
+        launch: Part of the answer to every request.
         fd: Readable from a worker's report until `poll`.
         reports: The newest report of each process, by pid.
         stages, samples: The newest of each process, by pid.
@@ -67,23 +69,19 @@ class WorkerLinks:
         copy: The attached command's position, if a platform has started several copies.
         ranked: The first of its processes that has a rank among those copies.
         wanted: The runs that workers have asked for while the launch was undecided.
-        members: The pids and roles of an attached command's launchers and trainers.
-        pool_workers: Whether each of them that belongs to a process pool is training, by pid.
-        outcomes: How those launchers have ended.
-        placeholders: The placeholder of each of them, or 0, by pid.
-        inner_paths: The sockets of the launchers that have not reported their end, by pid.
         answer_attached: Answers the requests of `worker/attached_link.py`, and may wait.
-        stops: The signals after which workers have stopped, by attempt.
         supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns
             of each run.
-        unfinished: The folder of the run that was opened last, until the script ends it.
         relays: The pids that have passed on requests from other hosts.
         is_run_remote: The run that was opened last has its agents there.
     """
 
-    def __init__(self, path: str, *, keeps_survivors: bool = False) -> None:
+    def __init__(
+        self, path: str, state: State | None = None, *, keeps_survivors: bool = False
+    ) -> None:
+        super().__init__(state or State())
         self.path = path
-        self.launch = link.Launch(keeps_survivors=keeps_survivors)
+        self.launch = link.Conditions(keeps_survivors=keeps_survivors)
         self.reports: dict[int, link.Report] = {}
         self.attempt = Attempt()
         self.stages: dict[int, link.Staged] = {}
@@ -95,21 +93,13 @@ class WorkerLinks:
         self.copy: Copy | None = None
         self.ranked: link.Ranked | None = None
         self.wanted: list[bytes] = []
-        self.members: list[tuple[int, str]] = []
-        self.pool_workers: dict[int, bool] = {}
-        self.outcomes: list[str] = []
-        self.placeholders: dict[int, int] = {}
-        self.inner_paths: dict[int, str] = {}
         self.answer_attached: Callable[[int, attached_link.Request], attached_link.Answer] = (
             lambda pid, request: attached_link.Answer()
         )
-        self.stops: dict[int, str] = {}
         self.supervisor = ""
-        self.unfinished = ""
         self.relays: set[int] = set()
         self.is_run_remote = False
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._inner_runs: list[link.Opened] = []
         self._subscribers: dict[int, socket.socket] = {}
         self._lock = threading.Lock()
         self._is_closed = False
@@ -124,8 +114,20 @@ class WorkerLinks:
         """The folder and the lineage of the run that was opened last, and this node's first rank in
         it.
         """
-        runs = self._inner_runs or self.launch.runs
-        return (runs[-1].directory, runs[-1].lineage, runs[-1].first_rank) if runs else None
+        last = self.state.runs.last
+        return None if last is None else (last.directory, last.lineage, last.first_rank)
+
+    def view(self) -> link.Launch:
+        """Return the answer to a request."""
+        state = self.state
+        return link.Launch(
+            **msgspec.structs.asdict(self.launch),
+            runs=list(state.runs.opened),
+            awaited=state.runs.awaited,
+            is_stopping=state.is_stopping,
+            restart=state.pause,
+            num_trained=state.runs.num_trained,
+        )
 
     def poll(self) -> None:
         """Empty `fd`. Call before looking at the reports, so that a later one is not missed."""
@@ -163,6 +165,7 @@ class WorkerLinks:
 
     def take(self, pid: int, request: link.Request) -> None:
         """Record what a process has said."""
+        self.apply(Said(pid, request))
         match request:
             case link.Report():
                 self.reports[pid] = request
@@ -174,14 +177,7 @@ class WorkerLinks:
                     self.launch.is_forming = True
                     self.ranked = request
             case link.Opened():
-                # A spare knows only of the job's first run, which may be finished.
-                if not self.launch.runs:
-                    self.launch.awaited = ""
-                self.launch.runs.append(request)
                 self.launch.notes.clear()
-                self._opened(request.directory)
-            case link.Closed():
-                self.unfinished = ""
             case link.Fault(finding, rank):
                 self.launch.faults[f"{finding.rule} {finding.device}"] = finding
                 if finding.severity == "failing":
@@ -216,35 +212,6 @@ class WorkerLinks:
                 self.parked[pid] = request
             case link.Unparked():
                 self.parked.pop(pid, None)
-            case link.Joined(role, placeholder, is_managed):
-                self.attempt.has_driver |= is_managed
-                self.placeholders[pid] = placeholder
-                if role == "launcher":
-                    self.inner_paths[pid] = ""
-                self.members.append((pid, role))
-            case link.InPool(is_training):
-                self.pool_workers[pid] = is_training
-            case link.Trained(number):
-                self.launch.num_trained = max(number, self.launch.num_trained)
-            case link.Launching(path):
-                self.inner_paths[pid] = path
-            case link.OpenedInside(opened):
-                self._inner_runs = [opened]
-                self._opened(opened.directory)
-            case link.Stopped(signal, attempt):
-                self.stops[attempt] = signal
-            case link.Ended(outcome, is_spare):
-                if is_spare:  # another node has reopened the run
-                    self.launch.awaited = ""
-                self.outcomes.append(outcome)
-                self.inner_paths.pop(pid, None)
-                self._inner_runs = []
-                self.unfinished = ""
-
-    def _opened(self, directory: str) -> None:
-        self.unfinished = directory
-        if directory == self.launch.awaited:
-            self.launch.awaited = ""
 
     def _accept(self) -> None:
         with self._listener:
@@ -284,7 +251,7 @@ class WorkerLinks:
                 if self._is_closed:
                     return
                 self.take(pid, request)
-                answer = link.line(self.launch)
+                answer = link.line(self.view())
                 if isinstance(request, link.Subscribe) and self.launch.keeps_survivors:
                     # Under the lock, so that no notice overtakes the answer or is lost after it.
                     connection.settimeout(SEND_TIMEOUT_S)

@@ -40,7 +40,7 @@ class NoRunWarning:
         if self._clock.monotonic() < self._due_s:
             return
         self._due_s = math.inf
-        has_launcher = any(role == "launcher" for _, role in self._links.members)
-        is_protected = self._links.launch.runs or self._links.attempt.has_trainer or has_launcher
+        state, has_trainer = self._links.state, self._links.attempt.has_trainer
+        is_protected = state.runs.opened or has_trainer or state.command.has_launcher
         if attachment_in_force() is not None and not is_protected:
             self._say(WARNING)

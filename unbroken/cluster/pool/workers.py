@@ -10,9 +10,10 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from unbroken.cluster.attached.events import Stopping, WorkersStarting
 from unbroken.cluster.pool.events import Events
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.hot_standby import HotStandbys
@@ -57,6 +58,7 @@ class Setup:
         argv: The arguments of `python -m unbroken.worker`.
         holds_context: Standby processes create their device context in advance.
         is_command: The only worker is an attached command.
+        grace_s: How long they may take to commit after a stop signal.
     """
 
     config: LaunchConfig
@@ -68,6 +70,7 @@ class Setup:
     hot_standbys: HotStandbys | None = None
     holds_context: bool = False
     is_command: bool = False
+    grace_s: float = 0.0
 
     def can_fork(self, env: Mapping[str, str]) -> bool:
         """Return True if the workers run Python code in this interpreter, without NUMA options.
@@ -127,6 +130,7 @@ class WorkerPool:
         vacant: Failed workers that wait for a replacement. They count as neither failed nor ended.
         left_early: The workers that have exited with 0 while the run was unfinished, in that order.
         leftovers: What has outlived `stop` and `end_strays`.
+        close_helpers: Ends the launcher's helper processes, once they have no use.
     """
 
     assignment: Assignment
@@ -143,6 +147,8 @@ class WorkerPool:
         self.left_early: list[int] = []
         self.is_started = self.is_forked = False
         self.leftovers = Leftovers()
+        self.close_helpers: Callable[[], None] = lambda: None
+        self._unreopened: set[int] = set()
         self._clock = clock
         self._say = say
         self._slow_imports: list[str] = []
@@ -165,8 +171,17 @@ class WorkerPool:
         return not self.living and not self.vacant
 
     @property
+    def failures(self) -> dict[int, int]:
+        """The exits that the restart policy has to judge, each with the code that it goes by.
+
+        A restart that ends with 0 before it has reopened its unfinished run is refused (I25).
+        """
+        failed = {local: code for local, code in self.codes.items() if code}
+        return failed | dict.fromkeys(self._unreopened, Refused.exit_code)
+
+    @property
     def has_failed(self) -> bool:
-        return any(code for local, code in self.codes.items() if local not in self.vacant)
+        return not self.failures.keys() <= self.vacant
 
     @property
     def can_fork(self) -> bool:
@@ -176,11 +191,6 @@ class WorkerPool:
     def can_stand_by(self) -> bool:
         """True if a hot standby would run what a restart runs."""
         return self.is_forked
-
-    @property
-    def has_own_ranks(self) -> bool:
-        """True if a worker has started the ranks itself, without a launcher of ours."""
-        return False
 
     def warm_up(self) -> None:
         """Wait for the fork server's imports, so that `start` does not block."""
@@ -194,8 +204,8 @@ class WorkerPool:
         self.codes = {}
         self.vacant = set()
         self.left_early = []
-        self.links.launch.awaited = self.links.launch.awaited or self.links.unfinished
-        self.links.launch.num_trained = 0
+        self._unreopened = set()
+        self.links.apply(WorkersStarting())
         self._envs = {
             local: self._variables(assignment, local) for local in range(len(assignment.ranks))
         }
@@ -235,6 +245,7 @@ class WorkerPool:
         dead.reap()
         del self.codes[local]
         self.vacant.discard(local)
+        self._unreopened.discard(local)
         self.left_early = []
         self._events.restarts = int(env[ATTEMPT_VARIABLE])
         self._events.worker("START", local, self.processes[local].pid)
@@ -242,32 +253,27 @@ class WorkerPool:
     def poll(self) -> None:
         """Record the exit codes of workers that have exited."""
         self._no_run.look()
+        self._observe()
+
+    def _observe(self) -> None:
         for local, process in self.living.items():
-            code = self._exit_code(process)
+            code = process.exit_code()
             if code is not None:
-                self.exited(local, code)
+                self._exited(local, code)
 
-    def _exit_code(self, process: Process) -> int | None:
-        return process.exit_code()
+    def time_out(self, local: int, code: int) -> None:
+        """Count a worker that hangs as having exited with this code, so that it gets killed."""
+        self._exited(local, code)
 
-    def exited(self, local: int, code: int) -> None:
-        """Record a worker's exit code."""
-        if code == 0:
-            code = self._judge_success(local)
+    def _exited(self, local: int, code: int) -> None:
+        state = self.links.state
         self.codes[local] = code
-        self._output.ended(local, code)
-
-    def _judge_success(self, local: int) -> int:
-        """Return the code that an exit with 0 counts as.
-
-        A restart that has not reopened its unfinished run has failed (I25).
-        """
-        launch = self.links.launch
-        if launch.is_stopping or launch.restart:
-            return 0
-        if launch.awaited or self.links.unfinished:
+        has_open_run = bool(state.runs.awaited or state.runs.unfinished)
+        if not code and has_open_run and not (state.is_stopping or state.pause):
             self.left_early.append(local)
-        return Refused.exit_code if launch.awaited else 0
+        if not code and state.is_early_exit:
+            self._unreopened.add(local)
+        self._output.ended(local, self.failures.get(local, 0))
 
     def wait(self, fds: Sequence[int], timeout_s: float) -> bool:
         """Wait until a worker exits or one of `fds` is readable.
@@ -276,10 +282,11 @@ class WorkerPool:
         """
         return bool(wait_any([*(process.fd for process in self.living.values()), *fds], timeout_s))
 
-    def ask_to_end(self, sig: signal.Signals, grace_s: float) -> float:
+    def ask_to_end(self, sig: signal.Signals) -> float:
         """Pass on a signal that ends the job, and return how long the workers may take."""
+        grace_s = self.setup.grace_s
         self._say(f"{sig.name}: workers finish their step and commit (at most {grace_s:g} s)")
-        self.links.launch.is_stopping = True
+        self.links.apply(Stopping())
         self.send(sig)
         return grace_s
 
@@ -309,6 +316,22 @@ class WorkerPool:
         self.logs.close()
         self._events.stopped()
 
+    def give_up(self) -> bool:
+        """Make the next `start` pass a failure on to a parent. Returns False if none waits."""
+        return False
+
+    def await_job(self) -> bool:
+        """Return True, once, if the running worker now has to become part of a larger job."""
+        return False
+
+    def join(self, config: LaunchConfig) -> None:
+        """Become a node of that job. The script chooses its devices, so none can be exchanged."""
+        self.setup = replace(self.setup, config=config)
+        self.devices = Devices()
+
+    def close(self) -> None:
+        """End the processes that wait for another round. Plain workers leave none."""
+
     def record_end(self, exit_code: int, reason: str) -> None:
         """Record the last events of the launch.
 
@@ -317,7 +340,7 @@ class WorkerPool:
         for local, process in self.processes.items():
             if not exit_code:
                 self._events.worker("SUCCEEDED", local, process.pid)
-            elif code := self.codes.get(local):
+            elif code := self.failures.get(local):
                 self._events.worker(
                     "FAILED", local, process.pid, code, self.logs.files.error_files[local]
                 )

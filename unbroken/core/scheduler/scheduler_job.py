@@ -34,10 +34,9 @@ def launch_of_job() -> str:
     return text_digest(ascii(name))[:32] if name else ""
 
 
-def has_restarted(last_launch: str) -> bool:
-    """Return True if no person has begun this start. `last_launch` has opened the run last."""
-    is_same_job = bool(last_launch) and last_launch == launch_of_job()
-    return is_same_job or environment("SLURM_RESTART_COUNT", "0") != "0"
+def is_requeued() -> bool:
+    """Return True if Slurm has started this job before."""
+    return environment("SLURM_RESTART_COUNT", "0") != "0"
 
 
 def is_batch_job() -> bool:

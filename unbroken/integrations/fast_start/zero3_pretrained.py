@@ -22,7 +22,7 @@ from torch import nn
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.fast_start.weight_sync import all_agree, is_from, without_collective
 from unbroken.integrations.fast_start.zero3_unread import leaving_unread
-from unbroken.training.launches.attempts import attempt
+from unbroken.worker.start_reason import attempt
 
 
 @contextlib.contextmanager

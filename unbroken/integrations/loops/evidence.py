@@ -12,15 +12,19 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import Refused
+from unbroken.core.launch.permissions import (
+    Permission,
+    allowing,
+)
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import SOURCES
 from unbroken.training.config import Options, configure
-from unbroken.training.launches.attempts import attempt
 from unbroken.training.launches.relaunch import WAYS_ON
 from unbroken.worker.attach.wrapping import process_rank
+from unbroken.worker.start_reason import attempt, start_reason
 
 MAX_NAMED = 50
 
@@ -86,10 +90,11 @@ class Evidence:
         named = ((os.path.basename(path), source) for path, source in SOURCES.items())
         present = {(name, source.digest) for name, source in named if name in before.sources}
         edited = [name for name, digest in before.sources.items() if (name, digest) not in present]
-        if edited and not attempt() and configure(None, None, Options()).if_changed != "continue":
+        is_by_hand = edited and not (attempt() or start_reason(directory).is_automatic)
+        if is_by_hand and Permission.CODE not in configure(None, None, Options()).permissions:
             raise Refused(
                 f"{listed(edited)} has changed since step {step} of {directory} was saved. "
-                f"{WAYS_ON.format(step=step)}"
+                f"{WAYS_ON.format(step=step, allowing=allowing(Permission.CODE))}"
             )
         changed = [
             name

@@ -12,26 +12,13 @@ from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import REPLY_TIMEOUT_S
 from unbroken.core.ports import Clock, environment
 from unbroken.core.protocol.messages import Note
-from unbroken.core.scheduler.scheduler_job import has_restarted
 from unbroken.worker import link
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.attached_link import own_placeholder
-from unbroken.worker.record.current import launch_record
+from unbroken.worker.start_reason import attempt
 
 Opened = tuple[int, str]
 """(attempt, folder) of one run that was opened."""
-
-
-def attempt() -> int:
-    """Return the launcher's restart count, or 0 without a launcher."""
-    text = environment("TORCHELASTIC_RESTART_COUNT")
-    return int(text) if text.isdigit() else 0
-
-
-def is_restarted_by_scheduler() -> bool:
-    """Return True after a Slurm requeue, and in a pod whose job has opened the run before."""
-    record = launch_record()
-    return has_restarted("" if record is None else record.history.last_launch)
 
 
 def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> bool:

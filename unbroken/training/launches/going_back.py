@@ -25,7 +25,7 @@ from unbroken.store.heads import (
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import identity_of, tier_at
 from unbroken.training.config import RunConfig
-from unbroken.training.launches.attempts import attempt, is_restarted_by_scheduler, opened_so_far
+from unbroken.worker.start_reason import start_reason
 
 
 def may_go_back(directory: str, config: RunConfig) -> bool:
@@ -35,14 +35,7 @@ def may_go_back(directory: str, config: RunConfig) -> bool:
     """
     if config.lineage != MAIN_LINEAGE or config.resume == "never" or config.trial is not None:
         return False
-    if is_restarted_by_scheduler():
-        return False
-    opened = opened_so_far()
-    if opened is None:
-        return attempt() == 0
-    return not any(
-        f"{folder}/".startswith(f"{directory}/") for number, folder in opened if number < attempt()
-    )
+    return not start_reason(directory).is_automatic
 
 
 def current_head(directory: str, config: RunConfig) -> Head:

@@ -17,7 +17,8 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, tier_at
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.together import together
-from unbroken.training.launches.attempts import Opened, attempt, opened_so_far
+from unbroken.training.launches.attempts import Opened, opened_so_far
+from unbroken.worker.start_reason import attempt
 
 
 def earlier_folder(directory: str, now: int, opened: Sequence[Opened]) -> str:

@@ -1,4 +1,4 @@
-"""Apply `launch_rule.decide` to a start of any driver.
+"""Apply `same_training.rule.decide` to a start of any driver.
 
 It is asked three times, as the facts become known:
 
@@ -27,12 +27,16 @@ from unbroken.core.host.hosts import LOCAL_DISK_VARIABLE
 from unbroken.core.interpreter.installed import is_in_site_packages
 from unbroken.core.journal.records import MAIN_LINEAGE, StepRecord
 from unbroken.core.launch.attachment import Attachment
+from unbroken.core.launch.permissions import (
+    Permission,
+    allowing,
+)
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.core.protocol.messages import Plan
 from unbroken.reporting.timeline import to_unix
 from unbroken.same_training import settings as recorded
-from unbroken.same_training.rule import Action, Difference, Kind, Progress, decide
+from unbroken.same_training.rule import Action, Difference, Kind, Progress, Start, decide, lacking
 from unbroken.same_training.settings import LaunchSettings
 from unbroken.state.settings import Edit, branch_flags, edits
 from unbroken.state.training_state import TrainingState
@@ -44,22 +48,31 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
-from unbroken.training.launches.attempts import attempt, is_restarted_by_scheduler, launch_id
+from unbroken.training.launches.attempts import launch_id
 from unbroken.training.launches.going_back import may_go_back
 from unbroken.worker.attach.trainings import current_training, has_run
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.current import launch_record
+from unbroken.worker.start_reason import StartReason, reason_after, start_reason
 
 WAYS_ON = (
-    "To train anew, use a new run folder. To continue from step {step} on purpose, set "
-    "UNBROKEN_IF_CHANGED=continue"
+    "To train anew, use a new run folder. To continue from step {step} on purpose, set {allowing}"
 )
 
 _OTHER_JOB = "{directory} holds step {step} of another job: {differences}. " + WAYS_ON
 _OTHER_COMMAND = (
     "{directory} has finished at step {step} with another command: {differences}. If that does not "
-    "affect the training, set UNBROKEN_IF_CHANGED=continue to use the stored weights. Otherwise "
-    "use a new run folder."
+    "affect the training, set {allowing} to use the stored weights. Otherwise use a new run folder."
+)
+_OTHER_TRAINING = (
+    "{directory} holds step {step} of a training with other settings: {differences}. If this is "
+    "another training of a sweep, move that folder away, and start the command again. To continue "
+    "from step {step} on purpose, set {allowing}"
+)
+_OTHER_SPLIT = (
+    "{directory} holds step {step}, but {differences}. The run would train on rows that it has "
+    "held out. Give the split a fixed seed, and use a new run folder. To continue from step "
+    "{step} with this split, set {allowing}"
 )
 
 _MAX_CHOSEN_SEED = 1 << 32
@@ -71,13 +84,14 @@ class JobFacts:
     """What a driver knows of its job before the restore.
 
     Attributes:
-        hyperparameters, start: See `LaunchSettings`.
+        hyperparameters, start, sampled_start: See `LaunchSettings`.
         can_extend: The loop can train on after its end.
         max_steps: The length of the run, counted from its own step 0, if it is known.
     """
 
     hyperparameters: Mapping[str, str] = field(default_factory=dict)
     start: str = ""
+    sampled_start: str = ""
     can_extend: bool = True
     max_steps: int | None = None
 
@@ -86,7 +100,7 @@ class JobComparison(NamedTuple):
     """How the initial weights and the data differ from the run's, on rank 0.
 
     Attributes:
-        may_refuse: See `decide`.
+        may_refuse: See `Start`.
         is_restart: The launcher has restarted the job, and the differences have been told.
     """
 
@@ -97,7 +111,7 @@ class JobComparison(NamedTuple):
     @property
     def certain(self) -> tuple[str, ...]:
         """Those that the journal and the certificate name if the run goes on."""
-        certain = (one.text for one in self.differences if one.kind is Kind.JOB)
+        certain = (one.text for one in self.differences if one.kind >= Kind.JOB)
         return tuple(certain) if self.may_refuse else ()
 
 
@@ -106,8 +120,7 @@ class _Assessment(Struct, frozen=True):
 
     progress: Progress = Progress.UNFINISHED
     differences: list[Difference] = []
-    must_go_on: bool = False
-    refusal: str = ""
+    start: Start = Start()
 
 
 def begin_anew_if_untrained(
@@ -142,10 +155,10 @@ def begin_anew_if_untrained(
             Difference(Kind.HYPERPARAMETER, f"{name}={new} (was {old})")
             for name, old, new in recorded.changed(before.restored, now.restored)
         ]
-        if now.start not in ("", before.start) and not differences:
+        if recorded.has_other_start(before, now) and not differences:
             differences = [Difference(Kind.JOB, "the initial weights, the seed or the data differ")]
-    must_go_on = config.if_changed == "continue" or _is_same_launch(before)
-    action = decide(Progress.UNTRAINED, differences, must_go_on=must_go_on, may_refuse=False)
+    start = Start(reason=_reason(directory, before), allowed=config.permissions)
+    action = decide(Progress.UNTRAINED, differences, start)
     if action is Action.BEGIN_ANEW and _is_untrained_and_idle(folder, takes_over=takes_over):
         branch = Head(run=free_name(directory, heads, 0))
         write_heads(
@@ -194,6 +207,7 @@ class Relaunch:
             restored=self._state.script_settings,
             seed=self._seed,
             start=self._job.start,
+            sampled_start=self._job.sampled_start,
         )
 
     def before_open(self, directory: str, config: RunConfig) -> None:
@@ -211,23 +225,23 @@ class Relaunch:
         Raises:
             Refused: The launch is another experiment.
         """
-        own = _Assessment(must_go_on=is_restarted_by_scheduler())
+        own = _Assessment(start=Start(reason=reason_after(None)))
         is_first = not self._has_opened and config.trial is None and config.replay is None
         if exchange.rank == 0 and is_first:
             own = self._assess(folder, config, plan, job)
         of_ranks = exchange.share(own, _Assessment)
-        found = structs.replace(of_ranks[0], must_go_on=any(one.must_go_on for one in of_ranks))
+        found = of_ranks[0]
+        start = structs.replace(found.start, may_refuse=job.may_refuse)
+        # A scheduler may tell only some of the ranks.
+        if any(one.start.reason is StartReason.REQUEUE for one in of_ranks):
+            start = structs.replace(start, reason=StartReason.REQUEUE)
+        found = structs.replace(found, start=start)
         if not self._has_opened:
             self._found = found
             self._step = plan.step
-        action = decide(
-            found.progress,
-            found.differences,
-            must_go_on=found.must_go_on,
-            may_refuse=job.may_refuse,
-        )
+        action = decide(found.progress, found.differences, start)
         if action is Action.REFUSE:
-            raise Refused(found.refusal)
+            raise Refused(_refusal(self._directory or folder, plan.step, found))
         if action is Action.WARN and exchange.rank == 0:
             logger.warning(self._warning(found, config, plan.step))
 
@@ -238,11 +252,13 @@ class Relaunch:
                 self._now,
                 lineage=config.lineage,
                 step=plan.step,
-                is_accepted=config.if_changed == "continue",
+                is_accepted=Start(allowed=config.permissions).accepts_changes,
             )
             earlier = self._read_launches(folder)
-            is_restart = bool(earlier) and attempt() > 0 and _is_same_launch(earlier[-1])
-            if now.is_accepted or not is_restart:  # only then does a restart take edits
+            is_restart = bool(earlier and now.launch) and (
+                reason_after(earlier[-1].launch) is StartReason.RESTART
+            )
+            if Permission.EDITS in config.permissions or not is_restart:
                 recorded.add_launch(folder, earlier, now)
         self._has_opened = True
 
@@ -252,12 +268,10 @@ class Relaunch:
         Call on all ranks when the loop has nothing to train after `step`.
         """
         found = self._found if step == self._step else _Assessment()
-        action = decide(
-            Progress.FINISHED, found.differences, must_go_on=found.must_go_on, may_refuse=True
-        )
+        found = structs.replace(found, progress=Progress.FINISHED)
         self._found = _Assessment()
-        if action is Action.REFUSE:
-            raise Refused(found.refusal)
+        if decide(found.progress, found.differences, found.start) is Action.REFUSE:
+            raise Refused(_refusal(self._directory, step, found))
 
     def _read_launches(self, folder: str) -> list[LaunchSettings]:
         if self._launches is None:
@@ -269,9 +283,13 @@ class Relaunch:
     ) -> _Assessment:
         before = recorded.trained_by(self._read_launches(folder), config.lineage, plan.step)
         now = self._now
-        is_restart = _is_same_launch(before) or (not now.launch and attempt() > 0)
-        differences = [] if job.is_restart else list(job.differences)
-        if not is_restart:
+        reason = _reason(folder, before)
+        # Without a step, no row has been trained on yet.
+        differences = [one for one in job.differences if one.kind is not Kind.SPLIT or plan.step]
+        if job.is_restart:
+            differences = [one for one in differences if one.kind is Kind.SPLIT]
+        is_same_launch = before is not None and bool(now.launch) and before.launch == now.launch
+        if not (is_same_launch or reason is StartReason.RESTART):
             differences += _command_differences(before, now)
             ignored = self._ignored(before)
             self._edits = ignored
@@ -286,8 +304,7 @@ class Relaunch:
         return _Assessment(
             self._progress(folder, config.lineage) if differences else Progress.UNFINISHED,
             differences,
-            is_restart or config.if_changed == "continue" or is_restarted_by_scheduler(),
-            _refusal(self._directory, plan.step, differences),
+            Start(reason=reason, allowed=config.permissions, is_guess=_is_guess()),
         )
 
     def _ignored(self, before: LaunchSettings | None) -> list[Edit]:
@@ -335,11 +352,14 @@ class Relaunch:
         return find_head(self._directory, read_heads(self._directory)).lineage
 
 
-def _is_same_launch(before: LaunchSettings | None) -> bool:
-    if before is None:
-        record = launch_record()
-        return record is not None and record.history.last_launch == record.history.launch
-    return bool(before.launch) and before.launch == launch_id()
+def _reason(directory: str, before: LaunchSettings | None) -> StartReason:
+    """A restart that has not trained a step yet is still compared with the launch that has."""
+    return start_reason(directory) if before is None else reason_after(before.launch)
+
+
+def _is_guess() -> bool:
+    training = current_training()
+    return training is not None and training.is_in_numbered_folder and training.is_guess
 
 
 def _command_differences(before: LaunchSettings | None, now: LaunchSettings) -> list[Difference]:
@@ -420,12 +440,21 @@ def _has_journalled_step(repository: Repository) -> bool:
     )
 
 
-def _refusal(directory: str, step: int, differences: Sequence[Difference]) -> str:
-    """A command may differ in what follows the training, such as a repaired evaluation."""
-    certain = [one for one in differences if one.kind > Kind.DOUBTFUL]
-    is_command = all(one.kind is Kind.COMMAND for one in certain)
-    template = _OTHER_COMMAND if is_command else _OTHER_JOB
-    text = template.format(directory=directory, step=step, differences=_listed(certain))
+def _refusal(directory: str, step: int, found: _Assessment) -> str:
+    needed = lacking(found.progress, found.differences, found.start)
+    certain = [one for one in found.differences if one.kind > Kind.DOUBTFUL]
+    if Permission.ARGUMENTS in needed:
+        template = _OTHER_TRAINING
+    elif needed == {Permission.SPLIT}:
+        template = _OTHER_SPLIT
+        certain = [one for one in certain if one.kind is Kind.SPLIT]
+    elif all(one.kind is Kind.COMMAND for one in certain):  # such as a repaired evaluation
+        template = _OTHER_COMMAND
+    else:
+        template = _OTHER_JOB
+    text = template.format(
+        directory=directory, step=step, differences=_listed(certain), allowing=allowing(*needed)
+    )
     return text + _anew_advice("\nThis command trains anew:")
 
 

@@ -15,6 +15,9 @@ from typing import Any
 
 from unbroken.core.journal.events import DIVERGED, UNCHECKED
 from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.launch.permissions import (
+    Permission,
+)
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import Plan
@@ -106,12 +109,13 @@ class LoopState:
 
     def identify(self, job: Job, directory: str, *, has_loaded: bool) -> None:
         """Sample the script's weights and data, to compare them with the run's."""
+        is_allowed = not self._config.permissions.isdisjoint({Permission.DATA, Permission.SPLIT})
         self._data.job = JobCheck(
             job,
             directory,
             self.training.models.tensor_items,
             self._clock,
-            continues=self._config.if_changed == "continue" or self._config.trial is not None,
+            continues=is_allowed or self._config.trial is not None,
             has_loaded=has_loaded,
         )
 

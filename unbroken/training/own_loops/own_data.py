@@ -244,6 +244,7 @@ class OwnLoopData(ExternalSource):
         return JobFacts(
             hyperparameters=hyperparameters,
             start="" if self.job is None else self.job.digest,
+            sampled_start="" if self.job is None else self.job.sampled_digest,
             can_extend=not self.is_state_guessed,
             max_steps=self.max_steps - first if self.max_steps else None,
         )

@@ -41,7 +41,7 @@ from unbroken.state.training_state import Parts
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.config import Options
-from unbroken.training.launches.attempts import attempt, launch_id
+from unbroken.training.launches.attempts import launch_id
 from unbroken.training.live_state import LiveState
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.deepspeed_engines import DroppedUpdates
@@ -63,6 +63,7 @@ from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt
 from unbroken.worker.link import Blamed, tell
+from unbroken.worker.start_reason import StartReason, reason_after
 
 __all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
 
@@ -591,8 +592,7 @@ class OwnLoop:
         """See `Adapter.continues_pause`."""
         own = None
         if pause := self.rank_state.get("pause"):
-            launch = launch_id()
-            own = pause["by"], pause["launch"] != launch if launch else not attempt()
+            own = pause["by"], reason_after(pause["launch"]) is not StartReason.RESTART
         for by, is_new_launch in filter(
             None, self.session.exchange.share(own, tuple[str, bool] | None)
         ):

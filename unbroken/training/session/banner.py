@@ -31,13 +31,13 @@ from unbroken.planner.tuning import DEFAULT_INTERVALS_S, AutoInterval
 from unbroken.snapshot.allocator import slot_directory
 from unbroken.store.tiers.choose import local_folder
 from unbroken.training.config import RunConfig, told_strange_variables
-from unbroken.training.launches.attempts import attempt
 from unbroken.training.schedulers import warn_of_unsaved_plateau
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.interval_tuner import first_interval
 from unbroken.training.snapshots.memory_plan import MemoryPlan
 from unbroken.worker.link import Ask, tell
+from unbroken.worker.start_reason import attempt
 
 GRADES = {
     "equal-world-size": (

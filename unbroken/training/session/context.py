@@ -29,7 +29,6 @@ from unbroken.training.config import RunConfig
 from unbroken.training.connections import Connections
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.internal_faults import is_own_fault
-from unbroken.training.launches.attempts import attempt
 from unbroken.training.launches.going_back import choose_head, current_head, on_branch
 from unbroken.training.launches.moved_folder import agree_on_folder
 from unbroken.training.launches.relaunch import JobFacts, Relaunch
@@ -37,6 +36,7 @@ from unbroken.training.live_state import LiveState
 from unbroken.training.session.reduction import Reduction
 from unbroken.training.settings import RunSettings
 from unbroken.worker.exitcode import use_exit_codes
+from unbroken.worker.start_reason import attempt
 
 _openings: Counter[int] = Counter()
 """How many runs this process has opened, by the launcher's attempt."""

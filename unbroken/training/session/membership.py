@@ -25,11 +25,11 @@ from unbroken.core.log import logger
 from unbroken.core.order.deal import NO_STATE, Report, View, donors, survivors
 from unbroken.core.ports import environment, set_environment
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed, renew_world
-from unbroken.training.launches.attempts import attempt
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Owed
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
 from unbroken.worker.restarting import StoreThread
+from unbroken.worker.start_reason import attempt
 
 T = TypeVar("T")
 Address = tuple[str, int]

@@ -30,7 +30,6 @@ from unbroken.training.collectives.exchange import leave_world
 from unbroken.training.collectives.together import on_rank_0, together
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.launches.attempts import (
-    attempt,
     launchers_notes,
     must_find,
     opened_so_far,
@@ -59,6 +58,7 @@ from unbroken.training.session.restore import Restorer
 from unbroken.training.session.standby import follow_until_promoted
 from unbroken.training.session.start_from import take_over
 from unbroken.worker.standby.parking import end_set_up, parking
+from unbroken.worker.start_reason import attempt
 
 REMOVED = (
     "the run folder has been removed or replaced: training continues unsaved, and the folder is "

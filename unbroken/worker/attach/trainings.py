@@ -22,6 +22,7 @@ from unbroken.worker.attach.tasks import current_task
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.link import Ask, InPool, Joined, Trained, tell
 from unbroken.worker.standby.parking import wait_for_promotion
+from unbroken.worker.start_reason import attempt
 
 
 class Training(NamedTuple):
@@ -32,6 +33,8 @@ class Training(NamedTuple):
     directory: str
     is_task: bool = False
     """Its program may run others at the same time: see `tasks.py`."""
+    is_guess: bool = False
+    """The launcher has guessed its run, whose program had other arguments."""
 
     @property
     def is_in_numbered_folder(self) -> bool:
@@ -68,12 +71,12 @@ def nearest_training() -> Training | None:
     attachment = attachment_in_force()
     if attachment is None:
         return _current
-    return _training(attachment, _next_place(attachment)[1])
+    return _training(attachment, _next_place(attachment).number)
 
 
 def next_directory(attachment: Attachment) -> str:
     """Return the run folder of the training that this process starts next."""
-    return _training(attachment, _next_place(attachment)[1]).directory
+    return _training(attachment, _next_place(attachment).number).directory
 
 
 def _training(attachment: Attachment, number: int) -> Training:
@@ -86,20 +89,16 @@ def is_resumed(directory: str) -> bool:
     """Return True if an earlier start, in this launch or another, has opened a run here or in a
     folder of the script's own.
     """
-    launch = tell(Ask()) if _is_restart() else None
+    launch = tell(Ask()) if attempt() else None
     return (launch is not None and bool(launch.runs)) or has_run(directory)
 
 
 def _is_reopened(directory: str) -> bool:
     """A framework may restart its workers without the launcher."""
-    if _is_restart():
+    if attempt():
         return is_resumed(directory)
     launch = tell(Ask())
     return launch is not None and any(run.directory == directory for run in launch.runs)
-
-
-def _is_restart() -> bool:
-    return environment("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
 
 def has_run(directory: str) -> bool:
@@ -128,7 +127,9 @@ def _with_link(attachment: Attachment) -> Attachment:
     return attachment
 
 
-def _next_place(attachment: Attachment, *, begins: bool = False, task: str = "") -> tuple[int, int]:
+def _next_place(
+    attachment: Attachment, *, begins: bool = False, task: str = ""
+) -> attached_link.Answer:
     """Return how many trainings of this program precede the next one, and that one's number."""
     attachment = _with_link(attachment)
     index = _last_number
@@ -144,8 +145,9 @@ def _next_place(attachment: Attachment, *, begins: bool = False, task: str = "")
     )
     if answer.refusal:
         raise Refused(answer.refusal)
-    index = answer.index if index is None else index
-    return index, answer.number or index + 1
+    answer.index = answer.index if index is None else index
+    answer.number = answer.number or answer.index + 1
+    return answer
 
 
 @contextlib.contextmanager
@@ -175,7 +177,8 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
         call(trainer)
     task = None if attachment.is_rank or attachment.is_managed else current_task()
     with uncatchable():
-        index, number = _next_place(attachment, begins=True, task=task.digest if task else "")
+        place = _next_place(attachment, begins=True, task=task.digest if task else "")
+    index, number = place.index, place.number
     _last_number = index + 1
     is_in_pool = task is not None and task.is_in_pool
     if is_in_pool:
@@ -186,7 +189,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     elif rank == 0 and not _is_reopened(directory):
         logger.info(f"Attached to {trainer}.")
     del os.environ[ATTACHMENT]
-    _current = Training(attachment, number, directory, task is not None)
+    _current = Training(attachment, number, directory, task is not None, place.is_guess)
     try:
         with uncatchable(not own_directory):
             yield directory

@@ -41,6 +41,7 @@ class Comparison:
 
     is_repeat: bool = True
     is_same_code: bool = True
+    may_convert_twice: bool = False
     is_job_running: bool = False
     open_files: Collection[str] = ()
     seekable: Collection[str] = ()
@@ -73,7 +74,7 @@ class Comparison:
             change,
             is_open=kept.path in self.open_files,
             is_repeat=self.is_repeat,
-            is_same_code=self.is_same_code,
+            is_same_code=self.is_same_code and not (kept.is_input and self.may_convert_twice),
         )
         if action is Action.PASS:
             _restore_time(kept)

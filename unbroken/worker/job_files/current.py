@@ -31,6 +31,7 @@ def install(process: Process, *, seeds: bool = True) -> JobFiles:
     files = _files = JobFiles(record)
     set_record(record)
     _patches.callback(record.storage.close)
+    _patches.callback(record.variables.close)
     _file_hooks = _patches.enter_context(FileHooks(files))
     if seeds:
         draws = _patches.enter_context(Draws(record.seed, process.rank, record.is_set_up))

@@ -20,6 +20,10 @@ from msgspec.structs import replace
 
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import try_lock
+from unbroken.core.launch.permissions import (
+    Permission,
+    allowing,
+)
 from unbroken.worker.job_files.classify import parents
 from unbroken.worker.job_files.comparison import Comparison, change_of, has_successor, join
 from unbroken.worker.job_files.decide import Change
@@ -55,13 +59,12 @@ LOST = (
 DONE_TWICE = (
     "the repeated set-up has read {files} and written it anew, as the first set-up had done "
     "already. The file has been put back. Take that work out of the script, or make the script "
-    "skip it once it is done. If it does no harm, set UNBROKEN_IF_CHANGED=continue"
+    "skip it once it is done. If it does no harm, set {allowing}"
 )
 OVERWRITTEN = (
     "a later training has overwritten {files}, and the code after this finished training would "
     "read the wrong version. No file is lost. Take the finished trainings out of the script and "
-    "attach the unfinished one's run folder, or set UNBROKEN_IF_CHANGED=continue if that code "
-    "does not read the file"
+    "attach the unfinished one's run folder, or set {allowing} if that code does not read the file"
 )
 
 
@@ -165,7 +168,8 @@ class FileKeeper:
         if comparison.lost:
             raise Refused(LOST.format(files=_some(comparison.lost)))
         if comparison.done_twice:
-            raise Refused(DONE_TWICE.format(files=_some(comparison.done_twice)))
+            advice = allowing(Permission.REWRITES)
+            raise Refused(DONE_TWICE.format(files=_some(comparison.done_twice), allowing=advice))
 
     def before_overwrite(self, path: str, *, in_place: bool) -> None:
         """Save a version that has only a hard link, or none, from a write that Python has seen."""
@@ -319,7 +323,8 @@ class FileKeeper:
             and os.path.lexists(kept.path)
         ]
         if missing and is_strict:
-            raise Refused(OVERWRITTEN.format(files=_some(missing)))
+            advice = allowing(Permission.OVERWRITTEN)
+            raise Refused(OVERWRITTEN.format(files=_some(missing), allowing=advice))
         usable = [kept for kept in changed if kept.is_whole and change_of(kept) is not Change.NONE]
         return {kept.path: kept.copy for kept in usable if not (kept.is_own and self._show(kept))}
 

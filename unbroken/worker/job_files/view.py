@@ -14,6 +14,10 @@ from typing import Any
 
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.interpreter.patches import Patch
+from unbroken.core.launch.permissions import (
+    Permission,
+    allowing,
+)
 from unbroken.core.log import logger
 from unbroken.worker.attached_link import Clearing, Continuing
 from unbroken.worker.exits import uncatchable
@@ -33,7 +37,7 @@ HIDDEN = (
 UNAVAILABLE = (
     "a repeated step reads {path}, which the lost steps have overwritten or removed. Its old "
     "content was too large to keep, or is on another node. To let the step find the file as it is "
-    "now, start the command again with UNBROKEN_IF_CHANGED=continue"
+    "now, start the command again with {allowing}"
 )
 
 
@@ -140,9 +144,9 @@ class View(ExitStack):
         return path if path in self.aliases.values() else file
 
     def _refuse_to_read(self, path: str) -> None:
-        if not self._record.process.takes_edits:
+        if Permission.LOST not in self._record.process.allowed:
             with uncatchable():
-                raise Refused(UNAVAILABLE.format(path=path))
+                raise Refused(UNAVAILABLE.format(path=path, allowing=allowing(Permission.LOST)))
 
     def _version_of(self, path: str) -> str:
         record, files = self._record, self._files

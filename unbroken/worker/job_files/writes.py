@@ -17,6 +17,10 @@ from functools import partial
 from typing import IO, Any, NamedTuple
 
 from unbroken.core.errors import Refused
+from unbroken.core.launch.permissions import (
+    Permission,
+    allowing,
+)
 from unbroken.worker.attached_link import Continuing, Overwriting
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
@@ -32,7 +36,7 @@ from unbroken.worker.record.inputs import MAX_FILE_BYTES
 ONE_OFF = (
     "the repeated set-up is about to move or remove {path}, which the first set-up has left alone. "
     "Take that work out of the script, or make the script skip it once it is done, and start the "
-    "command again. To let it happen, set UNBROKEN_IF_CHANGED=continue"
+    "command again. To let it happen, set {allowing}"
 )
 
 MAX_POSTPONED = 256
@@ -156,14 +160,15 @@ class Writes:
         action = self._record.call(self._decide_removal, path, is_rename=is_rename)
         if action is Action.STOP:
             with uncatchable():
-                raise Refused(ONE_OFF.format(path=path))
+                raise Refused(ONE_OFF.format(path=path, allowing=allowing(Permission.MOVES)))
         return action or Action.PASS
 
     def _decide_removal(self, path: str, *, is_rename: bool) -> Action:
         record, files = self._record, self._files
         exists = os.path.lexists(path)
         is_visible = exists and not files.outputs.is_hidden(path, record.phase)
-        is_checked = files.is_replaying and not (record.phase or record.is_changed)
+        is_wanted = record.is_changed or Permission.MOVES in record.process.allowed
+        is_checked = files.is_replaying and not (record.phase or is_wanted)
         facts = PathFacts(
             exists,
             is_result=(is_visible or not is_rename) and self._view.holds_result(path),

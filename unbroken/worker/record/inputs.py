@@ -50,7 +50,7 @@ SETTINGS = (
 
 NOT_USED = (
     "WARNING: {path} has changed since this launch began. The restart ignores that, unless "
-    "UNBROKEN_IF_CHANGED=continue"
+    "UNBROKEN_IF_CHANGED has the word `edits`"
 )
 NOT_AVAILABLE = (
     "{path} has changed since this launch began, and its first content cannot be used on this "
@@ -139,6 +139,11 @@ class Inputs:
     def held(self) -> list[Input]:
         """Return the code and the settings files that this process has read."""
         return [entry for entry in list(self._seen.values()) if entry.is_held]
+
+    def data(self) -> list[Input]:
+        """Return the other files that it has read, unless this launch may have written them."""
+        others = [entry for entry in list(self._seen.values()) if not entry.is_held]
+        return [entry for entry in others if _modified_s(entry.path) < self._started_s]
 
     def edited_since_read(self) -> list[str]:
         """Return the held files that this process has read, and that differ on disk now."""

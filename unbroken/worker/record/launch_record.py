@@ -16,6 +16,11 @@ from xxhash import xxh32_hexdigest
 
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.launch.permissions import (
+    EVERYTHING,
+    Permission,
+    Permissions,
+)
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.attached_link import Answer, Request
 from unbroken.worker.record.entries import Closed, Line, Opened, Placed, Started, is_training
@@ -23,6 +28,7 @@ from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
+from unbroken.worker.record.variables import VariableReads
 
 T = TypeVar("T")
 
@@ -44,7 +50,7 @@ class Process:
         is_attached: The program knows nothing of restarts, so its outputs are recorded too.
         is_standby, is_helper: Neither a hot standby nor a child of `multiprocessing` adds to the
             record.
-        takes_edits: `if_changed` is "continue".
+        allowed: What `if_changed` allows.
         launched_s: When this node's launcher began.
         slurm_job, is_requeued: A job that Slurm has requeued continues its launch, because no
             person has started it.
@@ -68,7 +74,7 @@ class Process:
     is_attached: bool = False
     is_standby: bool = False
     is_helper: bool = False
-    takes_edits: bool = False
+    allowed: Permissions = frozenset()
     has_other_nodes: bool = False
     launched_s: float = math.inf
     slurm_job: str = ""
@@ -77,6 +83,11 @@ class Process:
     is_training_program: Callable[[], bool] = bool
     shared: str = ""
     ask: Callable[[Request], Answer] = lambda request: Answer()
+
+    @property
+    def takes_edits(self) -> bool:
+        """Whether a restart reads the code and the settings files from the disk."""
+        return Permission.EDITS in self.allowed
 
 
 class LaunchRecord:
@@ -89,7 +100,7 @@ class LaunchRecord:
         completed: Returns the number of finished steps.
         on_rank: Called when a hot standby learns its rank.
         differs: This launch has other arguments or files than the one before.
-        is_changed: It differs, or takes edits at its restarts.
+        is_changed: It differs, or this restart has taken edits. With "continue" it is assumed.
         is_other_training: The run has begun anew with other settings, or on a branch.
     """
 
@@ -120,6 +131,7 @@ class LaunchRecord:
             takes_edits=process.takes_edits,
             started_s=process.launched_s,
         )
+        self.variables = VariableReads()
         self.timestamps = Timestamps(self.storage, self.history)
         arguments = [short_digest(word) for word in process.arguments]
         self.storage.add(Started(process.launch, now_s, arguments, process.slurm_job))
@@ -161,7 +173,8 @@ class LaunchRecord:
         )
         self._is_changed = history.is_new_launch and self._differs_from_last_launch()
         self.differs = self._is_changed
-        self.is_changed = self._is_changed or process.takes_edits
+        has_edits = process.takes_edits and history.last_launch and self._differs_from_last_launch()
+        self.is_changed = self._is_changed or bool(has_edits) or process.allowed == EVERYTHING
 
     def _take_earlier_place(self) -> None:
         places = {(one.copy, one.first_rank): one for one in self.history.entries(Placed)}
@@ -253,6 +266,7 @@ class LaunchRecord:
         """Begin a training. The first rank waits until other nodes can read its record."""
         if not self._opened:
             self.storage.use_run(directory)
+            self.variables.close()  # the steps do not pay for it
         if directory not in self._opened:
             self._opened.append(directory)
         self.phase = 2 * len(self._opened) - 1

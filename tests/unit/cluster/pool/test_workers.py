@@ -15,6 +15,7 @@ from torch.distributed.elastic.agent.server.api import Worker, WorkerGroup, Work
 from torch.distributed.elastic.timer import FileTimerRequest, file_based_local_timer
 from torch.distributed.launcher.api import LaunchConfig
 
+from unbroken.cluster.attached.events import RoundBegan
 from unbroken.cluster.flags.command import UsageError, parse
 from unbroken.cluster.pool import events, torchrun
 from unbroken.cluster.pool.command import CommandPool
@@ -116,24 +117,26 @@ def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_com
         "$5",
         "${other}",
     )
-    assert CommandPool(setup, SystemClock(), print, grace_s=1)._argv(0) == argv
+    assert CommandPool(setup, SystemClock(), print, mock.Mock())._argv(0) == argv
 
 
 @pytest.mark.parametrize(("is_training", "codes"), [(True, {0: -signal.SIGKILL}), (False, {})])
 def test_a_pools_worker_that_is_gone_before_the_first_look_fails_the_command(
-    tmp_path, links, monkeypatch, is_training, codes
+    tmp_path, links, is_training, codes
 ):
     config = parse(["-m", "train"], str(tmp_path)).config
     pool = CommandPool(
-        Setup(config=config, python="", argv=(), links=links), SystemClock(), print, grace_s=1
+        Setup(config=config, python="", argv=(), links=links), SystemClock(), print, mock.Mock()
     )
-    pool.processes = {0: SimpleNamespace(pid=1, exit_code=lambda: None)}
-    monkeypatch.setattr(pool, "kill", lambda: None)
+    pool.processes = {0: SimpleNamespace(pid=1, exit_code=lambda: None, kill=mock.Mock())}
+    pool._output = mock.Mock()
+    links.apply(RoundBegan(0))
+    list(links.take_actions())
     gone = 1 << 22  # above any pid_max
     links.take(gone, link.Joined("trainer"))
     links.take(gone, link.InPool(is_training))
-    pool._watch_members()
-    assert pool.codes == codes
+    pool.poll()
+    assert pool.failures == codes and pool.processes[0].kill.called == is_training
 
 
 def test_a_hot_standby_with_its_local_rank_in_its_arguments_becomes_no_other_rank():

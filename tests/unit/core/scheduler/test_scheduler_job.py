@@ -38,12 +38,3 @@ def test_a_stop_has_slurms_cause_unless_the_controller_hangs(monkeypatch):
     monkeypatch.setattr(scheduler_job, "STOP_CAUSE_WAIT_S", 0.01)
     assert scheduler_job.with_stop_cause({"signal": "SIGTERM"}) == {"signal": "SIGTERM"}
     answered.set()
-
-
-def test_a_replaced_pod_is_a_restart_and_a_job_that_is_submitted_again_is_not(monkeypatch):
-    assert not scheduler_job.has_restarted(scheduler_job.launch_of_job())
-    monkeypatch.setenv("UNBROKEN_JOB_ID", "first-uid")
-    first = scheduler_job.launch_of_job()
-    assert scheduler_job.has_restarted(first) and not scheduler_job.has_restarted("")
-    monkeypatch.setenv("UNBROKEN_JOB_ID", "second-uid")
-    assert not scheduler_job.has_restarted(first)

@@ -149,10 +149,10 @@ def test_an_edited_script_is_refused_until_the_user_accepts_it(tmp_path, monkeyp
     assert script.attached(fail_after=2) is None
     script.write(LOOP.replace("hidden", "2"))
     with pytest.raises(
-        Refused, match=r"train\.py has changed since step 6 .* UNBROKEN_IF_CHANGED=continue"
+        Refused, match=r"train\.py has changed since step 6 .* UNBROKEN_IF_CHANGED=code"
     ):
         script.attached()
-    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "continue")
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "code")
     assert script.attached() is not None and script.num_updates == 9
     assert script.certificate().grade == "inexact"
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from unbroken.training.launches.attempts import attempt, must_find, opened_so_far, tell_launcher
+from unbroken.training.launches.attempts import must_find, opened_so_far, tell_launcher
+from unbroken.worker.start_reason import attempt
 
 A, B, C, X = "/a", "/b", "/c", "/x"
 

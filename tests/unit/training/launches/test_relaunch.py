@@ -14,16 +14,19 @@ from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
 from tests.rigs.recorded import RecordedJob
 from tests.rigs.tiny_run import end_agent
-from unbroken.same_training.rule import Action, Difference, Kind, Progress, decide
+from unbroken.core.launch.permissions import EVERYTHING, Permission
+from unbroken.same_training.inputs import arguments_by_name
+from unbroken.same_training.rule import Action, Difference, Kind, Progress, Start, decide, lacking
 from unbroken.same_training.settings import (
     PATH,
     LaunchSettings,
     command_differences,
+    has_other_start,
     own_command,
     read_launches,
     trained_by,
 )
-from unbroken.worker.record.command import arguments_by_name
+from unbroken.worker.start_reason import StartReason
 
 pytestmark = pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 
@@ -33,20 +36,39 @@ ACTIONS = {"w": Action.WARN, "a": Action.BEGIN_ANEW, "r": Action.REFUSE}
 @pytest.mark.parametrize(
     ("progress", "of_trainers", "of_own_loops"),
     [
-        (Progress.UNTRAINED, "aaaa", "aaaa"),
-        (Progress.UNFINISHED, "wwwr", "wwww"),
-        (Progress.EXTENDED, "wwrr", "wwww"),
-        (Progress.FINISHED, "wrrr", "wrrr"),
+        (Progress.UNTRAINED, "aaaaa", "aaaaa"),
+        (Progress.UNFINISHED, "wwwrr", "wwwww"),
+        (Progress.EXTENDED, "wwrrr", "wwwww"),
+        (Progress.FINISHED, "wrrrw", "wrrrw"),
     ],
 )
 def test_the_rule_for_each_kind_of_difference(progress, of_trainers, of_own_loops):
     for may_refuse, letters in ((True, of_trainers), (False, of_own_loops)):
-        assert decide(progress, [], must_go_on=False, may_refuse=may_refuse) is Action.RESUME
+        assert decide(progress, [], Start(may_refuse=may_refuse)) is Action.RESUME
         for kind, letter in zip(Kind, letters, strict=True):
             found = [Difference(Kind.DOUBTFUL, ""), Difference(kind, "")]
-            assert decide(progress, found, must_go_on=True, may_refuse=may_refuse) is Action.WARN
-            action = decide(progress, found, must_go_on=False, may_refuse=may_refuse)
-            assert action is ACTIONS[letter]
+            assert decide(progress, found, Start(may_refuse=may_refuse)) is ACTIONS[letter]
+            allowed = Start(may_refuse=may_refuse, allowed=EVERYTHING)
+            assert decide(progress, found, allowed) is Action.WARN
+            for reason in (StartReason.RESTART, StartReason.REQUEUE):
+                is_stopped = kind is Kind.SPLIT and letter == "r"
+                action = decide(progress, found, Start(reason=reason, may_refuse=may_refuse))
+                assert action is (Action.REFUSE if is_stopped else Action.WARN)
+
+
+@pytest.mark.parametrize(
+    ("progress", "kind", "is_guess", "needed"),
+    [
+        (Progress.FINISHED, Kind.COMMAND, False, Permission.SETTINGS),
+        (Progress.UNFINISHED, Kind.JOB, False, Permission.DATA),
+        (Progress.UNFINISHED, Kind.SPLIT, False, Permission.SPLIT),
+        (Progress.UNFINISHED, Kind.HYPERPARAMETER, True, Permission.ARGUMENTS),
+    ],
+)
+def test_each_refusal_is_lifted_by_its_own_word_alone(progress, kind, is_guess, needed):
+    found = [Difference(kind, "")]
+    for allowed, missing in (({needed}, set()), (EVERYTHING - {needed}, {needed})):
+        assert lacking(progress, found, Start(allowed=allowed, is_guess=is_guess)) == missing
 
 
 def differences(before, now):
@@ -105,6 +127,57 @@ def test_the_variables_of_an_installed_program_are_settings(tmp_path, monkeypatc
         main = importlib.import_module("recorded_program.cli").main
         assert main(own_command).inputs == {"the variable SCALE": "2"}
         assert own_command().inputs == {}, "a library that is only imported is no program"
+
+
+READS = {
+    "by a name that it builds": "import os; os.environ['MY_' + 'dir'.upper()]",
+    "through a library": "import os, string; string.Template('$MY_DIR').substitute(os.environ)",
+    "only in its loop": "import os; later = lambda: os.getenv('MY_DIR')",
+}
+PASSES_ON = "import os; [dict(os.environ), os.environ.copy(), list(os.environ.items())]"
+
+
+@pytest.mark.parametrize("code", [*READS.values(), PASSES_ON], ids=[*READS, "not by name"])
+def test_a_variable_counts_if_the_program_reads_it(tmp_path, monkeypatch, code):
+    (script := tmp_path / "train.py").write_text(code)
+    job, launches = RecordedJob(tmp_path), []
+    for value in ("prose", "digits"):
+        monkeypatch.setenv("MY_DIR", value)
+        with job.start(launch=value):
+            job.record.call(job.record.inputs.read_code, str(script))
+            exec(compile(code, str(script), "exec"), {"__name__": "__main__"})
+            launches.append(own_command())
+    named = [one.text for one in command_differences(*launches)]
+    assert named == ["the variable MY_DIR has changed"] * (code != PASSES_ON)
+
+
+@pytest.mark.parametrize(
+    ("other", "content", "named"),
+    [
+        ("copy/train.bin", "same", []),
+        ("digits/train.bin", "other", ["the data file train.bin", "the file of --ckpt_path"]),
+        ("digits.bin", "other", ["the file of --ckpt_path"]),
+    ],
+)
+def test_data_files_count_by_their_content(tmp_path, other, content, named):
+    job, launches = RecordedJob(tmp_path), []
+    for name, text in (("prose/train.bin", "same"), (other, content)):
+        (path := tmp_path / name).parent.mkdir(exist_ok=True)
+        path.write_text(text)
+        with job.start("--ckpt_path", str(path), launch=name.replace("/", "")):
+            job.record.call(job.record.inputs.read_file, str(path), 0)
+            launches.append(own_command())
+    assert [one.text for one in command_differences(*launches)] == [
+        f"{name} has changed" for name in named
+    ]
+
+
+def test_a_launch_that_had_no_time_for_all_rows_has_the_same_start():
+    whole = LaunchSettings(start="a", sampled_start="s")
+    assert not has_other_start(whole, LaunchSettings(sampled_start="s"))
+    assert not has_other_start(LaunchSettings(start="a"), whole), "as 0.4.0 has stored it"
+    assert has_other_start(whole, LaunchSettings(start="b", sampled_start="s"))
+    assert has_other_start(whole, LaunchSettings(sampled_start="t"))
 
 
 def test_only_numbers_are_stored_as_text():
@@ -228,7 +301,7 @@ def test_I29_the_arguments_of_a_script_that_calls_unbroken_count(launch, capfd):
     launch("train.py --noise 0.1", crashes_at=4)
     finished = launch("train.py --noise 0.2")
     assert "changed: --noise 0.2 (was 0.1)" in capfd.readouterr().err
-    with pytest.raises(unbroken.Refused, match=r"--noise 0\.3 \(was 0\.2\).*IF_CHANGED=continue"):
+    with pytest.raises(unbroken.Refused, match=r"--noise 0\.3 \(was 0\.2\).*IF_CHANGED=settings"):
         launch("train.py --noise 0.3")
     assert launch("train.py --noise 0.2 --evaluate --top-k 5") == finished
     assert "changed: --evaluate is new" in capfd.readouterr().err

@@ -67,11 +67,11 @@ def verdict(before, now):
         ),
         (tokens(), [row | {"label": 1 - row["label"]} for row in tokens()], "replaced"),
         (tokens(), shuffled(tokens(), 1), "shuffled"),
-        (shuffled(tokens(), 1)[:160], shuffled(tokens(), 2)[:160], "shuffled"),
+        (shuffled(tokens(), 1)[:160], shuffled(tokens(), 2)[:160], "resplit"),
         (
             Subset(tokens(), shuffled(range(200), 1)[:20]),
             Subset(tokens(), shuffled(range(200), 2)[:20]),
-            "shuffled",
+            "resplit",
         ),
         (TensorDataset(floats()), TensorDataset(floats() * (1 + 1e-3)), "same"),
         (TensorDataset(floats()), TensorDataset(floats(1)), "replaced"),
@@ -123,8 +123,15 @@ def test_a_table_is_compared_with_its_shuffle(tmp_path):
     )
 
 
+def test_the_verdict_on_moved_rows_does_not_depend_on_the_time_for_reading(monkeypatch):
+    monkeypatch.setattr(rows, "READING_S", 0.0)
+    assert verdict(tokens(num=600), shuffled(tokens(num=600), 1)) == "shuffled"
+    assert verdict(*(shuffled(tokens(num=600), seed)[:400] for seed in (1, 2))) == "resplit"
+
+
 def test_data_that_is_too_large_to_read_is_not_blamed_for_another_order(monkeypatch):
     monkeypatch.setattr(rows, "READING_S", 0.0)
+    monkeypatch.setattr(rows, "MAX_SEARCHED_ROWS", 100)
     assert verdict(tokens(num=600), shuffled(tokens(num=600), 1)) == "unclear"
     assert verdict(tokens(num=600), [row | {"label": 2} for row in tokens(num=600)]) == "replaced"
 
@@ -187,7 +194,7 @@ def fold(left_out):
 BETWEEN_THE_SAMPLES = [
     (TensorDataset(wide()), TensorDataset(wide((7, 11))), "edited"),
     (wide().tolist(), wide((7, 11)).tolist(), "edited"),
-    (fold(3), fold(4), "shuffled"),
+    (fold(3), fold(4), "resplit"),
 ]
 
 
@@ -209,7 +216,7 @@ def test_a_restart_compares_all_rows_of_small_data(monkeypatch):
 
     monkeypatch.setattr(job, "RESTART_READING_S", math.inf)
     stored = check(tokens()).stored
-    monkeypatch.setattr(job, "opened_so_far", lambda: [(0, "run")])
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
     edited = [row | {"label": 5} if number == 7 else row for number, row in enumerate(tokens())]
     alone = SimpleNamespace(rank=0, share=lambda value, kind: [value])
     assert not check(tokens()).compare(stored, 3, alone)

@@ -213,7 +213,7 @@ def test_I10_a_restart_implies_must_once_an_earlier_attempt_has_opened_the_run(
 ) -> None:
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "2")
     if launcher == "opened":
-        links.launch.runs.append(link.Opened("/a", "main", 0, 0))
+        links.take(0, link.Opened("/a", "main", 0, 0))
     elif launcher != "empty":
         monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", "/no/such/socket" if launcher else "")
     agent = agents(lambda m: [FRESH] if isinstance(m, Begin) else [])

@@ -77,7 +77,7 @@ def test_torchrun(job):
         job.environment["PYTHONPATH"],
     ) == (True, 2, "src")
     assert not attachment_in_force().is_rank, "the command may start another launcher"
-    assert job.links.members == [(os.getpid(), "launcher")]
+    assert job.links.state.command.members[os.getpid()].role == "launcher"
 
 
 def test_the_legacy_launcher_passes_the_local_rank(job):
@@ -180,4 +180,5 @@ def test_an_unfinished_job_does_not_return_to_the_command(job, changes, code):
     with pytest.raises(SystemExit) as ended:
         torch.distributed.run.main(["train.py"])
     assert ended.value.code == code
-    assert [msgspec.json.decode(text, type=Outcome) for text in job.links.outcomes] == [job.outcome]
+    (ended,) = job.links.state.command.outcomes
+    assert msgspec.json.decode(ended.outcome, type=Outcome) == job.outcome

@@ -16,6 +16,7 @@ import pytest
 import torch
 
 from unbroken.core.errors import Refused
+from unbroken.core.launch.permissions import Permission
 from unbroken.worker.forkserver.imports import fingerprint
 from unbroken.worker.record import inputs
 from unbroken.worker.record.credentials import has_credentials
@@ -55,7 +56,7 @@ def test_I26_a_restart_names_an_edit_and_does_not_use_it(edited, how, capfd):
     assert capfd.readouterr().err.count("has changed since this launch began") == 2
 
 
-@pytest.mark.parametrize("how", [{"launch": "second"}, {"takes_edits": True}])
+@pytest.mark.parametrize("how", [{"launch": "second"}, {"allowed": {Permission.EDITS}}])
 def test_a_launch_by_hand_takes_an_edit_and_lists_it_once(edited, how):
     for expected in (["recorded_recipe.py", "settings.json"], []):
         with edited.start(**how):

@@ -6,10 +6,13 @@ data without a seed.
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Literal
 
 import msgspec
+import numpy as np
 from torch.utils.data import TensorDataset
 
 from unbroken.core.ports import Clock
@@ -30,9 +33,12 @@ MAX_INDICES = 1 << 20
 READING_S = 2.0
 """How long the pass over all rows may take. Of larger data, only the samples are compared."""
 
+MAX_SEARCHED_ROWS = 1 << 21
+"""If the samples have moved, they are looked for among this many rows, however long that takes."""
+
 _MASK = (1 << 32) - 1
 
-Verdict = Literal["same", "shuffled", "unclear", "replaced", "edited"]
+Verdict = Literal["same", "shuffled", "resplit", "unclear", "replaced", "edited"]
 
 
 class ColumnSketch(msgspec.Struct, array_like=True):
@@ -53,11 +59,12 @@ class ColumnSketch(msgspec.Struct, array_like=True):
 class WholeHashes(msgspec.Struct, array_like=True):
     """`floats` has each column's `total` with all floats of a row, if there was time for that.
 
-    `indices` covers up to `MAX_INDICES` of each selection.
+    `indices` covers up to `MAX_INDICES` of each selection. `selected` covers all, in any order.
     """
 
     floats: dict[str, int]
     indices: int
+    selected: int | None = None
 
 
 class Sketch(msgspec.Struct, array_like=True):
@@ -89,7 +96,7 @@ class DataSketcher:
     def __init__(self, dataset: Any, clock: Clock, reading_s: float | None = None) -> None:
         self._clock = clock
         self._deadline_s = clock.monotonic() + (READING_S if reading_s is None else reading_s)
-        self._hashes: dict[str, set[int]] = {}
+        self._hashes: dict[str, list[int]] = {}
         self._has_only_rows = is_table(dataset) or type(dataset) in (list, tuple, TensorDataset)
         found = [column for column in islice(columns_of(dataset), MAX_COLUMNS) if column.length]
         columns = {column.name: self._read(column) for column in found}
@@ -99,9 +106,11 @@ class DataSketcher:
             if columns[column.name].has_floats and column.name in self._hashes
             if (hashes := self._read_all(column, is_whole=True))
         }
-        indices = list(indices_of(dataset, MAX_INDICES))
+        self._columns = {column.name: column for column in found}
+        selections = list(indices_of(dataset, sys.maxsize))
+        indices = [one[:MAX_INDICES] for one in selections]
         first_indices = [one[:NUM_INDICES].tolist() for one in indices]
-        self._whole = WholeHashes(floats, row_hash(indices)[0] & _MASK)
+        self._whole = WholeHashes(floats, row_hash(indices)[0] & _MASK, _hash_of_sets(selections))
         self.sketch = Sketch(
             columns, _source_of(dataset), row_hash(first_indices)[0] & _MASK, self._whole
         )
@@ -126,6 +135,8 @@ class DataSketcher:
             for name, one in before.items()
             if _differs(one, now[name], kept[name], has_other_floats=name in edited)
         ]
+        if not changed and whole.selected not in (None, self._whole.selected):
+            return "resplit"
         if not changed:
             is_same = created.indices in (None, self.sketch.indices)
             return "same" if is_same and whole.indices == self._whole.indices else "shuffled"
@@ -137,10 +148,17 @@ class DataSketcher:
         moved = [name for name in keys if kept[name] < 0.5]
         if not moved and keys:
             return "edited" if all(kept[name] >= 0.9 for name in changed) else "replaced"
-        if not moved or any(name not in self._hashes for name in moved):
+        if not moved or any(now[name].length > MAX_SEARCHED_ROWS for name in moved):
             return "unclear"
-        if any(_share_found(before[name].samples, self._hashes[name]) >= 0.25 for name in moved):
-            return "shuffled"
+        # The verdict must not depend on how much there was time to read.
+        hashes = {name: self._hashes.get(name) or self._read_now(name) for name in moved}
+        found = {name: _share_found(before[name].samples, set(hashes[name])) for name in moved}
+        if max(found.values()) >= 0.25:
+            has_same_rows = any(
+                found[name] == 1 and before[name].total in (None, sum(hashes[name]))
+                for name in moved
+            )
+            return "shuffled" if has_same_rows else "resplit"
         is_drawn_from_same = (
             bool(created.selected_from) and created.selected_from == self.sketch.selected_from
         )
@@ -160,10 +178,13 @@ class DataSketcher:
         )
         total = None
         if hashes := self._read_all(column):
-            self._hashes[column.name], total = set(hashes), sum(hashes)
+            self._hashes[column.name], total = hashes, sum(hashes)
         return ColumnSketch(
             column.length, any(floats), [sample & _MASK for sample in samples], total, exact
         )
+
+    def _read_now(self, name: str) -> list[int]:
+        return [row_hash(value)[0] & _MASK for value in self._columns[name].rows()]
 
     def _read_all(self, column: Column, *, is_whole: bool = False) -> list[int]:
         """Return the hashes of all rows, or none if that takes too long."""
@@ -188,6 +209,15 @@ def _differs(
         return kept < 0.25
     has_other_total = None not in (before.total, now.total) and before.total != now.total
     return kept < 1 or has_other_total or has_other_floats
+
+
+def _hash_of_sets(selections: Iterable[np.ndarray[Any, Any]]) -> int:
+    """Hash which rows are selected. A shuffle of all rows changes nothing."""
+    total = 0
+    for indices in selections:
+        mixed = (indices.astype(np.uint64) + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
+        total += int((mixed ^ (mixed >> np.uint64(29))).sum())
+    return total & _MASK
 
 
 def _share_equal(one: list[int], other: list[int]) -> float:

@@ -2,8 +2,8 @@
 
 The first rank samples the script's weights and data before the run is opened, and keeps the result
 in its rank state. A later launch compares its own. A difference is certain only if no unseeded or
-self-resuming script explains it. `recovery/launch_rule.py` decides what follows. A restart has less
-time to read the data, and only warns.
+self-resuming script explains it. `same_training/rule.py` decides what follows. A restart has less
+time to read the data, and only warns, unless its split is another one.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ import torch.distributed as dist
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, describe
-from unbroken.core.launch.timestamps import without_time
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.same_training.rule import Difference, Kind
 from unbroken.state.flatten import Item
 from unbroken.training.collectives.exchange import Exchange
-from unbroken.training.launches.attempts import opened_so_far
 from unbroken.training.own_loops.identity import data, weights
+from unbroken.worker.start_reason import StartReason, start_reason
 
 RESTART_READING_S = 0.2
 
@@ -32,6 +31,7 @@ _DATA = {
     "edited": "the training data has changed in some rows",
     "replaced": "the training data differs",
     "unclear": "the training data differs, or is drawn without a seed",
+    "resplit": "the training data is another split, as if that were drawn without a seed",
     "shuffled": (
         "the training data has a different order or split, as if it were shuffled without a seed"
     ),
@@ -71,6 +71,7 @@ class Findings(msgspec.Struct, frozen=True):
 
     certain: list[str] = []
     possible: list[str] = []
+    has_other_split: bool = False
 
 
 class JobCheck:
@@ -87,7 +88,8 @@ class JobCheck:
 
     Attributes:
         stored: What snapshots keep.
-        digest: That of the script's weights and data, unless it may change them on purpose.
+        digest, sampled_digest: `start` and `sampled_start` of `LaunchSettings`, unless the script
+            may change its weights and data on purpose.
     """
 
     def __init__(
@@ -105,14 +107,11 @@ class JobCheck:
         self._read_weights = read_weights
         self._clock = clock
         self.may_refuse = job.may_refuse
-        self.is_restart = any(
-            f"{without_time(folder)}/".startswith(f"{without_time(directory)}/")
-            for _, folder in opened_so_far() or ()
-        )
+        self.is_restart = start_reason(directory, counts_this_round=True) is StartReason.RESTART
         self._now = Identity()
         self._sketcher = None
         self.stored = b""
-        self.digest = ""
+        self.digest = self.sampled_digest = ""
         self.hyperparameters: dict[str, str] = {}
         self._continues = continues
         self._has_compared = False
@@ -136,7 +135,10 @@ class JobCheck:
                 f"{describe(error)}"
             )
         self.stored = msgspec.msgpack.encode(self._now)
-        self.digest = _digest_of(self.stored) if job.may_refuse else ""
+        if job.may_refuse:
+            is_whole = all(one.total is not None for one in self._now.rows.columns.values())
+            self.digest = _digest_of(self.stored, with_totals=True) if is_whole else ""
+            self.sampled_digest = _digest_of(self.stored, with_totals=False)
 
     def compare(self, stored: bytes, step: int, exchange: Exchange) -> list[Difference]:
         """Compare with the restored run. Call on all ranks. Only rank 0 gets the differences.
@@ -158,6 +160,7 @@ class JobCheck:
 
         differences = [Difference(Kind.JOB, text) for text in found.certain]
         differences += [Difference(Kind.DOUBTFUL, text) for text in found.possible]
+        differences += [Difference(Kind.SPLIT, _DATA["resplit"])] * found.has_other_split
         is_accepted = self._continues and not self.is_restart and bool(differences)
         if exchange.rank != 0:
             self.stored = b""
@@ -180,14 +183,10 @@ class JobCheck:
         """The weights are restored, but the set-up has built the data again, perhaps with a seed
         from the clock.
         """
-        is_same = self._sketcher is None or self._sketcher.judge(created.rows) == "same"
-        return (
-            Findings()
-            if is_same
-            else Findings(
-                certain=["a restart has built other training data, or another split of it"]
-            )
-        )
+        verdict = "same" if self._sketcher is None else self._sketcher.judge(created.rows)
+        if verdict in ("same", "resplit"):
+            return Findings(has_other_split=verdict == "resplit")
+        return Findings(certain=["a restart has built other training data, or another split of it"])
 
     def _findings(self, created: Identity) -> Findings:
         now, found = self._now, Findings()
@@ -218,15 +217,19 @@ class JobCheck:
         elif of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):
             # An unseeded script may draw its data too.
             found.certain.append(_DATA[of_data])
+        elif of_data == "resplit":
+            return msgspec.structs.replace(found, has_other_split=True)
         elif of_data != "same":
             found.possible.append(_DATA[of_data])
         return found
 
 
-def _digest_of(stored: bytes) -> str:
+def _digest_of(stored: bytes, *, with_totals: bool) -> str:
     """Launch records hold it, so it leaves out the hashes that earlier releases lack."""
     identity = msgspec.msgpack.decode(stored)
     del identity["rows"][data.Sketch.__struct_fields__.index("whole")]
+    for column in () if with_totals else identity["rows"][0].values():
+        del column[data.ColumnSketch.__struct_fields__.index("total")]
     return text_digest(msgspec.msgpack.encode(identity).hex())[:16]
 
 

@@ -1,0 +1,370 @@
+"""Run one node's launcher and its helper processes until the job ends, and describe that end."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import signal
+import sys
+
+import msgspec
+from msgspec import structs
+
+from unbroken.agent.warm import cancel_warm
+from unbroken.cluster.attached.service import AttachedCommand
+from unbroken.cluster.attached.state import Verdict
+from unbroken.cluster.dashboard import DashboardSupervisor
+from unbroken.cluster.exit_status import EndFacts, ExitStatus, exit_status
+from unbroken.cluster.flags.command import Command, as_node
+from unbroken.cluster.health.launcher import supervise_health
+from unbroken.cluster.health.supervisor import HealthSupervisor
+from unbroken.cluster.launcher.loop import Launcher
+from unbroken.cluster.launcher.signals import Interrupted
+from unbroken.cluster.launcher.surroundings import Surroundings
+from unbroken.cluster.launcher.task_vote import (
+    TaskOfItsOwn,
+    TaskVote,
+)
+from unbroken.cluster.leader.endpoint import reports_unfinished
+from unbroken.cluster.leader.job_state import JobState
+from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
+from unbroken.cluster.leader.rendezvous import Rendezvous
+from unbroken.cluster.outcome import Outcome
+from unbroken.cluster.pool.command import CommandPool
+from unbroken.cluster.pool.forked import ForkServer
+from unbroken.cluster.pool.given_ranks import CopyPool
+from unbroken.cluster.pool.hot_standby import HotStandbys
+from unbroken.cluster.pool.links import WorkerLinks
+from unbroken.cluster.pool.tasks import TaskPool
+from unbroken.cluster.pool.workers import Setup, WorkerPool
+from unbroken.cluster.requeue import requeue
+from unbroken.cluster.surrender import announce
+from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.ports import SystemNonces, environment
+from unbroken.core.restarts.failures import Failure
+from unbroken.core.scheduler.platforms import own_copy
+from unbroken.diagnosis.causes import Surrender
+
+STANDBY_COST = (
+    "each hot standby takes one more copy of the model and the optimizer state, on a worker's "
+    "device"
+)
+
+
+class Node:
+    """One launch on one node: its worker pool, its launcher's loop and the helpers beside them.
+
+    The pool can outlive a launcher. That happens when a command joins the other copies that a
+    platform has started, and when a script goes on after a program was given up.
+
+    Raises:
+        Fenced: The job of an attached command is running already.
+    """
+
+    def __init__(
+        self, command: Command, links: WorkerLinks, around: Surroundings, vote: TaskVote | None
+    ) -> None:
+        self._command = command
+        self._links = links
+        self._around = around
+        self._vote = vote
+        self._started_s = around.clock.monotonic()
+        self._attached = _attached_command(command, links, around)
+        self._pool = _pool(command, links, around, self._attached)
+        around.inbox.install()
+        if self._pool.setup.server is not None:
+            self._pool.setup.server.open()
+        self._launcher, self._health = self._new_launcher(around, vote)
+        self._dashboard = command.dashboard and DashboardSupervisor(
+            command.dashboard, links, command.log_dir
+        )
+        self._pool.close_helpers = self._close_helpers
+        self._job: JobState | None = None
+        self._gave_up: Surrender | None = None
+
+    def run(self) -> Outcome | None:
+        """Returns None if the tasks of a Slurm step must start again as one job."""
+        around = self._around
+        is_replaced = False
+        try:
+            self._train()
+            is_replaced = self._job is None
+        except Interrupted as error:
+            self._launcher.end_signal = error.signal
+        finally:
+            self._close_helpers()
+            self._pool.clear_standbys()
+            self._pool.close()
+            left_out = self._close_attached()
+            directory = around.monitor.directory
+            unprotected = around.monitor.progress().unprotected
+            around.monitor.close()
+            if around.bulletin is not None:
+                around.bulletin.close()
+        if is_replaced:
+            return None
+        status = exit_status(self._end_facts(left_out))
+        if self._verdict.is_delegated:  # that launcher has recorded the end, and has waited
+            failures = tuple(self._launcher.history)
+            return _delegated_outcome(status, self._inner_outcome(), failures, self._seconds())
+        return structs.replace(self._end(status), directory=directory, unprotected=unprotected)
+
+    # While the job runs
+
+    def _train(self) -> None:
+        job = self._launcher.run(until=lambda: self._is_one_job or self._pool.await_job())
+        if job is None and not self._is_one_job:
+            self._join_copies()
+            job = self._launcher.run()
+        self._job = job
+        if job is None:
+            return
+        launcher, stops = self._launcher, self._links.state.stops
+        # Only the workers may have got it.
+        if reports_unfinished(self._command.config) and not job.exit_code and job.round in stops:
+            launcher.end_signal = launcher.end_signal or signal.Signals[stops[job.round]]
+        self._gave_up = self._surrender(job)
+        if self._gave_up is not None and len(job.members) == 1:
+            self._run_rest_of_command(job)
+
+    @property
+    def _is_one_job(self) -> bool:
+        return self._vote is not None and self._vote.is_one_job
+
+    def _new_launcher(
+        self, around: Surroundings, vote: TaskVote | None = None
+    ) -> tuple[Launcher, HealthSupervisor | None]:
+        command = self._command
+        launcher = Launcher(_meeting(command, around, vote), self._pool, around)
+        if command.health is None:
+            return launcher, None
+        return launcher, supervise_health(command.health, command.config, launcher, self._links)
+
+    def _join_copies(self) -> None:
+        """Form one job with the supervisors of the command's other copies."""
+        copy, ranked = self._links.copy, self._links.ranked
+        assert copy is not None and ranked is not None, "the pool has waited for both"
+        if self._health is not None:
+            self._health.close()
+        self._command = as_node(self._command, copy, ranked)
+        self._pool.join(self._command.config)
+        around = dataclasses.replace(self._around, tester=None)  # node tests need ranks of our own
+        self._launcher, self._health = self._new_launcher(around)
+
+    def _surrender(self, job: JobState) -> Surrender | None:
+        """Describe the failure that has ended the job. Node 0 also journals it and alerts."""
+        launcher, health = self._launcher, self._command.health
+        was_stopped = launcher.end_signal is not None or (
+            job.failure is not None and job.failure.asked_to_end
+        )
+        if not job.exit_code or was_stopped or not launcher.history:
+            return None
+        gave_up = Surrender.of(job.reason, launcher.history[-1], launcher.meeting.node.host)
+        if launcher.meeting.node.index == 0:
+            target = health.destination if health else None
+            announce(gave_up, job.exit_code, self._around.monitor, target, self._around.clock)
+        return gave_up
+
+    def _run_rest_of_command(self, last: JobState | None) -> None:
+        """After a program was given up, let its parent go on as under the plain command.
+
+        Later programs get restarts of their own.
+        """
+        command, around = self._command, self._around
+        while last is not None and last.exit_code and self._pool.give_up():
+            around.say(f"{last.reason}. The command gets that program's exit code")
+            node = structs.replace(command.endpoint.node, id=SystemNonces().nonce())
+            endpoint = dataclasses.replace(command.endpoint, node=node)
+            meeting = JobOfOne(endpoint, command.options, around.clock)
+            launcher = Launcher(meeting, self._pool, around)
+            last = launcher.run()
+            if launcher.end_signal is not None:
+                self._launcher.end_signal = launcher.end_signal
+                return
+        # With only their own errors, those programs would have failed under the plain command too.
+        if set(self._links.state.given_up) == {1} and not self._verdict.script_code:
+            self._job = last
+
+    def _close_helpers(self) -> None:
+        cancel_warm()
+        for helper in (self._dashboard, self._health, self._pool.setup.server):
+            if helper is not None:
+                helper.close()
+
+    # After its last process
+
+    @property
+    def _verdict(self) -> Verdict:
+        return self._links.state.command.verdict or Verdict()
+
+    @property
+    def _is_spare(self) -> bool:
+        """A spare exits while the other nodes still commit."""
+        meeting = self._launcher.meeting
+        job = meeting.peek()
+        return job is not None and bool(job.members) and job.index_of(meeting.node.id) is None
+
+    def _inner_outcomes(self) -> list[Outcome]:
+        reports = self._links.state.command.outcomes
+        return [msgspec.json.decode(report.outcome, type=Outcome) for report in reports]
+
+    def _inner_outcome(self) -> Outcome | None:
+        """Return the outcome of the command's last launcher, or None if that has not finished."""
+        outcomes = [] if self._links.state.command.sockets else self._inner_outcomes()
+        return outcomes[-1] if outcomes else None
+
+    def _close_attached(self) -> str:
+        """End the keeping of the job's files. Returns why an exit with 0 is no success, or ""."""
+        if self._attached is None:
+            return ""
+        pool, job = self._pool, self._job
+        has_succeeded = bool(pool.codes) and not (pool.failures or self._verdict.script_code)
+        is_stopped = self._launcher.end_signal is not None or (job is not None and job.exit_code)
+        is_finished = has_succeeded and not is_stopped
+        left_out = ""
+        if is_finished and trial_in_force() is None and not self._is_spare:
+            has_opened = self._around.monitor.directory is not None or any(
+                inner.directory is not None or inner.is_spare or inner.end_signal
+                for inner in self._inner_outcomes()
+            )
+            has_trained = bool(self._links.state.runs.num_trained)
+            left_out = self._attached.left_out(has_trained=has_trained, has_opened=has_opened)
+        self._attached.close(is_finished=is_finished and not left_out)
+        return left_out
+
+    def _end_facts(self, left_out: str) -> EndFacts:
+        command, job, state = self._command, self._job, self._links.state
+        inner = self._inner_outcome()
+        return EndFacts(
+            leader=None if job is None else ExitStatus(job.exit_code, job.reason),
+            end_signal=self._launcher.end_signal,
+            stop_is_failure=reports_unfinished(command.config)
+            or (command.leaves_on_signal and not command.has_rendezvous),
+            has_other_nodes=command.config.max_nodes > 1,
+            has_rendezvous=command.has_rendezvous,
+            verdict=self._verdict,
+            has_run=state.has_run,
+            inner=ExitStatus(inner.exit_code, inner.reason, inner.end_signal) if inner else None,
+            awaited=state.runs.awaited,
+            left_out=left_out,
+        )
+
+    def _end(self, status: ExitStatus) -> Outcome:
+        """Record the end, and wait for the agents."""
+        command, around, launcher = self._command, self._around, self._launcher
+        code, reason, end_signal = status.code, status.reason, status.end_signal
+        has_failed = self._job is not None and self._job.exit_code != 0 and bool(launcher.history)
+        self._pool.record_end(code, reason)
+        around.launches.ended(code, end_signal, self._gave_up)
+        if command.requeues and end_signal and environment("SLURM_JOB_ID") and not self._is_spare:
+            around.say(requeue())
+        grace_s = command.grace_s if end_signal else None
+        around.monitor.await_agents(around.inbox, grace_s, around.say)
+        # If no worker has committed, as during a restart, the agents have done so only now.
+        committed = around.monitor.committed() if end_signal else None
+        return Outcome(
+            exit_code=code,
+            reason=reason if committed is None else f"{reason}; committed step {committed}",
+            restarts=launcher.announcer.num_restarts,
+            seconds=self._seconds(),
+            worker_exit_codes=dict(launcher.history[-1].codes) if has_failed else {},
+            failures=tuple(launcher.history),
+            end_signal=end_signal,
+            committed=committed,
+            gave_up=self._gave_up,
+            evicted=tuple(str(move.part) for move in launcher.announcer.excluded),
+            is_spare=self._is_spare,
+            node_index=None if self._is_spare else launcher.meeting.node.index,
+        )
+
+    def _seconds(self) -> float:
+        return round(self._around.clock.monotonic() - self._started_s, 3)
+
+
+def _attached_command(
+    command: Command, links: WorkerLinks, around: Surroundings
+) -> AttachedCommand | None:
+    """Begin to answer an attached command's requests. Raises Fenced if its job is running."""
+    if command.attachment is None:
+        return None
+    scratch = os.path.dirname(links.path)
+    attached = AttachedCommand(
+        command.attachment, command.program, scratch, around.clock, around.say
+    )
+    if trial_in_force() is None:
+        has_one_node = command.config.max_nodes == 1 and not command.has_rendezvous
+        attached.refuse_second_launch(has_one_node=command.attachment.is_rank and has_one_node)
+    links.answer_attached = attached.answer
+    return attached
+
+
+def _pool(
+    command: Command, links: WorkerLinks, around: Surroundings, attached: AttachedCommand | None
+) -> WorkerPool:
+    server = standbys = None
+    if command.preload:
+        server = ForkServer(
+            command.preload, f"{links.path}.imports" if command.learns_imports else ""
+        )
+        # By default there are none, except before a planned change of nodes.
+        if count := 0 if isinstance(command.standby, str) else command.standby:
+            around.say(f"--standby {count}: {STANDBY_COST}")
+        fits_job = command.standby == "hot"
+        count = command.config.nproc_per_node if fits_job else count
+        standbys = HotStandbys(server, count, command.program, links, around.say, fits_job=fits_job)
+    setup = Setup(
+        config=command.config,
+        python=environment("PYTHON_EXEC", sys.executable),
+        argv=command.program,
+        links=links,
+        devices=command.devices,
+        server=server,
+        hot_standbys=standbys,
+        holds_context=command.standby == "context",
+        is_command=command.attachment is not None and not command.attachment.is_rank,
+        grace_s=command.grace_s,
+    )
+    if setup.is_command and attached is not None:
+        if (copy := own_copy()) is not None and copy.count > 1:
+            links.copy = copy
+            return CopyPool(setup, around.clock, around.say, attached)
+        return CommandPool(setup, around.clock, around.say, attached)
+    step = command.slurm_step
+    if (
+        command.attachment is not None
+        and step is not None
+        and not step.is_undecided
+        and step.launchers != step.tasks
+    ):
+        return TaskPool(setup, around.clock, around.say)
+    return WorkerPool(setup, around.clock, around.say)
+
+
+def _meeting(command: Command, around: Surroundings, vote: TaskVote | None) -> Meeting:
+    arguments = command.endpoint, command.options, around.clock
+    if command.has_rendezvous:
+        return Rendezvous(*arguments)
+    if command.config.max_nodes > 1:
+        return ElasticRendezvous(
+            *arguments, config=command.config, waiting=around.inbox.interrupting, say=around.say
+        )
+    if vote is not None:
+        return TaskOfItsOwn(*arguments, vote)
+    return JobOfOne(*arguments)
+
+
+def _delegated_outcome(
+    status: ExitStatus, inner: Outcome | None, own_failures: tuple[Failure, ...], seconds: float
+) -> Outcome:
+    """Add this launcher's restarts of the command to the report of the launcher inside it."""
+    inner = inner or Outcome(exit_code=status.code, reason=status.reason)
+    is_scripts_failure = status.code != inner.exit_code and status.end_signal is None
+    return structs.replace(
+        inner,
+        exit_code=status.code,
+        reason=status.reason,
+        end_signal=status.end_signal,
+        restarts=len(own_failures) + inner.restarts,
+        failures=own_failures + (() if is_scripts_failure else inner.failures),
+        seconds=seconds if own_failures else inner.seconds,
+    )

@@ -1,0 +1,64 @@
+"""What `if_changed` allows. Each refusal of a changed launch has a word that lifts only itself."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+
+from unbroken.core.options.settings import early_option
+
+
+class Permission(enum.Enum):
+    """One word of `if_changed`. docs/relaunch.md lists them."""
+
+    SETTINGS = "settings"
+    DATA = "data"
+    SPLIT = "split"
+    ARGUMENTS = "arguments"
+    CODE = "code"
+    EDITS = "edits"
+    SKIPPED = "skipped"
+    PREPARATION = "preparation"
+    MOVES = "moves"
+    REWRITES = "rewrites"
+    OVERWRITTEN = "overwritten"
+    LOST = "lost"
+
+
+Permissions = frozenset[Permission]
+
+EVERYTHING: Permissions = frozenset(Permission)
+"""What "continue" stands for."""
+
+
+def parse_permissions(value: object) -> Permissions:
+    """Parse "stop", "continue" or words with commas between them. Raises ValueError."""
+    known = {"stop": frozenset[Permission](), "continue": EVERYTHING}
+    known |= {one.value: frozenset({one}) for one in Permission}
+    words = [word.strip().lower() for word in str(value).split(",")]
+    if not known.keys() >= set(words):
+        listed = ", ".join(one.value for one in Permission)
+        raise ValueError(f'expected "stop", "continue", or some of these with commas: {listed}')
+    return frozenset().union(*(known[word] for word in words))
+
+
+def check_permissions(value: object) -> str:
+    """Return the option's value in its usual spelling. Raises ValueError."""
+    allowed = parse_permissions(value)
+    return "continue" if allowed == EVERYTHING else _listed(allowed) or "stop"
+
+
+def permissions_in_force() -> Permissions:
+    """Return those of the environment or of unbroken.toml. The run reports a bad value."""
+    with contextlib.suppress(ValueError):
+        return parse_permissions(early_option("run", "if_changed") or "stop")
+    return frozenset()
+
+
+def allowing(*needed: Permission) -> str:
+    """Return the assignment that adds these to what the launch already allows."""
+    return f"UNBROKEN_IF_CHANGED={_listed(permissions_in_force().union(needed))}"
+
+
+def _listed(allowed: Permissions) -> str:
+    return ",".join(one.value for one in Permission if one in allowed)

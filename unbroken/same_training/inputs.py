@@ -1,0 +1,175 @@
+"""Describe what a program has read: its arguments, its variables and its files.
+
+The description stays equal when a person starts the same command again. A value that is no number
+may be a secret, so it becomes a short digest.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import os
+import re
+import sys
+import traceback
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from unbroken.core.interpreter.installed import is_in_site_packages
+from unbroken.core.interpreter.optional_part import PACKAGE
+from unbroken.worker.record.command import LIBRARIES, without_addresses, without_launch
+from unbroken.worker.record.entries import Input, Polled
+from unbroken.worker.record.launch_record import LaunchRecord, short_digest
+
+DIGEST = "#"
+"""Begins a value that is stored only as a digest."""
+
+VARIABLE = "the variable "
+"""Begins the name of an input that is one."""
+
+_NAMED = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w./@-]*)=(.*)", re.DOTALL)
+_NUMBER = re.compile(r"[-+]?(?:\d{1,9}(?:\.\d*)?|\.\d+)(?:e[-+]?\d+)?|true|false", re.IGNORECASE)
+_MAX_NUMBERS_CHARS = 40
+_NO_SETTING = re.compile(r"resume|ckpt.path|(?:local|node|machine|global).rank")
+_SECRET_NAME = re.compile(r"(?i)(?:password|passwd|secret|(?:api|access).?key|[-_.]token|\bpin)$")
+_READ_VARIABLE = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["']([A-Z]\w*)["']""")
+_OF_THE_PLATFORM = re.compile(
+    r"^(?:_|RANK|PATH|(?:OLD)?PWD|SHLVL|TERM|TMPDIR|HOSTNAME|HOME|USER)$|"
+    r"^(?:UNBROKEN|TORCH\w*|SLURM|CONDA|CUDA|NCCL|GLOO|OMPI?|PMIX?|PYTHON\w*|PYTEST|LD|XDG|WANDB|"
+    r"MLFLOW|HF|AWS|RAY)(?:$|_)|"
+    r"(?:^|_)(?:WORLD_SIZE|(?:LOCAL|NODE|GROUP)_RANK|NODES?|GPUS?|THREADS|DEVICES|HOST|PORT|ADDR|"
+    r"SOCKET|TOKEN|KEY|SECRET|PASSWORD|RESUME)(?:$|_)"
+)
+"""Variables that say where a job runs or that hold a credential. Any launch may have others."""
+
+
+def arguments_by_name(arguments: Sequence[str]) -> dict[str, str]:
+    """Return the value of each `--flag`, `name=value` and positional argument.
+
+    Those that only say where to resume are left out. The file that one selects counts as an input.
+    """
+    return {
+        name: _stored(name, " ".join(words))
+        for name, words in _values_by_name(arguments).items()
+        if not _NO_SETTING.search(name)
+    }
+
+
+def _values_by_name(arguments: Sequence[str]) -> dict[str, list[str]]:
+    values: dict[str, list[str]] = {}
+    flag = ""
+    for word in filter(None, without_addresses(arguments)):
+        if found := _NAMED.fullmatch(word):
+            value = found[2] or found[4]
+            values.setdefault(found[1] or found[3], []).extend([value] if value else [])
+            flag = "" if "=" in word else word
+        else:
+            values.setdefault(flag or "the argument", []).append(word)
+    return values
+
+
+def inputs_by_name(record: LaunchRecord, is_output: Callable[[str], bool]) -> dict[str, str]:
+    """Return the files and the variables that the set-up has read.
+
+    Files that the job itself writes, or that its set-up waits for, are left out. So is the code
+    of libraries, which a traceback reads.
+    """
+    awaited = {entry.path for entry in record.history.entries(Polled) if not entry.phase}
+
+    def counts(entry: Input) -> bool:
+        is_installed = entry.path.startswith(PACKAGE) or is_in_site_packages(entry.path)
+        is_library = is_installed and (entry.path.endswith(".py") or not entry.is_held)
+        return not (is_library or entry.path in awaited or is_output(entry.path))
+
+    held = list(filter(counts, record.inputs.held()))
+    inputs = {}
+    for entry in held:
+        path = os.path.relpath(entry.path)
+        inputs[f"the file {entry.path if path.startswith('..') else path}"] = DIGEST + entry.version
+    inputs |= _data_files(filter(counts, record.inputs.data()), record.process.arguments)
+    return inputs | _variables(record, [*_installed_program(), *(entry.path for entry in held)])
+
+
+def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str, str]:
+    """Name them without their folder, which a variable or the node's disk may select."""
+    versions = {entry.path: entry.version for entry in entries}
+    by_name = defaultdict(set)
+    for path, version in versions.items():
+        by_name[f"the data file {os.path.basename(path)}"].add(version)
+    for name, words in _values_by_name(arguments).items():
+        if _NO_SETTING.search(name):
+            for path in versions.keys() & map(os.path.abspath, words):
+                by_name[f"the file of {name}"].add(versions[path])
+    return {name: DIGEST + short_digest(" ".join(sorted(found))) for name, found in by_name.items()}
+
+
+def _variables(record: LaunchRecord, files: Sequence[str]) -> dict[str, str]:
+    """Return the variables that the program's `files` read, or that a library has read for them.
+
+    The source shows those that only the loop is going to read.
+    """
+    texts = [os.fsencode(" ".join(record.process.arguments))]
+    names: set[str] = set()
+    for path in set(files):
+        with contextlib.suppress(OSError):
+            texts.append(Path(path).read_bytes())
+            if path.endswith(".py"):
+                names.update(map(bytes.decode, _READ_VARIABLE.findall(texts[-1])))
+    # A settings file may name one, as in `${oc.env:SEED}`.
+    mentioned = {word.decode() for text in texts for word in re.findall(rb"\w{2,}", text)}
+    own = set(map(os.path.abspath, files))
+    for name, readers in record.variables.readers.copy().items():
+        if name in mentioned or not own.isdisjoint(map(os.path.abspath, readers.copy())):
+            names.add(name)
+    found = {}
+    for name in sorted(name for name in names if not _OF_THE_PLATFORM.search(name)):
+        value = os.environb.get(os.fsencode(name), b"")
+        stored = _stored(name, os.fsdecode(value))
+        # A text that the program has set itself may be new at each start.
+        if value == record.variables.given.get(os.fsencode(name), b"") or DIGEST not in stored:
+            found[VARIABLE + name] = stored
+    return found
+
+
+def _installed_program() -> list[str]:
+    """Return the imported files of the package that has started this training, if pip has installed
+    it.
+    """
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = frame.f_globals.get("__package__") or frame.f_globals.get("__name__") or ""
+        package = module.partition(".")[0]
+        if package not in LIBRARIES:
+            break
+    if package in LIBRARIES or not is_in_site_packages(frame.f_code.co_filename):
+        return []
+    modules = [one for name, one in sys.modules.copy().items() if name.split(".")[0] == package]
+    # A lazy module would import something for a missing attribute.
+    paths = [getattr(one, "__dict__", {}).get("__file__") for one in modules]
+    return [frame.f_code.co_filename, *(path for path in paths if path and path.endswith(".py"))]
+
+
+def is_same_code(record: LaunchRecord, before: str, now: str) -> bool:
+    """Return True if two versions of a Python file differ only in comments and formatting.
+
+    Both are values of `inputs_by_name`. Docstrings count, because some programs read their
+    defaults or prompts from them.
+    """
+    old, new = (record.storage.content(one.removeprefix(DIGEST)) for one in (before, now))
+    if old is None or new is None:
+        return False
+    try:
+        return ast.dump(ast.parse(old)) == ast.dump(ast.parse(new))
+    except (SyntaxError, ValueError, RecursionError):
+        return False
+
+
+def _stored(name: str, value: str) -> str:
+    """A credential is no setting, and may have been renewed."""
+    if _SECRET_NAME.search(name):
+        return DIGEST
+    variables = {os.fsdecode(key): os.fsdecode(text) for key, text in os.environb.items()}
+    value = without_launch(value, variables)
+    is_numbers = all(_NUMBER.fullmatch(word) for word in value.replace(",", " ").split())
+    is_shown = is_numbers and len(value) <= _MAX_NUMBERS_CHARS
+    return value if is_shown else DIGEST + short_digest(value)
