@@ -61,7 +61,7 @@ SCENARIOS = {
     "planner/": "e2e/operations/test_planned_command.py e2e/operations/test_time_ledger.py",
     "reporting/": "e2e/operations/test_planned_command.py e2e/operations/test_time_ledger.py",
     "same_training/": "e2e/trainers/test_changed_launch.py e2e/trainers/test_other_job.py "
-    "generator",
+    "e2e/trainers/test_relaunches.py generator",
     "snapshot/": "e2e/state/test_memory_snapshots.py e2e/state/test_shared_staging.py "
     "contract/test_device_snapshots.py crash/test_slots_kill.py",
     "state/": "e2e/state e2e/sharded/test_own_state.py",

@@ -218,9 +218,9 @@ class Node:
         if self._attached is None:
             return ""
         pool, job = self._pool, self._job
-        has_succeeded = bool(pool.codes) and not (pool.failures or self._verdict.script_code)
-        is_stopped = self._launcher.end_signal is not None or (job is not None and job.exit_code)
-        is_finished = has_succeeded and not is_stopped
+        has_ended = bool(pool.codes) and not pool.failures and self._launcher.end_signal is None
+        status = exit_status(self._end_facts("")) if has_ended and job is not None else None
+        is_finished = status is not None and not status.code
         left_out = ""
         if is_finished and trial_in_force() is None and not self._is_spare:
             has_opened = self._around.monitor.directory is not None or any(
