@@ -100,7 +100,7 @@ class Numbering:
         self._taken: set[int] = set()
 
     def restart(self, placeholder: int) -> None:
-        """Call before a program, or the whole command, starts again."""
+        """Count from the beginning for a program, or the whole command, that starts again."""
         if not placeholder:
             self.programs = {0: Program()}
             self._taken = set()

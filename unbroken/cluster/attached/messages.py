@@ -56,6 +56,8 @@ def take_message(state: State, said: Said) -> State:
             member = Member(
                 role=role, placeholder=placeholder, socket=socket, is_managed=is_managed
             )
+            if placeholder in (0, state.command.pid):
+                state = replace(state, trains_itself=True)
             return with_command(state, members={**state.command.members, said.pid: member})
         case link.InPool(is_training):
             return with_member(state, said.pid, has_task=is_training)
@@ -75,7 +77,7 @@ def take_message(state: State, said: Said) -> State:
             state = _expect_training(state, pid)
             if has_stepped:
                 state = with_program(state, pid, has_stepped=True)
-            return replace(state, has_stepped=state.has_stepped or (has_stepped and not pid))
+            return replace(state, trains_itself=True) if has_stepped and not pid else state
         case attached_link.Training(begins=True, placeholder=pid) if pid in state.command.programs:
             scripts = state.training_scripts | {state.command.programs[pid].script}
             state = with_program(state, pid, phase=Phase.TRAINING)

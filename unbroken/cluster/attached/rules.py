@@ -144,6 +144,8 @@ def _program_exited(state: State, exited: ev.ProgramExited) -> Step:
             return state, actions + killing
         state = replace(state, stops=dict(others))
         actions.append(ev.Say(UNFINISHED.format(script=program.script)))
+    if program.has_stepped and pid not in command.with_members:
+        state = with_command(state, has_trained_alone=not exited.code)
     if exited.code and not command.held:
         actions.append(ev.ForgetError())
     state, releasing = _release(state, pid, ending)
@@ -189,7 +191,10 @@ def _has_lost_launcher(command: Command, pid: int) -> bool:
 
 
 def _is_preparation(command: Command, pid: int) -> bool:
-    """A sweep may run the same preparation before each training. A monitor runs beside one."""
+    """Whether a program may write a training's data.
+
+    A sweep may run the same one before each training. A monitor runs beside a training.
+    """
     program = command.programs[pid]
     is_early_tool = program.phase is Phase.TOOL and program.script in command.preparations
     return is_early_tool and not command.living_members
@@ -273,7 +278,7 @@ def _has_finished(state: State) -> bool:
 
 
 def _has_ended_in_preparation(state: State) -> bool:
-    """A second start could take what the first has left half made for complete data.
+    """Whether a second start could take what the first has left half made for complete data.
 
     A stop signal is left to the launcher, which stops the job.
     """
@@ -288,7 +293,7 @@ def _exit(state: State, code: int) -> End:
 
 
 def _end_round(state: State, end: End) -> State:
-    """The first exit is the cause. Later ones may only follow from it."""
+    """Record the first exit of a round as its cause. Later ones may only follow from it."""
     is_first = state.command.round is Round.RUNNING and state.command.end is None
     return with_command(state, end=end) if is_first else state
 
@@ -307,7 +312,7 @@ def _abort(state: State, code: int) -> Step:
 
 
 def _to_signal(state: State) -> list[int]:
-    """Wrappers pass no signal on, so the members get it themselves."""
+    """Return the processes that get a signal. Wrappers pass none on to the members."""
     command = state.command
     members = [pid for pid in command.living_members if pid != command.pid]
     # The wrapper waits through a pause. At a stop it is ended, so that it starts nothing more.
@@ -347,7 +352,7 @@ def _is_wrapper(command: Command) -> bool:
 
 
 def _hold_trainings(state: State) -> State:
-    """Without a failed program, the trainings hang or another node has failed."""
+    """Hold all trainings if none has failed. They hang then, or another node has failed."""
     command = state.command
     if command.is_running and not (command.held or state.is_stopping):
         for pid in command.with_members:

@@ -58,7 +58,7 @@ def _remove(path: str) -> None:
 
 
 def refuse_on_this_host(directory: str, clock: Clock) -> None:
-    """Raises Fenced. It tries again, because another launcher may only be looking too."""
+    """Raise Fenced if a launch on this host has the folder. Another may only be looking too."""
     for _ in range(4):
         with LaunchLock(directory) as lock:
             if lock.take():

@@ -102,7 +102,7 @@ class AttachedCommand:
         """The first versions of the files that a set-up has read and the job has overwritten."""
 
     def refuse_second_launch(self, *, has_one_node: bool) -> None:
-        """Raises Fenced. Call before the command starts."""
+        """Raise Fenced if the job is running already. Call before the command starts."""
         second_launch.refuse_on_this_host(self._directory, self._clock)
         alone = [number for number, note in self._runs.notes().items() if note.has_one_node]
         second_launch.refuse_on_other_hosts(map(self._runs.directory_of, alone), self._clock)
@@ -110,11 +110,11 @@ class AttachedCommand:
             self._launch_lock.take()
 
     def restart(self, placeholder: int) -> None:
-        """Call before a program starts again. It never waits, although a file server may hang."""
+        """Note that a program starts again. It never waits, although a file server may hang."""
         self._restarted.append(placeholder)
 
     def answer(self, pid: int, request: messages.Request) -> Answer:
-        """The process waits meanwhile, unless it is a launcher that reports an outage."""
+        """Serve a request. Its sender waits, unless it is a launcher that reports an outage."""
         if isinstance(request, messages.Waiting):
             self._is_waiting = True
             threading.Thread(target=self._end_failed_set_up, daemon=True).start()
@@ -167,7 +167,7 @@ class AttachedCommand:
         return "" if run_is_finished(first) is None else first
 
     def close(self, *, is_finished: bool) -> None:
-        """Call after the command's last process."""
+        """Put the job's files in order, and free the folder. Call after the last process."""
         with self._launch_lock, self._keeping.guard(), contextlib.suppress(OSError):
             if not self._mutex.acquire(timeout=CLOSE_TIMEOUT_S):
                 return
@@ -233,7 +233,7 @@ class AttachedCommand:
         return Answer()
 
     def _require_prepared(self, number: int) -> None:
-        """A finished training reads no data, and may come before that preparation in a sweep."""
+        """Raise Refused after a killed preparation. A finished training may come before it."""
         refusal = "" if Permission.PREPARATION in self._allowed else self._preparations.refusal()
         if refusal and not self._runs.is_finished(number):
             raise Refused(refusal)
@@ -249,7 +249,7 @@ class AttachedCommand:
 
     @functools.cached_property
     def _keeper(self) -> FileKeeper:
-        """Use it only once a run exists."""
+        """The keeper of the job's files. Use it only once a run exists."""
         return FileKeeper(self._store, self._skipped, self._say)
 
     def _try_files(self, pid: int, request: messages.Request) -> Answer | None:

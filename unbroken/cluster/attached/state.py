@@ -142,6 +142,7 @@ class Command(Struct, frozen=True, kw_only=True):
         outcomes: What the launchers among its members have reported at their ends.
         preparations: The scripts that it has started before its first training.
         has_set_up: It has got as far as a program that trains.
+        has_trained_alone: Its last program that has stepped without joining has ended with 0.
         has_lost_training: A placeholder was killed during its training.
     """
 
@@ -155,6 +156,7 @@ class Command(Struct, frozen=True, kw_only=True):
     preparations: frozenset[str] = frozenset()
     has_set_up: bool = False
     has_killed_preparation: bool = False
+    has_trained_alone: bool = False
     has_lost_training: bool = False
     end: End | None = None
     verdict: Verdict | None = None
@@ -233,7 +235,7 @@ class State(Struct, frozen=True, kw_only=True):
         stops: The signals after which workers have stopped, by attempt.
         given_up: The exit codes of the programs that restarts did not help.
         training_scripts: The scripts that have begun a training.
-        has_stepped: The command has trained without a run, and in no program of its own.
+        trains_itself: The command has trained or launched in its own process, in any start.
         has_ranks: The command or one of its programs has started ranks itself.
     """
 
@@ -247,7 +249,7 @@ class State(Struct, frozen=True, kw_only=True):
     stops: Mapping[int, str] = {}
     given_up: tuple[int, ...] = ()
     training_scripts: frozenset[str] = frozenset()
-    has_stepped: bool = False
+    trains_itself: bool = False
     has_ranks: bool = False
 
     @property
@@ -262,11 +264,9 @@ class State(Struct, frozen=True, kw_only=True):
     @property
     def is_script(self) -> bool:
         """Whether the command leaves its trainings to programs that restart by themselves."""
-        own = (0, self.command.pid)
-        trains_itself = any(one.placeholder in own for one in self.command.members.values())
-        return not (trains_itself or self.has_stepped)
+        return not self.trains_itself
 
     @property
     def has_run(self) -> bool:
         """Whether this start of the command has begun a training, or has one to continue."""
-        return bool(self.command.members or self.runs.opened)
+        return bool(self.command.members or self.runs.opened or self.command.has_trained_alone)

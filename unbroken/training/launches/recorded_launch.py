@@ -28,7 +28,7 @@ _kept: KeeperClient | None = None
 
 
 def end_set_up() -> None:
-    """Call before the state is restored, which may need the job's own files."""
+    """Show the job's real files again. Call before the restore, which may need them."""
     if files := job_files():
         files.record.call(files.end_set_up)
 
@@ -46,7 +46,7 @@ def has_compared_inputs() -> bool:
 
 
 def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> None:
-    """Call once the run exists, and before a collective.
+    """Record the run, and tell the launcher's file keeper. Call before a collective.
 
     A script that uses `Run` looks after its own files.
     """
@@ -79,7 +79,7 @@ def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> N
 
 
 def all_ranks_opened() -> None:
-    """Call after that collective. The other ranks now add what the first one has not recorded."""
+    """Let the other ranks add what the first has not recorded. Call after that collective."""
     if record := launch_record():
         record.storage.share_later()
 
@@ -96,7 +96,7 @@ def forget_saves() -> None:
 
 
 def run_finished(step: int) -> None:
-    """Call if the training has reached its end, before `run_closed`."""
+    """Record that the training has reached its end. Call before `run_closed`."""
     if files := job_files():
         files.is_finished = True
         if _kept is not None:

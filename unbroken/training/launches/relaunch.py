@@ -211,7 +211,7 @@ class Relaunch:
         )
 
     def before_open(self, directory: str, config: RunConfig) -> None:
-        """Call on rank 0 with the folder that the script has named, before a branch is chosen."""
+        """Begin anew if that is due. Call on rank 0 with the folder that the script has named."""
         self._directory = directory
         begin_anew_if_untrained(directory, config, self._now, takes_over=self.takes_over)
 

@@ -14,6 +14,7 @@ from unbroken.cluster.attached import events as ev
 from unbroken.cluster.attached import messages, rules
 from unbroken.cluster.attached.state import Command, Member, Phase, Program, Round, State, Verdict
 from unbroken.worker import link
+from unbroken.worker.attached_link import MayTrain
 
 SCRIPTS = [
     *(("trainer", second) for second in ("trainer", "launcher", "spawner", "pool")),
@@ -162,3 +163,26 @@ def test_only_the_machine_changes_the_state_and_the_launch_tests_no_pools_class(
             if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "isinstance":
                 class_tests += [path.name] * ("Pool" in ast.unparse(node.args[1]))
     assert (importers, writers, class_tests) == ({"machine.py"}, {"machine.py"}, [])
+
+
+def test_a_command_that_has_trained_itself_starts_again_after_a_kill_in_its_repeated_set_up():
+    def start(pid):
+        return ev.RoundBegan(0), ev.WorkersStarting(), ev.CommandStarted(pid)
+
+    training = link.Joined("trainer", 0), link.Opened("run", "main", 0, 0), link.Closed()
+    first = *start(1), *(ev.Said(1, one) for one in training), ev.CommandExited(-9), ev.RoundEnded()
+    state, _ = after(State(), *first, *start(2), ev.CommandExited(-9))
+    assert state.command.verdict == Verdict(failure=-9)
+
+
+@pytest.mark.parametrize(
+    ("code", "verdict"), [(0, Verdict(script_code=1)), (1, Verdict(failure=1))]
+)
+def test_a_script_is_not_run_again_after_a_training_that_has_finished_without_a_run(code, verdict):
+    state, _ = after(
+        State(is_shell_script=True),
+        *(ev.RoundBegan(0), ev.CommandStarted(1), ev.ProgramStarted(10, "train.py")),
+        ev.Said(11, MayTrain(has_stepped=True, placeholder=10)),
+        *(ev.ProgramExited(10, code), ev.CommandExited(1)),
+    )
+    assert state.command.verdict == verdict
