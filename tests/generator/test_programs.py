@@ -75,6 +75,12 @@ def test_I29_a_person_never_gets_another_model_unwarned(runner, seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [9525, 9528])
+def test_I29_nor_does_one_who_edits_a_sweep_and_exports_variables_in_it(runner, seed):
+    assert_unharmed(runner.check(Program(complete(["person", "shell_sweep"]), seed)))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     "names",
     [

@@ -9,6 +9,8 @@ a `NodeState`, and obeys the leader's `JobState`.
   stop signals and the description of a failure.
 - `pool`: The node's worker processes and standbys, with torchrun's variables, log files and events,
   and the relay that keeps their last output. An attached command is a pool of one.
+- `attached`: The state machine that decides what starts again in such a command, and the service
+  that gives its trainings their folders.
 - `leader`: `Membership` decides for the job, and a `Meeting` connects the loop to it: in process on
   one node, over a `TCPStore` on several.
 - `health`: The monitor and drain requests.
