@@ -27,6 +27,7 @@ from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import JobOfOne, Meeting
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.workers import Setup, WorkerPool
+from unbroken.core.host.mounts import mounts
 from unbroken.reporting.launches import LaunchRecorder
 from unbroken.worker import exits
 from unbroken.worker.link import Report
@@ -276,6 +277,8 @@ class SimulatedJob(virtual_job.VirtualJob):
 
 
 def simulated(*args, **kwargs):
+    # A file system that another test has unmounted would make each failed set-up an outage.
+    mounts._seen -= mounts.refresh()
     return contextlib.closing(SimulatedJob(*args, **kwargs))
 
 

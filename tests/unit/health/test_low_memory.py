@@ -7,11 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from tests.rigs.trailed_job import plain, train
+from unbroken.cluster.attached.state import Runs, State
 from unbroken.cluster.launcher.shortages import GIVEN_BACK, Shortages
 from unbroken.core.host import cgroups
 from unbroken.core.ports import SystemClock
 from unbroken.health.low_memory import LACK_S, has_run_out
-from unbroken.worker.link import Launch, Opened
+from unbroken.worker.link import Conditions, Opened
 
 
 @pytest.fixture
@@ -25,7 +26,8 @@ def launch(tmp_path, directory, monkeypatch):
 
     def launch(*used_percent, is_killed=True, is_whole=True):
         (group / "memory.oom.group").write_text(str(int(is_whole)))
-        links = SimpleNamespace(launch=Launch(runs=[Opened(str(directory), "main", 0, 0)]))
+        state = State(runs=Runs(opened=(Opened(str(directory), "main", 0, 0),)))
+        links = SimpleNamespace(launch=Conditions(), state=state)
         said = []
         shortages = Shortages(
             SimpleNamespace(links=links), SimpleNamespace(clock=SystemClock(), say=said.append)
