@@ -103,7 +103,7 @@ def test_few_steps_wait_for_the_device_and_all_are_journalled(directory, loop, m
     assert order == [(step, facts) for step in range(1, 31) for facts in (None, {"number": step})]
     assert unbroken.open(directory).certify().certified
     last = events(directory, "overhead")[-1].facts
-    assert 0 < last["seconds"] < last["of_s"]
+    assert 0 < last["seconds"] <= last["of_s"]
     assert last["early_of_s"] == events(directory, "overhead")[0].facts["of_s"] < last["of_s"]
     share = (last["seconds"] - last["early_seconds"]) / (last["of_s"] - last["early_of_s"])
     note = read_ledger(Repository.open(DiskTier(str(directory)))).notes[-1]

@@ -218,7 +218,8 @@ class StepJournal:
         if of_s < self._overhead_due_s:
             return
         self._overhead_due_s = of_s + min(of_s, OVERHEAD_INTERVAL_S)
-        seconds = spent_s - before_s
+        # The meter also has estimates for other threads, which may overlap with the hooks' time.
+        seconds = min(spent_s - before_s, of_s)
         early_seconds, early_of_s = self._early = self._early or (seconds, of_s)
         facts: Overhead = {
             "seconds": seconds,
