@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from unbroken.compat.python import add_note
 from unbroken.core.host.os import die_with_parent, heed_only
+from unbroken.core.interpreter.bad_sample import name_samples_in_worker
 from unbroken.core.ports import stop_signals
 
 Grade = Literal["exact", "equal-world-size", "order-only"]
@@ -299,6 +300,7 @@ class WorkerStart:
         if self.from_main_thread:
             die_with_parent()
         heed_only(self.trainer, stop_signals())
+        name_samples_in_worker()
         if self.first is not None:
             self.first(worker)
 

@@ -5,9 +5,10 @@ The loop drivers keep `current` up to date.
 
 from __future__ import annotations
 
-import traceback
 from dataclasses import dataclass
 from types import TracebackType
+
+from unbroken.core.interpreter.bad_sample import describe_sample
 
 
 @dataclass
@@ -35,14 +36,5 @@ current = Batch()
 
 
 def describe_batch(trace: TracebackType | None) -> str:
-    """Name the current batch, and the sample if a DataLoader without workers was reading one."""
-    names = [str(current)]
-    for frame, _ in traceback.walk_tb(trace):
-        index = (
-            frame.f_locals.get("idx")
-            if frame.f_code.co_filename.endswith("/torch/utils/data/_utils/fetch.py")
-            else None
-        )
-        if isinstance(index, int):
-            names[1:] = [f"sample {index}"]
-    return ", ".join(filter(None, names))
+    """Name the current batch, and the sample if the error has come from a DataLoader."""
+    return ", ".join(filter(None, (str(current), describe_sample(trace))))
