@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.host.os import HANG_EXIT_CODE
-from unbroken.core.restarts.failures import HANGS, OUTAGES, CauseKind, Failure, describe
+from unbroken.core.restarts.failures import HANGS, OUTAGES, CauseKind, Failure, Timeout, describe
 from unbroken.diagnosis.error_rules import (
     LOADER_FAULT,
     LOCKED_MEMORY,
@@ -42,10 +42,7 @@ REMEDIES: dict[CauseKind, str] = {
     "service": (
         "Check the service that the error names, or download what the job needs from it beforehand."
     ),
-    "timeout": (
-        "A rank did not reach the collective in time. If it was only slow, raise the timeout of "
-        "the process group."
-    ),
+    "timeout": "A rank did not reach the collective in time.",
     "peer": (
         "This error follows from another rank's. Look for the first one in the output of all nodes."
     ),
@@ -54,24 +51,32 @@ REMEDIES: dict[CauseKind, str] = {
         "suspect a kernel of the script."
     ),
     "node": "Repair or replace the node. With a spare node, the job continues by itself.",
-    "hang": (
-        "Find out why that line does not return. If it is only slow, allow it more time, as with "
-        "UNBROKEN_HANG_TIMEOUT=30m."
-    ),
+    "hang": "Find out why that line does not return.",
     "device_hang": (
         "Check that device with `unbroken health`, and look for Xid errors in the node's kernel "
         "log."
     ),
-    "slow_rank": (
-        "Raise the timeout of the process group and UNBROKEN_COLLECTIVE_TIMEOUT, or divide that "
-        "work among the ranks."
-    ),
+    "slow_rank": "Find out why that work takes so long.",
     "mismatch": (
         "Make all ranks call the same collectives, in the same order and with the same sizes."
     ),
     "refused": "Follow the advice in the error.",
     "unknown": "Read the job's output and the node's kernel log.",
 }
+
+MORE_TIME: dict[Timeout, str] = {
+    "hang_timeout": (
+        "If it is only slow, allow more time than it needs, as with UNBROKEN_HANG_TIMEOUT=2h."
+    ),
+    "collective_timeout": (
+        "If it is only slow, allow more time than it needs, as with UNBROKEN_COLLECTIVE_TIMEOUT=2h."
+    ),
+    "process_group": (
+        "If it is only slow, raise the timeout of the process group: `timeout` in "
+        "init_process_group or Lightning's strategy, or the Trainer's `ddp_timeout`."
+    ),
+}
+"""One of these follows the remedy of a rank that may only be slow. No other timer would help."""
 
 _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
     (
@@ -162,7 +167,7 @@ class Cause(Struct, frozen=True, kw_only=True):
         batch: The batch in progress, and the sample if the error came from one.
         part: The device or node that was found to be at fault.
         message: The whole error of a refusal, if `error` lacks its advice.
-        way_out, follows_data: See `Failure`.
+        way_out, follows_data, expired: See `Failure`.
     """
 
     kind: CauseKind = "unknown"
@@ -177,6 +182,7 @@ class Cause(Struct, frozen=True, kw_only=True):
     way_out: str = ""
     is_after_step: bool = False
     follows_data: bool = False
+    expired: Timeout = ""
 
     @classmethod
     def of(cls, failure: Failure, own_node: str) -> Cause:
@@ -199,6 +205,7 @@ class Cause(Struct, frozen=True, kw_only=True):
             way_out=failure.way_out,
             is_after_step=is_after_step,
             follows_data=failure.follows_data,
+            expired=failure.expired,
         )
 
     @property
@@ -235,6 +242,8 @@ class Cause(Struct, frozen=True, kw_only=True):
             return f"Repair or replace {self.part}, or give the job a spare."
         if self.way_out:
             return f"{AFTER_RESTORE} {self.way_out}"
+        if self.expired and self.kind in ("hang", "slow_rank", "timeout"):
+            return f"{REMEDIES[self.kind]} {MORE_TIME[self.expired]}"
         if self.is_after_step:
             is_memory = self.kind == "device_memory" and self.step
             return MEMORY_BETWEEN_STEPS if is_memory else REMEDIES[self.kind]

@@ -229,6 +229,7 @@ _COLLECTIVES = (
         r"monitoredBarrier|failed to pass monitoredBarrier|NCCL timeout in:|\bncclTimeout\b",
     ),
     Rule("timeout", r"(DistStoreError|got error): (wait timeout|Socket Timeout)"),
+    Rule("timeout", r"backend reported TIMEOUT"),  # torch's `ErrorType`
     Rule("timeout", r"DeepEP error: .*timeout|CPU wait exception \("),
     # DDP reads the untouched buffer of an aborted collective.
     Rule("timeout", r"DDP expects same model .* inconsistent 0 params"),

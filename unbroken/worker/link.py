@@ -138,6 +138,10 @@ class Sampled(Struct, frozen=True, tag=True):
     evidence: Evidence
 
 
+class MadeWorld(Struct, frozen=True, tag=True):
+    """unbroken has made the default process group, because the script had none."""
+
+
 class Stepped(Struct, frozen=True, tag=True):
     """A worker has finished its first step."""
 
@@ -282,6 +286,7 @@ Request = (
     | Closed
     | Fault
     | Skippable
+    | MadeWorld
     | Stepped
     | Paced
     | Occupied

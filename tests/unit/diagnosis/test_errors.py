@@ -7,14 +7,12 @@ import signal
 import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
-from torch.utils.data import DataLoader
 
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, root_cause
 from unbroken.core.host.cgroups import oom_kills
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options, decide
-from unbroken.diagnosis import batch
 from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.diagnosis.errors import kind_of
 from unbroken.diagnosis.hangs import Late
@@ -83,14 +81,14 @@ def test_an_error_is_classified_by_its_message(message, kind):
     assert kind_of(message) == kind
 
 
-def explained(folder, ends, progress=Progress(), *, was_oom_kill=False, stacks=None):  # noqa: B008
+def explained(folder, ends, progress=Progress(), *, stacks=None, kinds="", **facts):  # noqa: B008
     """`ends` has each failed rank's message or signal, in the order of their ends."""
     files = {rank: str(folder / f"{rank}.json") for rank in range(3)}
     failed = {}
     for rank, end in ends.items():
         failed[rank] = (1 if isinstance(end, str) else -end, files[rank])
         if isinstance(end, str):
-            extra = {"py_callstack": TRACE + end, "batch": "batch 7 of epoch 1"}
+            extra = {"py_callstack": TRACE + end, "batch": "batch 7 of epoch 1", "kinds": kinds}
             (folder / f"{rank}.json").write_text(
                 json.dumps({"message": {"message": end, "extraInfo": extra}})
             )
@@ -106,7 +104,7 @@ def explained(folder, ends, progress=Progress(), *, was_oom_kill=False, stacks=N
         error=error,
         step=90,
     )
-    return explain(failure, files, progress, was_oom_kill=was_oom_kill)
+    return explain(failure, files, progress, **{"was_oom_kill": False} | facts)
 
 
 STUCK = Late(
@@ -161,6 +159,41 @@ def test_I20_the_first_cause_is_named_and_no_device_is_blamed_for_it(
     assert not failure.broken
 
 
+BUSY = replace(STUCK, kind="working")
+WATCHDOG, GROUP, OURS = "UNBROKEN_HANG_TIMEOUT", "ddp_timeout", "UNBROKEN_COLLECTIVE_TIMEOUT"
+OWN_TIMEOUT = "unbroken.core.errors.StepLost: step 90: " + TIMEOUT.partition(": ")[2]
+DEVICE_TIMEOUT = "unbroken.core.errors.StepLost: step 90: the backend reported TIMEOUT"
+
+
+@pytest.mark.parametrize("late", [STUCK, BUSY, None], ids=["stuck", "busy", "nobody"])
+@pytest.mark.parametrize(
+    ("end", "facts", "timer"),
+    [
+        (TIMEOUT, {}, GROUP),
+        (TIMEOUT, {"owns_world": True}, OURS),
+        (OWN_TIMEOUT, {"kinds": "StepLost RuntimeError"}, OURS),
+        (DEVICE_TIMEOUT, {"kinds": "StepLost RuntimeError"}, OURS),
+        (signal.SIGKILL, {}, WATCHDOG),
+    ],
+    ids=["the script's group", "a group that we made", "our Gloo", "our NCCL", "the watchdog"],
+)
+def test_I32_only_the_timer_that_has_expired_is_advised(tmp_path, late, end, facts, timer):
+    progress = Progress(late=late, hang="hang: words" if timer == WATCHDOG else "")
+    remedy = Cause.of(explained(tmp_path, {0: end}, progress, **facts), "n1").remedy
+    assert [name for name in (WATCHDOG, GROUP, OURS) if name in remedy] == [timer]
+
+
+def test_I32_an_abort_by_nccls_watchdog_is_the_process_groups_timeout(tmp_path):
+    failure = explained(tmp_path, {0: signal.SIGABRT}, Progress(late=STUCK))
+    assert GROUP in Cause.of(failure, "n1").remedy and failure.stalled_s == STUCK.seconds
+
+
+@pytest.mark.parametrize("kind", ["mismatch", "device", "storage"])
+def test_I32_no_timer_is_advised_where_time_does_not_help(tmp_path, kind):
+    failure = explained(tmp_path, {0: TIMEOUT}, Progress(late=replace(STUCK, kind=kind)))
+    assert "timeout" not in Cause.of(failure, "n1").remedy.lower()
+
+
 def test_a_crash_has_its_line(tmp_path):
     failure = explained(
         tmp_path, {2: signal.SIGSEGV}, Progress(late=STUCK), was_oom_kill=True, stacks={2: 30}
@@ -199,17 +232,6 @@ def test_giving_up_says_the_rule_and_the_cause_once(tmp_path, prefix):
     assert gave_up.remedy.startswith("Fix the error first") and "skip_bad_steps" in gave_up.remedy
     assert Surrender.of("node 1 did not join within 5 s", failure, "n1").cause is None
     assert parse({"kind": "of a later release"}, Cause) is None
-
-
-def test_the_sample_is_found_in_the_loaders_frame(monkeypatch):
-    class Samples:
-        def __getitem__(self, index):
-            return {1: 0}[index]
-
-    monkeypatch.setattr(batch, "current", batch.Batch(epoch=1, index=7))
-    with pytest.raises(KeyError) as raised:
-        list(DataLoader(Samples(), batch_sampler=[[1, 417]]))
-    assert batch.describe_batch(raised.tb) == "batch 7 of epoch 1, sample 417"
 
 
 def test_a_traceback_is_printed_once_per_launch(tmp_path, monkeypatch):

@@ -7,8 +7,8 @@ from unbroken.core.restarts.restart_policy import Options, decide
 from unbroken.diagnosis.causes import Cause, Surrender, restart_line
 
 
-def line(error, kind, *, is_first=True):
-    failure = Failure(at_s=0, codes=((1, 1),), rank=1, error=error, kind=kind)
+def line(error, kind, *, is_first=True, expired=""):
+    failure = Failure(at_s=0, codes=((1, 1),), rank=1, error=error, kind=kind, expired=expired)
     return restart_line(f"{failure.what}; restarting", failure, is_first=is_first)
 
 
@@ -17,7 +17,7 @@ def test_a_kill_needs_no_advice():
 
 
 def test_a_hang_has_its_remedy_and_not_the_watchdogs_exit_code():
-    text = line("exit code 43: hang: Rank 1 is stuck", "hang")
+    text = line("exit code 43: hang: Rank 1 is stuck", "hang", expired="hang_timeout")
     assert text.startswith("hang: Rank 1 is stuck; restarting") and "UNBROKEN_HANG_TIMEOUT" in text
 
 

@@ -11,6 +11,7 @@ from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.core.journal.events import RECOVERY
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.protocol.messages import Posted
 from unbroken.core.restarts.board import Board, Waiting
@@ -135,6 +136,7 @@ class Announcer:
             and self._monitor.directory is None
             and not job.run
             and job.waiting is None
+            and attachment_in_force() is None  # such a script opens its run only after its set-up
         ):
             self._say(NO_RUN_WARNING)
         who = f"rank {', '.join(map(str, job.lost))}" if job.lost else "workers"

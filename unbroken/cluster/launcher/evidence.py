@@ -159,7 +159,13 @@ class Evidence:
         report = progress if is_new else Progress()
         if hang is not None:
             report = Progress(hang=f"hang: {hang.text}", hanging=hang.rank, late=hang)
-        failure = explain(failure, by_rank, report, was_oom_kill=oom_kills() > self._oom_kills)
+        failure = explain(
+            failure,
+            by_rank,
+            report,
+            was_oom_kill=oom_kills() > self._oom_kills,
+            owns_world=pool.links.owns_world,
+        )
         failure = self._with_early_exit(failure)
         failure = self.paths.explain(
             failure,

@@ -82,6 +82,9 @@ _OWN_SIGNALS = (
 )
 """The signals that a process brings on itself. Its output says nothing about any other."""
 
+_OWN_COLLECTIVES = frozenset({"StepLost", "ExchangeFailed"})
+"""The exception types in which a collective of unbroken ends."""
+
 _HANG_KINDS: dict[str, CauseKind] = {
     "device": "device_hang",
     "storage": "storage",
@@ -91,7 +94,12 @@ _HANG_KINDS: dict[str, CauseKind] = {
 
 
 def explain(
-    failure: Failure, error_files: Mapping[int, str], progress: Progress, *, was_oom_kill: bool
+    failure: Failure,
+    error_files: Mapping[int, str],
+    progress: Progress,
+    *,
+    was_oom_kill: bool,
+    owns_world: bool = False,
 ) -> Failure:
     """Add the kind, line and batch to a failure, and replace its rank if that one has only waited
     for another.
@@ -101,6 +109,7 @@ def explain(
         error_files: Those of all workers of this node, by global rank.
         progress: The agent's report on this attempt, or an empty one.
         was_oom_kill: The kernel's OOM killer has ended a process during the attempt.
+        owns_world: unbroken has made the default process group, with `collective_timeout`.
     """
     # Its threads or exit handlers kept it alive.
     if progress.hang and _has_raised(path := error_files.get(progress.hanging, "")):
@@ -111,7 +120,9 @@ def explain(
     if progress.hang:
         verdict = progress.late or Late(rank=progress.hanging, text=progress.hang)
         error = f"{describe(HANG_EXIT_CODE)}: {progress.hang}"
-        return _as_hang(replace(failure, error=error, message=error), verdict)
+        return _as_hang(
+            replace(failure, error=error, message=error, expired="hang_timeout"), verdict
+        )
     if not failure.codes:
         return failure
     code, path = dict(failure.codes)[failure.rank], error_files.get(failure.rank, "")
@@ -134,6 +145,8 @@ def explain(
         or late.seconds < MIN_NCCL_TIMEOUT_S
     ):
         return failure
+    is_ours = owns_world or not _OWN_COLLECTIVES.isdisjoint(_extra(path, "kinds").split())
+    failure = replace(failure, expired="collective_timeout" if is_ours else "process_group")
     if late is None:
         return failure
     return _as_hang(
@@ -252,6 +265,7 @@ def _as_hang(failure: Failure, late: Late) -> Failure:
         kind=kind,
         summary=late.text,
         line=late.line,
+        stalled_s=late.seconds,
         batch="",
         is_mistake=False,
         broken="",

@@ -15,6 +15,7 @@ from unbroken.cluster.attached.events import Said
 from unbroken.cluster.attached.machine import Machine
 from unbroken.cluster.attached.state import State
 from unbroken.core.host.os import peer_credentials, short_socket_path
+from unbroken.core.options.intervals import to_seconds
 from unbroken.core.ports import environment
 from unbroken.core.protocol.pace import Pace
 from unbroken.core.restarts.failures import Moment
@@ -65,6 +66,7 @@ class WorkerLinks(Machine):
         reports: The newest report of each process, by pid.
         stages, samples: The newest of each process, by pid.
         has_looped: A worker has entered its training loop since all were started.
+        owns_world: A worker has said `MadeWorld`.
         parked: The hot standbys that have begun to wait, by pid.
         copy: The attached command's position, if a platform has started several copies.
         ranked: The first of its processes that has a rank among those copies.
@@ -89,6 +91,9 @@ class WorkerLinks(Machine):
         self.has_looped = False
         self.detects_hangs = environment("UNBROKEN_HANG_TIMEOUT") != "off"
         self.hang_timeout_s = 0.0
+        with contextlib.suppress(ValueError):  # workers report it only once they reach their loop
+            self.hang_timeout_s = to_seconds(environment("UNBROKEN_HANG_TIMEOUT"))
+        self.owns_world = False
         self.parked: dict[int, link.Parked] = {}
         self.copy: Copy | None = None
         self.ranked: link.Ranked | None = None
@@ -197,6 +202,8 @@ class WorkerLinks(Machine):
                 self.hang_timeout_s = max(self.hang_timeout_s, request.hang_timeout or 0.0)
             case link.Sampled(evidence):
                 self.samples[pid] = evidence
+            case link.MadeWorld():
+                self.owns_world = True
             case link.Preparing():
                 self.attempt.has_trainer = True
             case link.Stepped(transport):

@@ -33,6 +33,9 @@ Moment = Literal["", "computing", "after_update", "between_steps"]
 Only "computing", which lasts from a step's loading to its update, can be due to the step's data.
 """
 
+Timeout = Literal["", "hang_timeout", "collective_timeout", "process_group"]
+"""The option whose time has run out, or the timeout of a process group that the script has made."""
+
 FINAL_EXIT_CODES = (3, 4, 5)
 """The exit codes of NoCheckpoint, Refused and GaveUp. A restart would fail in the same way."""
 
@@ -126,6 +129,8 @@ class Failure(Struct, frozen=True, kw_only=True):
             fare better.
         is_skippable: The script allows `step` to be left out.
         moment: With "between_steps", `step` is the one that was to come next.
+        expired: The timer that has ended the attempt, if one has.
+        stalled_s: For how long a hang or a node's silence had lasted by then.
         ran_s: How long the attempt has lasted.
         failed_test: How `place` has failed the test that followed.
         way_out: For an error that has appeared only after a restore, how to go on without one.
@@ -165,6 +170,8 @@ class Failure(Struct, frozen=True, kw_only=True):
     moment: Moment = ""
     follows_data: bool = False
     is_cut_off: bool = False
+    expired: Timeout = ""
+    stalled_s: float = 0.0
 
     @property
     def what(self) -> str:

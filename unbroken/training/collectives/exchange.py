@@ -47,6 +47,7 @@ from unbroken.training.collectives.connection import (
     release_cache,
 )
 from unbroken.training.collectives.rounds import launch_round
+from unbroken.worker.link import MadeWorld, tell
 from unbroken.worker.replacement_setup import LAZY_GLOO
 
 DIRECT_RANKS = 16
@@ -609,6 +610,7 @@ def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) ->
         raise ExchangeFailed(
             f"torch.distributed could not start from the launcher's environment: {error}"
         ) from error
+    tell(MadeWorld())
     atexit.unregister(_destroy_world)
     atexit.register(_destroy_world, os.getpid())
     return True
