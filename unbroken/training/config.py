@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from unbroken.checkpoint.importing.spec import StartFrom, check_start_from
 from unbroken.cluster.flags.settings import LAUNCH
+from unbroken.core.errors import MissingExtra
 from unbroken.core.journal.records import MAIN_LINEAGE, Best, Keep
 from unbroken.core.launch.permissions import (
     Permissions,
@@ -595,6 +596,12 @@ def _config(values: dict[str, Any], origins: tuple[str, ...] = ()) -> RunConfig:
 
 def _told(found: Found) -> str:
     return f"{found.setting.name}={found.given} from {found.origin}"
+
+
+def require_valid_options() -> None:
+    """Raise ValueError for a wrong variable or key, which a worker finds only after the set-up."""
+    with contextlib.suppress(MissingExtra):  # the command may use another interpreter
+        gather(RUN, {}, read_file(find_file()))
 
 
 def told_strange_variables() -> str:

@@ -25,15 +25,15 @@ from unbroken.compat.torchrun import distributed, newer_option, node_range, work
 from unbroken.core.errors import Refused
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.launch.attachment import Attachment
+from unbroken.core.options.attached import NEEDS_RUN
 from unbroken.core.options.policy_options import (
     COMPENSATIONS,
     POLICIES,
-    WITHOUT_RUN,
     PolicyOptions,
     policy_options,
 )
 from unbroken.core.options.policy_options import SETTINGS as POLICY_SETTINGS
-from unbroken.core.options.settings import Found, find_file, gather, read_file
+from unbroken.core.options.settings import Found, early_option, find_file, gather, read_file
 from unbroken.core.ports import whole_environment
 from unbroken.core.restarts.devices import VARIABLES, Devices, visible
 from unbroken.core.restarts.restart_policy import Options
@@ -54,6 +54,7 @@ class Command(Struct, frozen=True, kw_only=True):
         attached_step: The Slurm step, if its tasks are one job provided that they attach the same
             folder.
         rdzv_conf: As it was given. The `config` of an attached command lacks it.
+        warnings: About the options that an attached job ignores.
     """
 
     config: LaunchConfig
@@ -81,6 +82,7 @@ class Command(Struct, frozen=True, kw_only=True):
     log_dir: str | None
     attachment: Attachment | None
     rdzv_conf: str
+    warnings: tuple[str, ...] = ()
 
 
 class UsageError(ValueError):
@@ -263,9 +265,13 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
             attachment = as_one_job(attachment, attached_step, args, given)
         args.log_dir = log_dir or os.path.join(scratch, "logs")
         program, settings = _program(args), _settings(args, is_command=is_command)
+        warnings: tuple[str, ...] = ()
+        if attachment is not None:
+            wanted = _wanted_settings(args)
+            warnings = _check_attached_options(args, wanted, is_command=is_command)
+            if wanted["standby"].value not in (settings["standby"].value, 0):
+                attachment = structs.replace(attachment, standby=str(wanted["standby"].value))
         policy, node_timeout = policy_options(settings), settings["node_timeout_s"]
-        if policy.continues and attachment is not None:
-            _require_run(args, policy, is_command=is_command)
         timeouts = Timeouts(node_timeout.value, is_given=node_timeout.origin != "default")
         step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
         _fill_rendezvous(args)
@@ -321,6 +327,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         log_dir=log_dir,
         attachment=attachment,
         rdzv_conf=rdzv_conf,
+        warnings=warnings,
     )
 
 
@@ -382,6 +389,11 @@ def _is_command(args: Namespace) -> bool:
     return args.attach is None and shutil.which(args.training_script) is not None
 
 
+def _wanted_settings(args: Namespace, **overrides: str) -> dict[str, Found]:
+    given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
+    return gather(LAUNCH, given | overrides, read_file(find_file()))
+
+
 def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
     """Resolve the launcher settings from flags, variables and the settings file.
 
@@ -390,17 +402,15 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
     """
     if args.steer:
         os.environ["UNBROKEN_STEER"] = "true"
-    given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
+    given: dict[str, str] = {}
     if is_command:
         # A launcher brings its own fork server, and would only wait for this one.
         is_forked = not (args.no_python or only_launches(args))
-        is_hot = (
-            is_forked and gather(LAUNCH, given, read_file(find_file()))["standby"].value == "hot"
-        )
-        given |= {"survivors": "restart", "standby": "hot" if is_hot else "plain"}
+        is_hot = is_forked and _wanted_settings(args)["standby"].value == "hot"
+        given = {"survivors": "restart", "standby": "hot" if is_hot else "plain"}
         if not is_forked:
             given["preload"] = ""
-    settings = gather(LAUNCH, given, read_file(find_file()))
+    settings = _wanted_settings(args, **given)
     if dashboard := settings["dashboard"].value:
         require_dashboard(dashboard[0])
     if _has_hot_standbys(settings) and (args.no_python or not modules(settings["preload"].value)):
@@ -415,18 +425,34 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
     return settings
 
 
-def _require_run(args: Namespace, policy: PolicyOptions, *, is_command: bool) -> None:
-    """Refuse a policy before the set-up of an attached job that cannot be using `Run`.
+def _check_attached_options(
+    args: Namespace, wanted: Mapping[str, Found], *, is_command: bool
+) -> tuple[str, ...]:
+    """Apply `NEEDS_RUN` to an attached job that cannot be using `Run`, and return the warnings.
 
-    In doubt, the workers refuse it when they open their run.
+    In doubt, the workers refuse a policy when they open their run.
     """
-    if is_command or not (
-        args.no_python or may_import_unbroken(args.training_script, is_module=args.module)
-    ):
+    given = {}
+    for name, alternative in NEEDS_RUN.items():
+        if name in wanted and wanted[name].value != wanted[name].setting.default:
+            given[f"--{name} {wanted[name].value}"] = alternative
+        elif (value := early_option("run", name)) is not None and name not in wanted:
+            given[f"{name}={value}"] = alternative
+    if not given or not (is_command or _cannot_use_run(args)):
+        return ()
+    if refused := [option for option in given if given[option].is_refused]:
         raise ValueError(
-            f"--policy {policy.name} needs a script that is written for unbroken.Run, and such a "
-            f"script needs no --attach. {WITHOUT_RUN}"
+            f"{' '.join(refused)} needs a script that is written for unbroken.Run, and such a "
+            f"script needs no --attach. {given[refused[0]].advice}"
         )
+    return tuple(
+        f"WARNING: {option} has no effect without unbroken.Run. {alternative.advice}."
+        for option, alternative in given.items()
+    )
+
+
+def _cannot_use_run(args: Namespace) -> bool:
+    return not (args.no_python or may_import_unbroken(args.training_script, is_module=args.module))
 
 
 def _has_hot_standbys(settings: Mapping[str, Found]) -> bool:

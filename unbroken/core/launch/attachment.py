@@ -29,6 +29,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
         directory: The run folder of the first training.
         flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside
             the command.
+        standby: The value of that setting, if only a launcher inside the command can apply it.
         loops: Also protect training loops that have no trainer.
         loops_in: Installed packages in which to look for such loops.
         arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
@@ -45,6 +46,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
 
     directory: str
     flags: dict[str, str] = {}
+    standby: str = ""
     loops: bool = False
     loops_in: tuple[str, ...] = ()
     arguments: str = ""

@@ -14,7 +14,7 @@ POLICIES = ("barrier", "async", "shadow")
 COMPENSATIONS = ("replay", "reweight", "extrapolate")
 
 WITHOUT_RUN = (
-    "To let the other nodes of any job go on after a loss, remove --policy, and pass "
+    "To let the other nodes of any job go on after a loss, remove that, and pass "
     "--nnodes MIN:MAX --standby hot"
 )
 """The remedy for a script that asks for a policy, but does not use `Run`."""

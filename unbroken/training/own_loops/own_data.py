@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from unbroken.core.errors import Refused
 from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
+from unbroken.core.order.scaling import RULES
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.readable.amounts import counted
 from unbroken.data.kept_batch import KEPT_BATCH, KeptBatch
@@ -69,6 +70,7 @@ class OwnLoopData(ExternalSource):
         inexact: Why the data cannot be reproduced exactly, or "".
         resplit: Converts a saved `rank_state` in place to another batch split. Returns the value
             for `SplitChange.converted`.
+        loader_change: See `TrainingSetup`.
         mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its
             first step.
     """
@@ -78,6 +80,7 @@ class OwnLoopData(ExternalSource):
     rank_state: Callable[[], dict[str, Any]] = dict
     inexact: str = ""
     resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
+    loader_change: Callable[[Mapping[str, Any]], SplitChange | None] | None = None
     mismatch: Callable[[], str] = str
     is_resplit: bool = False
     """Whether the batch split has changed since the run was created.
@@ -255,7 +258,8 @@ class OwnLoopData(ExternalSource):
         """See `JobCheck.compare`."""
         if self.job is None:
             return JobComparison()
-        differences = self.job.compare(saved.get("job", b""), plan.step, exchange)
+        change = self._change(plan, saved, exchange)
+        differences = self.job.compare(saved.get("job", b""), plan.step, change, exchange)
         return JobComparison(differences, self.job.may_refuse, self.job.is_restart)
 
     def convert_position(
@@ -270,15 +274,31 @@ class OwnLoopData(ExternalSource):
             if exchange.rank >= plan.stored_world_size:
                 saved = of_rank_0
         self.is_resplit |= "split" in saved
-        created = plan.options["data"]
-        before = with_split(created, saved.get("split", created)) | {
-            "world_size": plan.stored_world_size
-        }
-        now = self.facts() | {"world_size": exchange.world_size}
-        if split_of(before) == split_of(now):
+        change = self._change(plan, saved, exchange)
+        if split_of(change.before) == split_of(change.now):
             return saved, None
-        converted = self.resplit(saved, SplitChange(before, now)) if self.resplit else None
-        return saved, SplitChange(before, now, converted)
+        converted = self.resplit(saved, change) if self.resplit else None
+        return saved, dataclasses.replace(change, converted=converted)
+
+    def _change(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> SplitChange:
+        """Return the saved batch split and today's, which may be equal. Call on all ranks."""
+        created = plan.options["data"]
+        before = with_split(created, saved.get("split", created))
+        before["world_size"] = plan.stored_world_size
+        now = self.facts() | {"world_size": exchange.world_size}
+        if self.loader_change is not None and plan.stored_world_size == exchange.world_size:
+            own = self.loader_change(saved)
+            sides = None if own is None else (dict(own.before), dict(own.now))
+            # The ranks must agree, also if only one has lost a sample.
+            of_ranks = exchange.share(sides, tuple[dict[str, int], dict[str, int]] | None)
+            if sides := sides or next(filter(None, of_ranks), None):
+                before, now = before | sides[0], now | sides[1]
+        return SplitChange(before, now)
+
+    def step_ratio(self, plan: Plan, world_size: int) -> float:
+        """Return the samples of a step, for each one that the run was created with."""
+        now = self.facts() | {"world_size": world_size}
+        return SplitChange({"world_size": world_size} | plan.options["data"], now).step_ratio
 
     def announce_batch(
         self, change: SplitChange | None, config: RunConfig, world_size: int
@@ -302,7 +322,8 @@ class OwnLoopData(ExternalSource):
                 f"The global batch fits {', '.join(map(str, sizes))} processes. An elastic job "
                 "takes the largest that it can."
             )
-        if warning := change.batch_warning():  # not a Python warning, which many scripts turn off
+        # Not a Python warning, which many scripts turn off.
+        if config.batch_scaling not in RULES and (warning := change.batch_warning()):
             logger.warning(warning)
 
 
@@ -336,6 +357,8 @@ def config_of(
                 "own gradients: remove it"
             )
     config = configure(lose_at_most, resume, Options(**options, reduce="ring"))
+    # A variable or unbroken.toml may set them for another script.
+    config = dataclasses.replace(config, total_steps=None, units=None, grad_norm=None)
     if config.replay is not None:
         raise Refused(
             "unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop"

@@ -188,6 +188,11 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
         logger.info(f"{trainer} already uses unbroken, so its run stays in {directory}.")
     elif rank == 0 and not _is_reopened(directory):
         logger.info(f"Attached to {trainer}.")
+        if attachment.standby and not attachment.is_rank and number == 1:
+            logger.warning(
+                f"WARNING: --standby {attachment.standby} has no effect, because the command "
+                "trains without a launcher. Start the script with torchrun --nproc-per-node 1."
+            )
     del os.environ[ATTACHMENT]
     _current = Training(attachment, number, directory, task is not None, place.is_guess)
     try:
