@@ -13,9 +13,9 @@ from functools import reduce
 from operator import getitem
 from typing import Any
 
-import numpy as np
 import torch
 
+from unbroken.core.codec.metrics import as_python
 from unbroken.core.log import logger
 from unbroken.state import pointers, scalars, tensors
 from unbroken.state.flatten import flatten
@@ -67,18 +67,12 @@ def as_json(value: Any, _outer: tuple[int, ...] = ()) -> Any:
         return {str(key): as_json(inner, outer) for key, inner in value.items()}
     if isinstance(value, _LISTS):
         return [as_json(inner, outer) for inner in value]
-    for convert in ("item", "tolist"):
-        # The first needs a single element, and the second a dense tensor that has data.
-        with suppress(AttributeError, TypeError, ValueError, RuntimeError):
-            converted = getattr(value, convert)()
-            if type(converted) is not type(value):  # Python has no type for a long double
-                return as_json(converted, outer)
-    return value if isinstance(value, int | float | str) else str(value)
-
-
-def plain(value: Any) -> Any:
-    """A number of NumPy as one of Python."""
-    return value.item() if isinstance(value, np.generic | np.ndarray) and not value.ndim else value
+    converted = as_python(value, any_shape=True)
+    if type(converted) is not type(value):  # Python has no type for a long double
+        return as_json(converted, outer)
+    with suppress(Exception):  # of the object's own `__str__`
+        return value if isinstance(value, int | float | str) else str(value)
+    return LEFT_OUT
 
 
 def storable(value: Any, name: str) -> Any:

@@ -3,6 +3,7 @@
 import enum
 import json
 import logging
+import os
 import threading
 
 import lightning
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader
 
 import unbroken
 from tests.rigs.forked_ranks import starts
+from tests.rigs.scripts_in_process import Script
 from tests.rigs.tiny_run import end_agent
 from unbroken.core.log import logger
 from unbroken.integrations import huggingface
@@ -30,6 +32,21 @@ class Level(enum.IntEnum):
     BELOW = -1
 
 
+class Attributes(dict):
+    __getattr__ = dict.__getitem__
+
+
+class Unready:
+    """Like a lazy array whose computation fails."""
+
+    ndim = 0
+
+    def item(self):
+        raise OSError("no value")
+
+    __str__ = item
+
+
 def odd_values():
     circle = []
     circle.append(circle)
@@ -43,6 +60,10 @@ def odd_values():
         "by_class": {np.int64(10): 0.5, 2: 0.5, "all": 0.5, (1, 2): 0.5},
         "circle": circle,
         "lock": threading.Lock(),
+        "date": np.datetime64("2026-01-01"),
+        "attributes": Attributes(),
+        "unready": Unready(),
+        "surrogate": os.fsdecode(b"\xff"),
         "huge": 1 << 70,
         "level": Level.BELOW,
         "long_text": "a\n" * 1000,
@@ -81,7 +102,7 @@ def train_trainer(out, run=None, crash_after=None):
 
         def on_step_end(self, args, state, control, **_):
             trainer._metrics = {"train": odd_values()}
-            trainer.log(odd_values() | {"usual": 1.0})
+            trainer.log(odd_values() | {"usual": np.float32(1)})
 
     arguments = transformers.TrainingArguments(
         out, max_steps=STEPS, save_strategy="no", use_cpu=True, disable_tqdm=True, report_to="none"
@@ -188,6 +209,24 @@ def test_a_training_with_odd_values_resumes_to_the_plain_weights(train, director
     assert [step for step, _ in starts(directory)] == [0, CRASH_AFTER]
     rows = map(json.loads, (directory / "metrics.jsonl").read_text().splitlines())
     assert [row["step"] for row in rows if "usual" in row] == list(range(1, STEPS + 1))
+    assert "turned off" not in said.text and "not protected" not in said.text
+
+
+def test_an_attached_loop_with_odd_values_in_its_history_resumes(directory, said):
+    script = Script(
+        directory.parent,
+        f"""
+        from {__name__} import odd_values
+        history = []
+        for row in torch.randn({STEPS}, 4, 8):
+            history.append(odd_values() | {{"loss": update(row)}})
+        result = [float(entry["loss"]) for entry in history]
+        """,
+    )
+    assert script.attached(fail_after=CRASH_AFTER + 1, every=1) is None
+    resumed = script.attached()
+    assert script.num_updates == STEPS - CRASH_AFTER
+    assert resumed == script.plain()
     assert "turned off" not in said.text and "not protected" not in said.text
 
 

@@ -11,6 +11,7 @@ import math
 import posixpath
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
@@ -99,9 +100,22 @@ def check_value(name: str, value: Any) -> Value:
     )
 
 
+def as_python(value: Any, *, any_shape: bool = False) -> Any:
+    """Return a 0-dim array or tensor as a number, and with `any_shape` a larger one as a list.
+
+    This is the only conversion of logged values. It returns all others unchanged, and never
+    raises: a script may log any object, and the plain command would not have read it.
+    """
+    with suppress(Exception):
+        ndim = getattr(value, "ndim", None)
+        if ndim == 0 or (any_shape and ndim):
+            return value.item() if math.prod(value.shape) == 1 else value.tolist()
+    return value
+
+
 def as_value(name: str, value: Any) -> Value:
     """Like `check_value`, but also takes a 0-dim array or tensor."""
-    return check_value(name, value.item() if getattr(value, "ndim", None) == 0 else value)
+    return check_value(name, as_python(value))
 
 
 class MetricFilter:

@@ -17,8 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.compat.transformers import HOOK
+from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.interpreter.patches import Patch
-from unbroken.integrations.huggingface.loop import TrainerLoop, numbers_in
+from unbroken.integrations.huggingface.loop import TrainerLoop
 from unbroken.integrations.huggingface.state import WRAPPED
 from unbroken.integrations.plain_values import copied, filled
 
@@ -76,7 +77,7 @@ class LegacyLoop(TrainerLoop):
         if not self._is_accumulating:
             super().logged(logs)
             return
-        self.own_loop.log_anytime(numbers_in(logs))
+        self.own_loop.log_anytime(with_valid_names(logs))
 
     def saved(self, *, milestone: bool) -> None:
         if self._is_accumulating:

@@ -156,8 +156,8 @@ class TrainerLoop(Adapter):
 
     @guarded
     def logged(self, logs: Mapping[str, Any]) -> None:
-        """Record the numbers among the Trainer's logs."""
-        self.own_loop.log(numbers_in(logs))
+        """Record the Trainer's logs."""
+        self.own_loop.log(with_valid_names(logs))
 
     def saved(self, *, milestone: bool) -> None:
         """Take a snapshot of the step that the Trainer has saved."""
@@ -521,12 +521,6 @@ class TrainerLoop(Adapter):
         for name, kept in getattr(self.trainer, "_eval_dataloaders", {}).items():
             self.resume_order.evaluation.track(f"eval {name}", kept)
         return loader
-
-
-def numbers_in(logs: Mapping[str, Any]) -> dict[str, int | float]:
-    """Return the entries of a Trainer's log that are metrics."""
-    named = with_valid_names(logs).items()
-    return {name: value for name, value in named if isinstance(value, int | float)}
 
 
 def _recent_loss(trainer: Any) -> float:

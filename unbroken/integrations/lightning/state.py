@@ -21,7 +21,7 @@ from unbroken.core.interpreter.patches import Patch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.lightning import callbacks as builtin
-from unbroken.integrations.plain_values import plain, storable, with_live
+from unbroken.integrations.plain_values import storable, with_live
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
 
@@ -331,7 +331,7 @@ class RankPart:
         With another number of processes, the per-rank sums start again.
         """
         saved = saved["cut"] or saved
-        if change is not None and change.before["world_size"] != change.now["world_size"]:
+        if change is not None and change.is_resized:
             saved = {**saved, "metrics": {}, "logged": {}}
         trainer = self._trainer
         results = self._trainer.fit_loop.epoch_loop._results
@@ -572,12 +572,12 @@ def _moved(value: Any, device: torch.device) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """Convert numbers to Python types for storing. Tensors are unchanged."""
+    """Return a storable value with text as its keys, and its tensors detached."""
     if isinstance(value, dict):
         return {str(key): _plain(one) for key, one in value.items()}
     if isinstance(value, list):
         return [_plain(one) for one in value]
-    return value.detach() if torch.is_tensor(value) else plain(value)
+    return value.detach() if torch.is_tensor(value) else value
 
 
 def _has_renamed_folder(callback: Any, state: Mapping[str, Any]) -> bool:

@@ -10,10 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
-import numpy as np
 import torch
 
-from unbroken.core.codec.metrics import MetricFilter, Value, check_value
+from unbroken.core.codec.metrics import MetricFilter, Value, as_value, check_value
 
 
 class Later(Protocol):
@@ -84,10 +83,9 @@ def _taken(name: str, value: Any) -> Value | Later:
         if value.ndim or value.is_complex() or value.device.type == "meta":
             what = f"a {value.dtype} tensor of shape {tuple(value.shape)} on {value.device.type}"
             raise TypeError(f"metric {name!r}: got {what}; log a 0-dim tensor of real numbers")
-        return check_value(name, value.item()) if value.device.type == "cpu" else Fetched(value)
-    if isinstance(value, np.generic) or (isinstance(value, np.ndarray) and value.ndim == 0):
-        return check_value(name, value.item())
-    return check_value(name, value)
+        if value.device.type != "cpu":
+            return Fetched(value)
+    return as_value(name, value)
 
 
 def _is_here(value: Value | Later) -> bool:
