@@ -191,7 +191,7 @@ def judge(
     # A spare has timed no steps yet.
     learned = [stall.limit_s for stall in stalls if is_given or stall.limit_s != STEP_TIMEOUT_S]
     step_s = max(learned, default=STEP_TIMEOUT_S)
-    if diagnosis.kind == "mismatch":  # more time cannot resolve it
+    if diagnosis.kind == "mismatch" and diagnosis.is_proven:  # more time cannot resolve it
         limit_s = min(step_s, HANG_FLOOR_S)
     else:
         step_s *= 1.0 if is_given else patience

@@ -45,6 +45,9 @@ _RECORDERS: tuple[tuple[str, dict[str, str]], ...] = (
 _EQUAL_SIZES = ("all_reduce", "broadcast", "reduce", "_all_gather_base", "_reduce_scatter_base")
 """Collectives whose input has the same size and type on all ranks."""
 
+_GLOO_GATHER = "gloo:all_gather"
+"""Likewise. NCCL's may gather unequal parts."""
+
 
 class Call(Struct, frozen=True, omit_defaults=True):
     """One rank's part in a collective.
@@ -221,7 +224,7 @@ def _call(entry: _Entry, lines: Mapping[int, str]) -> Call:
     name = name.partition(" ")[0]  # a send has its peers there
     group = entry.process_group[0]
     size = ""
-    if name in _EQUAL_SIZES and entry.input_dtypes:
+    if (name in _EQUAL_SIZES or entry.profiling_name == _GLOO_GATHER) and entry.input_dtypes:
         size = f"{sum(map(math.prod, entry.input_sizes)):,} {entry.input_dtypes[0]}"
     return Call(
         group=f"{backend}:{group}" if group and not entry.is_p2p else "",

@@ -23,6 +23,8 @@ MAX_GROUPS_NAMED = 3
 MAX_GROUPS_COMPARED = 16
 
 _OF_ALL_RANKS = (STEP_COLLECTIVE, OWN_COLLECTIVE)
+_WITHOUT_ROOT = ("all", "reduce_scatter")
+"""How the names of collectives begin in which every rank sends and receives data."""
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
@@ -32,6 +34,7 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
         ranks: The ranks that cause it. Empty if the evidence singles out none.
         opening, place, rest: The parts of `text`. A frozen rank and a loader's worker give their
             place only later.
+        is_proven: False for a mismatch that only the lines suggest, which may still end by itself.
     """
 
     kind: Kind
@@ -39,6 +42,7 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
     opening: str
     place: str = ""
     rest: str = "."
+    is_proven: bool = True
 
     @property
     def text(self) -> str:
@@ -108,7 +112,13 @@ def diagnose(ranks: Ranks, world_size: int) -> Diagnosis:
             kind="unknown",
             opening=f"The cause is unknown: nothing is known about {absent}. {_describe(ranks)}",
         )
-    return _different_calls(ranks) or _deadlock(ranks) or _late_device(ranks) or _unknown(ranks)
+    return (
+        _different_calls(ranks)
+        or _deadlock(ranks)
+        or _late_device(ranks)
+        or _different_lines(ranks)
+        or _unknown(ranks)
+    )
 
 
 def _about_stuck(stuck: Ranks, waiting: Ranks, world_size: int) -> Diagnosis:
@@ -252,6 +262,23 @@ def _late_device(ranks: Ranks) -> Diagnosis | None:
         _line(call, ranks[rank]),
         waiting,
     )
+
+
+def _different_lines(ranks: Ranks) -> Diagnosis | None:
+    """Find a collective whose sizes are unknown, and in which all members wait at different lines.
+
+    Scripts often call a barrier or a collective with a root from two branches. One whose sizes are
+    known to agree can finish, whichever lines have called it.
+    """
+    for _, calls in sorted(_collectives(ranks).items()):
+        members = {rank: ranks[rank] for rank in calls if calls[rank] == _pending(ranks[rank])}
+        call = calls[min(calls)]
+        is_suspect = not call.size and call.name.startswith(_WITHOUT_ROOT)
+        lines = set(map(_awaited_line, members.values())) - {""}
+        if is_suspect and len(members) == call.group_size and len(lines) > 1:
+            opening = f"The ranks wait at different lines. {_describe(members)}"
+            return Diagnosis(kind="mismatch", opening=opening, is_proven=False)
+    return None
 
 
 def _unknown(ranks: Ranks) -> Diagnosis:

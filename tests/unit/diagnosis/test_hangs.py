@@ -9,8 +9,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
+from msgspec.structs import replace
 from torch._C import _distributed_c10d as c10d
 
+from unbroken.agent.hang import RankStall, Stall, Timer, judge
+from unbroken.agent.heartbeat import Phase
 from unbroken.diagnosis import collectives
 from unbroken.diagnosis.collectives import Call, Recording
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
@@ -401,3 +404,72 @@ def test_a_library_on_the_search_path_is_not_the_script():
     library = Frame(f"{os.path.dirname(os.__file__)}/deepspeed/comm/torch.py", 594, "barrier")
     assert library.module == "deepspeed/comm/torch.py"
     assert Frame("/srv/deepspeed/train.py", 1, "main").is_script
+
+
+def waiting_at(line, name, inputs=12, backend="gloo", number=7, group="0", group_size=2):
+    """A rank that waits in a collective, as the flight recorder shows it."""
+    entry = {
+        "record_id": 9,
+        "pg_id": 0,
+        "collective_seq_id": number,
+        "process_group": [group, ""],
+        "profiling_name": f"{backend}:{name}",
+        "input_sizes": [[inputs]],
+        "input_dtypes": ["Float"],
+    }
+    (call,) = collectives.parse(json.dumps({"entries": [entry]}).encode()).calls
+    return seen(c10d_call(name), script(line), call=replace(call, group_size=group_size))
+
+
+@pytest.mark.parametrize(
+    ("name", "backend", "is_proven"),
+    [("all_gather", "gloo", True), ("all_gather", "nccl", False), ("all_to_all", "gloo", False)],
+)
+def test_ranks_in_one_collective_at_different_lines_are_a_mismatch(name, backend, is_proven):
+    ranks = {0: waiting_at(44, name, 12, backend), 1: waiting_at(47, name, 16, backend)}
+    found = diagnose(ranks, 2)
+    assert found.kind == "mismatch" and "train.py:44" in found.text and "train.py:47" in found.text
+    stall = Stall(
+        ranks=tuple(RankStall(rank, Phase.UNIT, one) for rank, one in ranks.items()),
+        world_size=2,
+        limit_s=500,
+    )
+    assert judge([stall], Timer(0, 100, 100)).is_overdue == is_proven
+
+
+@pytest.mark.parametrize(
+    "ranks",
+    [
+        [waiting_at(44, "all_to_all"), waiting_at(44, "all_to_all", 16)],
+        [waiting_at(44, "all_to_all"), waiting_at(47, "all_to_all", number=8)],
+        [waiting_at(44, "all_gather"), waiting_at(47, "all_gather")],
+        [waiting_at(44, "broadcast"), waiting_at(47, "broadcast")],
+        [waiting_at(44, "gather"), waiting_at(47, "gather", 16)],
+        [waiting_at(44, "barrier"), waiting_at(47, "barrier")],
+        [seen(script(9, "save"), is_busy=True), waiting_at(47, "all_gather")],
+        [seen(script(9, "save")), waiting_at(47, "all_gather")],
+        [seen(c10d_call("send"), script(44)), seen(c10d_call("recv"), script(47))],
+        [waiting_at(44 + stage, "all_to_all", group=str(stage)) for stage in (0, 0, 1, 1)],
+        [waiting_at(44 + stage, "all_reduce") for stage in (0, 1)],
+        [
+            *(waiting_at(line, "all_to_all", group_size=3) for line in (44, 47)),
+            seen(c10d_call("recv"), script(50)),
+        ],
+    ],
+    ids=[
+        "experts get different amounts",
+        "one rank is a collective ahead",
+        "the sizes agree",
+        "rank 0 sends from its own branch",
+        "rank 0 gathers for its save",
+        "each branch has a barrier",
+        "rank 0 saves",
+        "rank 0 waits in its save",
+        "a pipeline transfers",
+        "each stage of a pipeline has its group",
+        "a pipeline sums its tied weights",
+        "a member is still on its way",
+    ],
+)
+def test_a_slow_job_whose_ranks_are_at_different_lines_is_no_mismatch(ranks):
+    assert diagnose(dict(enumerate(ranks)), len(ranks)).kind != "mismatch"
