@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
+import re
 import sys
 from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperArgument, TyperGroup
 
 import unbroken
 from unbroken.cli import (
@@ -94,8 +97,28 @@ _SETTINGS: dict[str, dict[str, Any]] = {
     "leave": {"context_settings": run.PASS_EVERYTHING_ON},
 }
 
+
+class _Commands(TyperGroup):
+    """The top command, which prepares the help of all others."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        _tidy_help(self)
+
+
+def _tidy_help(command: Any) -> None:
+    """typer keeps the line ends of docstrings, and shows Python types such as `<bool>`."""
+    command.help = re.sub(r"(?<=\S)\n(?=\S)", " ", inspect.cleandoc(command.help or ""))
+    for parameter in command.get_params(command.context_class(command)):
+        if isinstance(parameter, TyperArgument) or parameter.is_flag:
+            parameter.display_type_rich = lambda ctx: None
+    for inner in getattr(command, "commands", {}).values():
+        _tidy_help(inner)
+
+
 app = typer.Typer(
     name="unbroken",
+    cls=_Commands,
     epilog=(
         "Exit codes: 0 ok, 1 the check found a problem, 2 usage, 3 no usable checkpoint, 4 "
         "refused, 5 gave up."
