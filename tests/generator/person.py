@@ -104,7 +104,7 @@ def warnings_in(text):
 
 
 def refusals_in(text):
-    return re.findall(r"(?:Refused|LayoutMismatch).*\n(?:  .*\n)*", text)
+    return re.findall(r"unbroken: ERROR: .*\n(?:  .*\n)*", text)
 
 
 class PersonTrial(Trial):

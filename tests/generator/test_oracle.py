@@ -94,7 +94,7 @@ def test_an_encoded_secret_is_found_unless_its_folder_is_private(tmp_path):
 
 
 WARNING = "unbroken: WARNING: this launch differs from the run:\n  changed: --lr 2 (was 1)\n"
-REFUSAL = "unbroken.Refused: runs/x holds step 8 of another job: --lr 2 (was 1).\n"
+REFUSAL = "unbroken: ERROR: runs/x holds step 8 of another job: --lr 2 (was 1).\n"
 
 
 @pytest.mark.parametrize(

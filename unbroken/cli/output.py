@@ -194,7 +194,7 @@ def fail(kind: str, text: str, code: int, *, as_json: bool) -> int:
                 }
             }
         )
-    say(f"{kind}: {text}")
+    say_on_own_line(f"ERROR: {text}")
     return code
 
 

@@ -20,7 +20,9 @@ from unbroken.cli.planning import opened
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.host.keyboard import Keyboard
 from unbroken.core.launch.attachment import attachment_in_force
+from unbroken.core.log import print_refusal
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.diagnosis.causes import refusal_of
 from unbroken.planner.quantities import duration
 
 if TYPE_CHECKING:
@@ -58,10 +60,12 @@ def command(
 def _run(args: list[str] | None, keyboard: Keyboard) -> None:
     with errors_as_exit_codes(as_json="--json" in (args or [])):
         from unbroken.cluster import start
-        from unbroken.training.config import told_strange_variables
+        from unbroken.training.config import require_valid_options, told_strange_variables
 
         if strange := told_strange_variables():
             say_on_own_line(strange)
+        if any(word.partition("=")[0] == "--attach" for word in args or []):
+            require_valid_options()
         outcome, wants_json = start(args or [], say_on_own_line)
     if keyboard.was_interrupted():
         outcome = structs.replace(outcome, exit_code=128 + signal.SIGINT, end_signal="SIGINT")
@@ -99,11 +103,13 @@ def _closing_lines(outcome: Outcome) -> Iterator[str]:
     reason = outcome.reason
     if outcome.gave_up is not None and outcome.gave_up.cause is not None and not is_refusal:
         yield f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}"
-    if last is not None and last.message:
+    if refusal := refusal_of(last):
+        print_refusal(refusal)  # it may be another node's
+    elif last is not None and last.message:
         whose = f" of rank {last.rank}" if last.rank >= 0 else ""
         yield f"the full error{whose}:\n{last.message}"
-        if is_refusal:  # the reason would quote its beginning again
-            reason = reason.replace(last.error, "that error")
+    if last is not None and is_refusal and (refusal or last.message):
+        reason = reason.replace(last.error, "that error")  # it would quote the beginning again
     if outcome.exit_code or outcome.end_signal:
         has_logs = outcome.exit_code and outcome.log_dir
         yield f"{reason} (logs: {outcome.log_dir})" if has_logs else reason

@@ -155,7 +155,7 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
         )
     except (UnbrokenError, ValueError) as error:
         code = error.exit_code if isinstance(error, UnbrokenError) else 2
-        outcome = Outcome(exit_code=code, reason=f"{type(error).__name__}: {error}")
+        outcome = Outcome(exit_code=code, reason=f"ERROR: {error}")
     except SystemExit as end:  # the launcher of another Slurm task has run this node's workers
         outcome = Outcome(
             exit_code=int(end.code or 0),

@@ -40,10 +40,11 @@ from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.cluster.requeue import requeue
 from unbroken.cluster.surrender import announce
 from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.log import print_refusal
 from unbroken.core.ports import SystemNonces, environment
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.scheduler.platforms import own_copy
-from unbroken.diagnosis.causes import Surrender
+from unbroken.diagnosis.causes import Surrender, refusal_of
 
 STANDBY_COST = (
     "each hot standby takes one more copy of the model and the optimizer state, on a worker's "
@@ -172,7 +173,11 @@ class Node:
         """
         command, around = self._command, self._around
         while last is not None and last.exit_code and self._pool.give_up():
-            around.say(f"{last.reason}. The command gets that program's exit code")
+            reason = last.reason
+            if last.failure is not None and (refusal := refusal_of(last.failure)):
+                print_refusal(refusal)
+                reason = reason.replace(last.failure.error, "that error")
+            around.say(f"{reason}. The command gets that program's exit code")
             node = structs.replace(command.endpoint.node, id=SystemNonces().nonce())
             endpoint = dataclasses.replace(command.endpoint, node=node)
             meeting = JobOfOne(endpoint, command.options, around.clock)

@@ -32,7 +32,11 @@ bug in unbroken.
 
 from __future__ import annotations
 
+import re
+
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS
+
+_OWN_CLASS = re.compile(r"^(exit code \d+: )?unbroken(\.\w+)+: ")
 
 
 class UnbrokenError(Exception):
@@ -211,6 +215,11 @@ class EnvironmentChanged(UserWarning):
 
 class CheckpointWarning(UserWarning):
     """A problem with stored checkpoints that did not stop the call."""
+
+
+def without_class(printed: str) -> str:
+    """Return the text of one of our errors as Python has printed it. Other texts stay whole."""
+    return _OWN_CLASS.sub("", printed)
 
 
 def describe(error: BaseException) -> str:

@@ -20,6 +20,9 @@ logger = logging.getLogger("unbroken")
 # undecodable file names.
 _UNSAFE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
+_refusals: list[str] = []
+_refusals_lock = threading.Lock()
+
 
 def terminal_safe(text: str) -> str:
     """Replace the characters that a terminal would interpret with their Python escapes."""
@@ -55,6 +58,19 @@ def start_own_line(*, expects_bar: bool = False) -> None:
         if start is None:
             start = "\n" if expects_bar else ""
         sys.stderr.write(start)
+
+
+def print_refusal(text: str) -> None:
+    """Print the error with which unbroken ends a job, unless this process has printed it.
+
+    The other ranks repeat a rank's error behind its number, and may shorten it.
+    """
+    words = re.sub(r"^rank \d+: ", "", text)
+    with _refusals_lock, suppress(OSError, ValueError):  # the exit code must survive a full disk
+        if not any(earlier.startswith(words) for earlier in _refusals):
+            _refusals.append(words)
+            start_own_line(expects_bar=True)
+            print(f"unbroken: ERROR: {terminal_safe(text)}", file=sys.stderr, flush=True)
 
 
 def on_own_line(text: str, fd: int = 2) -> bytes:

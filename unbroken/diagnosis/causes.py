@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.errors import without_class
 from unbroken.core.host.os import HANG_EXIT_CODE
 from unbroken.core.restarts.failures import HANGS, OUTAGES, CauseKind, Failure, Timeout, describe
 from unbroken.diagnosis.error_rules import (
@@ -201,7 +202,7 @@ class Cause(Struct, frozen=True, kw_only=True):
             line=failure.line,
             batch=failure.batch,
             part=str(failure.culprit or ""),
-            message=failure.message if failure.kind == "refused" else "",
+            message=without_class(failure.message) if failure.kind == "refused" else "",
             way_out=failure.way_out,
             is_after_step=is_after_step,
             follows_data=failure.follows_data,
@@ -302,6 +303,15 @@ def restart_line(reason: str, failure: Failure, *, is_first: bool) -> str:
     if not is_first or failure.kind not in (*HANGS, *OUTAGES):
         return reason
     return f"{reason}. {Cause.of(failure, '').remedy}"
+
+
+def refusal_of(failure: Failure | None) -> str:
+    """Return the whole text of the error with which unbroken has ended a worker, or ""."""
+    if failure is None or failure.kind != "refused":
+        return ""
+    printed = failure.message or failure.error
+    text = without_class(printed)
+    return "" if text == printed else text
 
 
 def parse(facts: Any, kind: type[Record]) -> Record | None:

@@ -8,6 +8,7 @@ import sys
 from types import TracebackType
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.worker.exits import report_refusal
 
 
 def use_exit_codes() -> None:
@@ -26,7 +27,8 @@ def use_exit_codes() -> None:
     report = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        report(kind, error, trace)
+        if not report_refusal(error):
+            report(kind, error, trace)
         if isinstance(error, UnbrokenError) and sys.excepthook is hook:
             raise SystemExit(error.exit_code)  # the interpreter takes its exit code from here
 

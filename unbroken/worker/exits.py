@@ -17,20 +17,15 @@ from datetime import datetime, timezone
 from types import TracebackType
 from typing import Any, NoReturn
 
-from unbroken.core.errors import (
-    BelowFloor,
-    HeldByTask,
-    Refused,
-    SaveFailed,
-    StepLost,
-    UnbrokenError,
-)
+from unbroken.core.errors import SaveFailed, StepLost, UnbrokenError, without_class
 from unbroken.core.interpreter.optional_part import PACKAGE
+from unbroken.core.log import print_refusal, terminal_safe
 from unbroken.core.ports import environment
+from unbroken.core.restarts.failures import FINAL_EXIT_CODES
 from unbroken.diagnosis.batch import describe_batch
 from unbroken.worker import stages
 from unbroken.worker.last_words import has_own_hook, is_first_report
-from unbroken.worker.link import LAUNCH_FILE, Failed, Staged, tell
+from unbroken.worker.link import LAUNCH_FILE, Failed, Refusing, Staged, tell
 from unbroken.worker.restarting import exit_without_unwinding
 
 _STARTERS = (
@@ -115,35 +110,49 @@ def report_error(error: BaseException) -> None:
     """Print the traceback without our frames, and record the error for exit handlers and the
     launcher.
     """
-    if isinstance(error, BelowFloor):
-        write_error_file(error, None)
-        print(f"unbroken: {error}", file=sys.stderr)
-        return
     frames = programs_frames(error.__traceback__)
     write_error_file(error, frames)
-    says_nothing_new = _needs_no_traceback(error) or not is_first_report(error, frames)
-    if says_nothing_new and not has_own_hook():
+    is_reported = report_refusal(error)
+    is_news = is_reported or (not _needs_no_traceback(error) and is_first_report(error, frames))
+    if not is_news and not has_own_hook():
         error.__cause__, frames = None, None  # this also hides its context
     sys.last_type, sys.last_value, sys.last_traceback = (
         type(error),
         error.with_traceback(frames),
         frames,
     )
-    sys.excepthook(type(error), error, frames)
+    if not is_reported:
+        sys.excepthook(type(error), error, frames)
+
+
+def report_refusal(error: BaseException) -> bool:
+    """Have the text printed once if unbroken ends the job with this error.
+
+    Returns False for other errors, and if the script has an exception hook that must see it.
+    """
+    if exit_code_of(error) not in FINAL_EXIT_CODES or has_own_hook():
+        return False
+    cause = error.__cause__
+    if (
+        cause
+        and not isinstance(cause, UnbrokenError)
+        and is_first_report(cause, cause.__traceback__)
+    ):
+        traceback.print_exception(cause)
+    text = terminal_safe(without_class(_in_words(error)))
+    if tell(Refusing(text)) is None and is_first_report(error, None):
+        print_refusal(text)
+    return True
 
 
 def _needs_no_traceback(error: BaseException) -> bool:
-    """Return True for an error whose text says all: our refusal, or the consequence of another
-    process's error.
-    """
-    if isinstance(error, Refused) and error.__cause__ is None:
-        return True
+    """Return True for the consequence of another process's error."""
     if isinstance(error, StepLost):
         return error.__cause__ is not None
     # A worker that does not fail need not import it.
     from unbroken.diagnosis.errors import is_consequence
 
-    return isinstance(error, HeldByTask) or is_consequence(error)
+    return is_consequence(error)
 
 
 def programs_frames(frames: TracebackType | None) -> TracebackType | None:

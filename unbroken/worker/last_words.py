@@ -79,13 +79,15 @@ def is_first_report(error: BaseException, frames: TracebackType | None) -> bool:
     """Return False if a worker of this launch has already printed this traceback where this one
     would.
     """
-    launch_file = environment("UNBROKEN_LAUNCH_FILE")
-    if not launch_file:
+    # Plain torchrun keeps the folders of its ranks side by side.
+    attempt_folder = os.path.dirname(os.path.dirname(environment(_ERROR_FILE)))
+    prefix = environment("UNBROKEN_LAUNCH_FILE") or (attempt_folder and f"{attempt_folder}/rank")
+    if not prefix:
         return True
     try:
         places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(frames)]
         key = zlib.crc32(repr((destination(sys.stderr.fileno()), type(error), places)).encode())
-        os.close(os.open(f"{launch_file}.traceback-{key:08x}", os.O_CREAT | os.O_EXCL, 0o600))
+        os.close(os.open(f"{prefix}.traceback-{key:08x}", os.O_CREAT | os.O_EXCL, 0o600))
     except FileExistsError:
         return False
     except (OSError, ValueError, AttributeError):  # the script has replaced or closed stderr

@@ -219,6 +219,12 @@ class Failed(Struct, frozen=True, tag=True):
     report: str
 
 
+class Refusing(Struct, frozen=True, tag=True):
+    """A process ends with this refusal. The launcher prints it, once for all ranks."""
+
+    text: str
+
+
 class Ranked(Struct, frozen=True, tag=True):
     """A process of an attached command is about to meet other ranks at this address."""
 
@@ -298,6 +304,7 @@ Request = (
     | Preparing
     | Relayed
     | Failed
+    | Refusing
     | Ranked
     | Trained
     | Launching
@@ -330,6 +337,7 @@ class Conditions(Struct, kw_only=True):
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
             `bad_step` (I22).
         follows_mismatch: The previous workers have ended in collectives that did not match.
+        failed_s: The Unix time of the failure since which no step has finished, or None.
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
         replaces_signalled: A signal to some workers alone restarts the workers, and does not end
@@ -355,6 +363,7 @@ class Conditions(Struct, kw_only=True):
     moves_ranks: bool = False
     bad_step: int = 0
     follows_mismatch: bool = False
+    failed_s: float | None = None
     notes: list[Note] = []
     stop_signal: str = ""
     replaces_signalled: bool = False

@@ -85,7 +85,7 @@ def test_I10_a_folder_that_changes_in_another_way_is_refused_with_the_remedy(
     assert f"Starting a new run in {first['directory']}." in job.done.stderr, (
         "the absolute path is shown at the start"
     )
-    said = next(line for line in job.done.stderr.splitlines() if "NoCheckpoint: " in line)
+    said = next(line for line in job.done.stderr.splitlines() if "ERROR: " in line)
     assert "this is restart 1 of a job, but no run is here" in said
     assert f"the attempt before trained in {first['directory']}" in said
     assert "must be the same at each start" in said

@@ -78,7 +78,7 @@ def test_a_shard_that_is_missing_on_one_rank_ends_all_with_its_name(tmp_path: Pa
     errors, codes = fail_together(directory, 2, "load", blind=2)
     assert codes == [3, 3, 3]
     for error in errors:
-        assert "NoCheckpoint" in error
+        assert "unbroken: ERROR: " in error
         assert "(on rank 2 only)" in error
         assert "packs/" in error
     end_agent(directory)

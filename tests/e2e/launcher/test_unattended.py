@@ -167,4 +167,4 @@ def test_a_run_tries_another_device_before_it_gives_up_on_nan(tmp_path):
     certificate = unbroken.open(tmp_path / "device 1/run").certify(tmp_path / "nothing/run")
     assert certificate.certified and certificate.state_root_equal
     errors, code = train("unit 1")
-    assert code == 5 and "GaveUp: 6 steps in a row" in errors, errors
+    assert code == 5 and "ERROR: 6 steps in a row" in errors, errors

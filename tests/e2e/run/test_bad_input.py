@@ -212,9 +212,7 @@ finally:
         {"0": 4},
     ), said
     assert "untouched True" in said
-    assert said.count("stored float32[3, 4], live float32[5, 4]") >= 2, (
-        "in the traceback, and whole at the end"
-    )
+    assert said.count("stored float32[3, 4], live float32[5, 4]") == 1
     assert "LayoutMismatch" in outcome["reason"]
 
 
@@ -295,7 +293,7 @@ def test_a_live_writer_in_another_process_is_named(tmp_path: Path) -> None:
     run = open_run(directory, total_steps=3)
     code, said = work(script(tmp_path, "open_run(directory)\n"), directory)
     assert code == 4, said
-    assert f"Fenced: {directory} is in use: process {os.getpid()} on {hostname()} lives" in said
+    assert f"ERROR: {directory} is in use: process {os.getpid()} on {hostname()} lives" in said
     for batch in run:
         for micro in batch:
             micro.backward(loss_of(run.model, micro))

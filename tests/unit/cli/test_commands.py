@@ -257,7 +257,7 @@ def test_nothing_there_is_exit_3(tmp_path: Path, command: str, make: str) -> Non
     error = json_of(command, folder, code=3)["error"]
     assert (error["kind"], error["exit_code"]) == ("NoCheckpoint", 3)
     done = unbroken(command, folder, code=3)
-    assert done.stderr.startswith("unbroken: NoCheckpoint: ")
+    assert done.stderr.startswith("unbroken: ERROR: ")
     assert "Traceback" not in done.stderr
     assert done.stdout == ""
     assert folder.exists() is (make == "empty"), "reading makes nothing"

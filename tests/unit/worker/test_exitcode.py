@@ -1,5 +1,5 @@
-"""An uncaught refusal ends a script with its own exit code, and its traceback is seen, with
-torch.distributed's hook or without.
+"""An uncaught refusal ends a script with its own exit code, with another exception hook or
+without.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ def test_exit_code_and_traceback(hooks: str, what: str, code: int) -> None:
         [sys.executable, "-c", SCRIPT, hooks, what], capture_output=True, text=True
     )
     assert done.returncode == code
-    assert "Traceback" in done.stderr
-    assert ("nothing there" in done.stderr) == (what == "refusal")
+    is_line = (what, hooks) == ("refusal", "plain")  # the other hook is the script's own
+    assert (done.stderr.strip() == "unbroken: ERROR: nothing there") == is_line
+    assert ("Traceback" in done.stderr) != is_line
     assert ("[rank0]" in done.stderr) == (hooks == "torch")

@@ -264,7 +264,7 @@ class Launcher:
         # It has waited as a spare since its workers stopped.
         was_drained = job.round > node.round + 1
         self._rounds.close_stores()
-        assignment, notice = self._rounds.enter(job)
+        assignment, notice = self._rounds.enter(job, self._detected_s)
         index, ranks = assignment.index, assignment.ranks
         is_moved = (before.index_of(node.id), len(before.members), before.world_size) != (
             index,
@@ -502,7 +502,7 @@ class Launcher:
             return True
         self._leader.note_failure(job)
         self._shortages.give_back(job.failure)
-        _, notice = self._rounds.enter(job)
+        _, notice = self._rounds.enter(job, self._detected_s)
         try:
             if notice is None or not self._replacer.start(notice):
                 return False

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.launcher.progress import Progress
+from unbroken.core.errors import without_class
 from unbroken.core.host.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.ports import Clock
@@ -278,11 +279,12 @@ def _about_exception(failure: Failure, code: int, path: str) -> Failure:
     summary = original_error(text).strip().partition("\n")[0][:MAX_ERROR_CHARS]
     if not reading.line.startswith(summary):  # a later line or a cause tells more
         summary = f"{summary} ({reading.line[:MAX_ERROR_CHARS]})" if reading.line else summary
+    is_refusal = code in FINAL_EXIT_CODES
     return replace(
         failure,
-        kind="refused" if code in FINAL_EXIT_CODES else reading.kind,
+        kind="refused" if is_refusal else reading.kind,
         broken=reading.broken,
-        summary=summary,
+        summary=without_class(summary) if is_refusal else summary,
         line=script_line(parse_traceback(_extra(path, "py_callstack"))),
         batch=_extra(path, "batch")[:MAX_ERROR_CHARS],
     )

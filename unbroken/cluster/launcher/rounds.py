@@ -11,8 +11,9 @@ from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.host.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, SystemClock, unix_time
 from unbroken.core.restarts.devices import Devices
+from unbroken.core.restarts.failures import Failure
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
 
 
@@ -38,8 +39,8 @@ class Rounds:
         self.job = JobState()
         self.started_s = self._now()
 
-    def enter(self, job: JobState) -> tuple[Assignment, Notice | None]:
-        """Make `job` the current round.
+    def enter(self, job: JobState, detected_s: float | None) -> tuple[Assignment, Notice | None]:
+        """Make `job` the current round. `detected_s` is when this node saw the last one end.
 
         Returns this node's part, and the notice for the workers if the round starts only some
         ranks.
@@ -74,6 +75,7 @@ class Rounds:
         self._pool.links.launch.follows_mismatch = (
             job.failure is not None and job.failure.kind == "mismatch"
         )
+        self._time_failure(job.failure, detected_s or self.started_s)
         # Survivors may still use the store of the last round, and a script's own process group that
         # of its first.
         self._stores.append(self._next_store)
@@ -90,6 +92,19 @@ class Rounds:
             store=job.survivors_store,
             env=assignment.round_variables(),
         )
+
+    def _time_failure(self, failure: Failure | None, detected_s: float) -> None:
+        """Note when training has stopped, unless it has not gone on since an earlier failure."""
+        launch = self._pool.links.launch
+        if failure is None or launch.failed_s is not None:
+            return
+        stopped_s = self._now() - detected_s
+        # The workers may miss a node long before the leader gives it up.
+        if failure.is_node_lost:
+            stopped_s = max(stopped_s, failure.stalled_s)
+        else:
+            stopped_s += failure.stalled_s
+        launch.failed_s = unix_time(SystemClock()) - stopped_s
 
     def open_store(self) -> None:
         """Open the store for the next round's workers.

@@ -394,6 +394,7 @@ class Membership:
             failure,
             at_s=at_s,
             ran_s=at_s - self._started_s,
+            stalled_s=at_s - roster.members[min(lost)].heard_s if lost else failure.stalled_s,
             asked_to_end=roster.asked_to_end() is not None,
         )
 

@@ -15,6 +15,7 @@ from unbroken.cluster.attached.events import Said
 from unbroken.cluster.attached.machine import Machine
 from unbroken.cluster.attached.state import State
 from unbroken.core.host.os import peer_credentials, short_socket_path
+from unbroken.core.log import print_refusal
 from unbroken.core.options.intervals import to_seconds
 from unbroken.core.ports import environment
 from unbroken.core.protocol.pace import Pace
@@ -209,6 +210,9 @@ class WorkerLinks(Machine):
             case link.Stepped(transport):
                 self.attempt.transport = transport
                 self.attempt.has_stepped = True
+                self.launch.failed_s = None
+            case link.OpenedInside():  # that launcher has taken it over
+                self.launch.failed_s = None
             case link.Paced(rank, pace):
                 self.attempt.paces[rank] = pace
             case link.Occupied(rank):
@@ -254,6 +258,10 @@ class WorkerLinks(Machine):
                 attached = self.answer_attached(0 if is_remote else pid, request)
                 connection.sendall(msgspec.json.encode(attached) + b"\n")
                 return
+            if isinstance(request, link.Refusing) and not (
+                self.supervisor and link.tell(request, self.supervisor)
+            ):
+                print_refusal(request.text)
             with self._lock:
                 if self._is_closed:
                     return

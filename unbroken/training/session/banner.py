@@ -20,7 +20,7 @@ from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import MAX_SLOTS, NUM_SLOTS
 from unbroken.core.log import logger
 from unbroken.core.options.intervals import Interval
-from unbroken.core.ports import environment
+from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.readable.amounts import counted, size
 from unbroken.core.readable.wear import Wear
@@ -91,7 +91,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     )
     # A process that rolls back or outlives another has logged them too.
     logs_settings = not context.has_logged_settings and not is_restart
-    logger.info(_describe_start(context, plan, memory, has_settings=logs_settings))
+    failed_s = None if launch is None else launch.failed_s
+    logger.info(_describe_start(context, plan, memory, failed_s, has_settings=logs_settings))
     if logs_settings and len(context.connections.nodes.groups) > 1:
         logger.info(describe_peer_network())
     if plan.early:
@@ -115,7 +116,12 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
 
 
 def _describe_start(
-    context: RunContext, plan: Plan, memory: MemoryPlan, *, has_settings: bool
+    context: RunContext,
+    plan: Plan,
+    memory: MemoryPlan,
+    failed_s: float | None,
+    *,
+    has_settings: bool,
 ) -> str:
     """Return one sentence. A restart leaves out what the launch has said already."""
     where = context.settings.directory
@@ -130,8 +136,11 @@ def _describe_start(
         return f"Starting a new run in {where}{settings}."
     source = "memory snapshot" if plan.source == "memory" else "checkpoint"
     source = "snapshot on local disks" if plan.is_on_local_disks else source
-    seconds = context.settings.clock.monotonic() - context.moments["process"]
-    resumed = f"Resumed from step {plan.step} ({source}) in {seconds:.1f} s"
+    resumed = f"Resumed from step {plan.step} ({source})"
+    if failed_s is None:
+        resumed += f" in {context.settings.clock.monotonic() - context.moments['process']:.1f} s"
+    else:
+        resumed += f", {max(0.0, unix_time(SystemClock()) - failed_s):.0f} s after the failure"
     return f"{resumed}, from {where}{settings}." if has_settings else f"{resumed}."
 
 

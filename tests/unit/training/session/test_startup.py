@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+import time
 import warnings
 from collections.abc import Iterator
 from dataclasses import replace
@@ -37,6 +39,7 @@ from unbroken.training.session.generation import Generation
 from unbroken.training.session.options import adopt_options, new_run_options
 from unbroken.training.snapshots.memory_plan import RankMemory, plan_memory
 from unbroken.training.timing import latest_moments
+from unbroken.worker.link import Stepped, tell
 
 
 @pytest.fixture(autouse=True)
@@ -344,6 +347,22 @@ def test_a_followed_loop_gets_one_sentence(capsys):
         "unbroken: Resumed from step 12 (checkpoint) in 0.4 s, from runs/x, with a checkpoint "
         "every 60 s."
     ]
+
+
+@pytest.mark.checkpoints_only
+def test_a_restart_is_timed_from_its_failure_until_the_next_step(links, capsys):
+    def first_line():
+        made = startup()
+        made.has_logged_settings = True
+        announce(made, Generation(Plan(generation=3, step=12, source="memory")), MEMORY)
+        return capsys.readouterr().err.splitlines()[0].removeprefix("unbroken: ")
+
+    links.launch.failed_s = time.time() - 3300
+    assert re.fullmatch(
+        r"Resumed from step 12 \(memory snapshot\), 33\d\d s after the failure\.", first_line()
+    )
+    tell(Stepped())
+    assert first_line() == "Resumed from step 12 (memory snapshot) in 0.4 s."
 
 
 def test_I13_each_difference_is_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
