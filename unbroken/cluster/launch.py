@@ -83,6 +83,8 @@ def _launch(
         command = parse(argv, scratch, is_one_job=is_one_job)
         if command.attachment is not None and not is_one_job:
             warn_of_old_frameworks(say)
+            for warning in command.warnings:
+                say(warning)
         if _attach_one_folder(command, argv, say):
             return None
         tasks = LocalTasks(command.slurm_step, argv)
@@ -149,6 +151,7 @@ def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
     if outer is None:
         return
     links.supervisor = attachment.link
+    links.launch.failed_s = outer.failed_s
     # On several nodes, the others rescue the step.
     links.launch.is_supervised = command.config.max_nodes == 1
     if links.launch.is_supervised:
