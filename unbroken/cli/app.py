@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import io
 import re
 import sys
 from collections.abc import Callable
@@ -156,6 +157,8 @@ def options(
 
 def main() -> None:
     """Run the `unbroken` command. With --json, usage errors are also printed as JSON."""
+    if isinstance(sys.stdout, io.TextIOWrapper):  # the locale may lack a character of the output
+        sys.stdout.reconfigure(errors="backslashreplace")
     if "--json" not in sys.argv[1:]:
         app()
         return

@@ -17,6 +17,7 @@ import errno
 import os
 import re
 import stat
+import sys
 import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -85,6 +86,10 @@ def _checked(path: str) -> str:
     try:
         absolute.encode()
     except UnicodeEncodeError:
+        if sys.getfilesystemencoding() != "utf-8":
+            raise ValueError(
+                f"{absolute!r}: this locale cannot read the name of the folder: set PYTHONUTF8=1"
+            ) from None
         raise ValueError(
             f"{absolute!r}: the name of the folder is not UTF-8: rename it, or choose another path"
         ) from None
