@@ -239,6 +239,9 @@ class SimulatedJob(virtual_job.VirtualJob):
     def monotonic(self):
         return self.now_s
 
+    def sleep(self, seconds):
+        self.now_s += seconds
+
     def utc(self):
         return datetime.fromtimestamp(1e9 + self.now_s, UTC).isoformat()
 

@@ -13,7 +13,7 @@ from unbroken.cluster.launcher.progress import Progress
 from unbroken.core.errors import Refused
 from unbroken.core.limits import STAY_S
 from unbroken.core.restarts.restart_policy import RELEASE_S
-from unbroken.worker.link import Opened, tell
+from unbroken.worker.link import Ask, Opened, tell
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -77,6 +77,23 @@ def test_a_death_restarts_all_workers_on_a_new_store(tmp_path, flags, names):
         ]
     assert ("node 1 (host-b): rank 3" in said(job)) == (names == "ab")
     assert ("UNBROKEN_ROUND" in job.workers[0].env) == (names == "ab")
+
+
+@both_sizes
+def test_workers_learn_when_training_stopped_although_a_restart_has_failed_too(
+    tmp_path, flags, names
+):
+    told = []
+
+    def script(worker):
+        if worker.rank == 0:
+            told.append(tell(Ask()).failed_s)
+        yield from ticks(12 if worker.rank == 3 or worker.attempt == 2 else 1000)
+        return KILLED if worker.attempt < 2 else 0
+
+    with simulated(tmp_path, script, flags, names) as job:
+        assert job.finish().exit_code == 0
+    assert told[0] is None and told[1] == told[2] is not None
 
 
 @both_sizes

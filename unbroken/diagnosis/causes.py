@@ -136,6 +136,8 @@ _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
 )
 """These replace the remedy of their kind if the error contains the pattern."""
 
+REPLACE_PART = "Repair or replace {}, or give the job a spare."
+
 AFTER_RESTORE = (
     "The restore has probably caused this error. If it is about one variable, start the job again "
     "with UNBROKEN_VARIABLES=-NAME."
@@ -240,7 +242,7 @@ class Cause(Struct, frozen=True, kw_only=True):
             if kind == self.kind and re.search(pattern, self.error):
                 return remedy
         if self.part:
-            return f"Repair or replace {self.part}, or give the job a spare."
+            return REPLACE_PART.format(self.part)
         if self.way_out:
             return f"{AFTER_RESTORE} {self.way_out}"
         if self.expired and self.kind in ("hang", "slow_rank", "timeout"):

@@ -61,6 +61,9 @@ KERNEL_ASSERTION = re.compile(r"(thread: \[[\d,]+\] A|Device-side a)ssertion `.{
 KERNEL_TIMEOUT = re.compile(r"\bDeepEP [\w ()-]{0,60}timeout\b.{0,200}")
 """What a kernel of DeepEP prints before it traps, when a peer has not answered."""
 
+OWN_TIMER = re.compile(r"DeepEP|CPU wait exception|HCCL|\bEI00\d\d")
+"""These libraries have their own timeouts, which that of the process group does not change."""
+
 PINNING = re.compile(r"pin_memory\b(?! ?= ?False)")
 """Code that allocates host memory through the device's driver."""
 

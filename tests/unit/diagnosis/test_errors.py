@@ -1,5 +1,6 @@
 """From a worker's error to its cause and remedy."""
 
+import contextlib
 import json
 import os
 import signal
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, root_cause
+from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.host.cgroups import oom_kills
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options, decide
@@ -192,6 +194,18 @@ def test_I32_an_abort_by_nccls_watchdog_is_the_process_groups_timeout(tmp_path):
 def test_I32_no_timer_is_advised_where_time_does_not_help(tmp_path, kind):
     failure = explained(tmp_path, {0: TIMEOUT}, Progress(late=replace(STUCK, kind=kind)))
     assert "timeout" not in Cause.of(failure, "n1").remedy.lower()
+
+
+@pytest.mark.parametrize("error", ["DeepEP error: CPU recv timeout", "HCCL error EI0002"])
+def test_I32_no_timer_is_advised_for_a_library_that_has_its_own(tmp_path, error):
+    failure = explained(tmp_path, {0: f"RuntimeError: {error}"}, Progress(late=STUCK))
+    assert failure.kind == "hang" and "timeout" not in Cause.of(failure, "n1").remedy.lower()
+
+
+def test_I32_the_advised_variable_counts_before_the_first_loop(tmp_path, monkeypatch):
+    monkeypatch.setenv("UNBROKEN_HANG_TIMEOUT", "2h")
+    with contextlib.closing(WorkerLinks(str(tmp_path / "launch"))) as links:
+        assert links.hang_timeout_s == 7200
 
 
 def test_a_crash_has_its_line(tmp_path):

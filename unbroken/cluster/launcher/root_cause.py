@@ -28,6 +28,7 @@ from unbroken.core.restarts.failures import (
     fingerprint,
 )
 from unbroken.diagnosis.collectives import Recording, parse_dump_file
+from unbroken.diagnosis.error_rules import OWN_TIMER
 from unbroken.diagnosis.errors import Reading, original_error, read_error, with_kernel_output
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.hangs import Late, diagnose
@@ -147,7 +148,8 @@ def explain(
     ):
         return failure
     is_ours = owns_world or not _OWN_COLLECTIVES.isdisjoint(_extra(path, "kinds").split())
-    failure = replace(failure, expired="collective_timeout" if is_ours else "process_group")
+    if not OWN_TIMER.search(f"{failure.error} {failure.summary}"):
+        failure = replace(failure, expired="collective_timeout" if is_ours else "process_group")
     if late is None:
         return failure
     return _as_hang(
