@@ -1,10 +1,12 @@
-"""Finish an epoch with another batch size or number of processes, starting at its first unused
-sample.
+"""Finish an epoch with another batch size, number of processes or number of samples, starting at
+its first unused sample.
 
 The standard samplers of PyTorch, Accelerate and Lightning all deal consecutive batches from one
 order of the dataset: `range(n)`, or a `torch.randperm(n)`. Each snapshot records how to draw that
 order again. After a change of the split, the rest of the epoch is dealt from it, even if the script
 now uses another of these samplers. The next epoch comes from the script's sampler again.
+
+Of data with another length, the indices that still exist keep their order, and new ones follow.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from unbroken.data.kept_batch import DealtBatchSampler
 Record = Mapping[str, Any]
 """An epoch's order: "epoch", "size", "global_batch" and the "generator" state, which is None
 without shuffling. After a change of the split, batch n starts at position
-`n * global_batch + shift`.
+`n * global_batch + shift`, in an order of "dealt" samples if the data no longer has its "size".
 """
 
 
@@ -97,7 +99,13 @@ class Dealer:
         """Convert a record, and the number of batches finished under it, so that the remaining
         batches hold the remaining samples.
         """
-        used = min(done * record["global_batch"] + record.get("shift", 0), self.size)
+        used = done * record["global_batch"] + record.get("shift", 0)
+        if self.size != size_of(record):
+            is_finished = used >= size_of(record)
+            remaining = _order(record, size_of(record))[:used] < self.size
+            used = self.size if is_finished else int(remaining.sum())
+            record = {**record, "dealt": self.size}
+        used = min(used, self.size)
         done = self._num_batches(self.size) - self._num_batches(self.size - used)
         return {
             **record,
@@ -110,12 +118,8 @@ class Dealer:
 
         The last one is padded or cut by the sampler's own rule.
         """
-        size, state = self.size, record["generator"]
-        order = (
-            torch.arange(size)
-            if state is None
-            else torch.randperm(size, generator=torch.Generator().set_state(state))
-        )
+        size = self.size
+        order = _order(record, size)
         for start in count(record["shift"], self.global_batch):
             if self.fills_batches:
                 positions = self.rank * self.batch + torch.arange(self.batch)
@@ -157,6 +161,21 @@ class Dealer:
                 )
             )
         return torch.Generator().manual_seed(seed).get_state()
+
+
+def size_of(record: Record) -> int:
+    """Return the number of samples from which a record's batches are dealt."""
+    return int(record.get("dealt", record["size"]))
+
+
+def _order(record: Record, size: int) -> torch.Tensor:
+    first_size, state = record["size"], record["generator"]
+    if state is None:
+        return torch.arange(size)
+    drawn = torch.randperm(first_size, generator=torch.Generator().set_state(state))
+    if size <= first_size:
+        return drawn[drawn < size]
+    return torch.cat([drawn, torch.arange(first_size, size)])
 
 
 def _is_accelerates(value: Any, name: str) -> bool:

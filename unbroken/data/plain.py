@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 from unbroken.data.positioned import PositionedLoader, warn_of_other_samples
 from unbroken.data.ray_loader import unwrap_ray
+from unbroken.data.split import SplitChange
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.rng import RngState
 
@@ -123,9 +124,11 @@ class PlainLoader:
             return states.rounds[max(states.rounds)]
         return states.latest
 
-    def resplit(self, saved: Mapping[str, Any], epoch: int, done: int) -> int | None:
+    def resplit(
+        self, saved: Mapping[str, Any], epoch: int, done: int, change: SplitChange
+    ) -> int | None:
         """See `PositionedLoader.resplit`."""
-        converted = self._position.resplit(saved["position"], epoch, done)
+        converted = self._position.resplit(saved["position"], epoch, done, change)
         self._is_converted = converted is not None
         return converted
 

@@ -21,9 +21,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.log import logger
+from unbroken.data.epoch_order import size_of
 from unbroken.data.failed import tolerant_iterator
 from unbroken.data.order_state import OrderState
 from unbroken.data.positioned_batches import PositionedBatches
+from unbroken.data.split import SplitChange
 from unbroken.state.rng import RngState
 
 WORKERS = (
@@ -34,6 +37,7 @@ STREAM = (
     "the data set is iterable, so a restart reads it again up to the saved position and relies on "
     "it to yield the same samples"
 )
+REPEATS = "WARNING: {why}, this epoch uses up to {num:,} samples twice, and leaves out as many."
 
 _MOST_PARTS = 64
 
@@ -56,6 +60,7 @@ class PositionedLoader:
         self, loader: Any, seed: int | None, rank: int, previous: PositionedLoader | None = None
     ) -> None:
         self._whole = loader
+        self._rank = rank
         self._loader: Any = getattr(loader, "base_dataloader", loader)
         self._order: OrderState = OrderState(loader, previous._order if previous else None)
         self._batches: PositionedBatches | None = None
@@ -145,7 +150,9 @@ class PositionedLoader:
         """
         return {**saved, "generators": self._read_generators(), "order": self._order.read()}
 
-    def resplit(self, saved: dict[str, Any], epoch: int, done: int) -> int | None:
+    def resplit(
+        self, saved: dict[str, Any], epoch: int, done: int, change: SplitChange
+    ) -> int | None:
         """Convert a saved state in place to this loader's batch split, so that the epoch continues
         at its first unused sample.
 
@@ -153,6 +160,7 @@ class PositionedLoader:
             saved: What `state` returned.
             epoch: The current epoch.
             done: Its number of finished batches at the checkpoint.
+            change: The two splits.
 
         Returns:
             The number of batches to skip now, or None if the order of either loader is unknown.
@@ -168,12 +176,25 @@ class PositionedLoader:
             return 0
 
         dealer = None if self._batches is None else self._batches.dealer
-        if dealer is None or not is_current or record["size"] != dealer.size:
+        # On another number of ranks, another size is that of this rank's own shard.
+        if (
+            dealer is None
+            or not is_current
+            or (change.is_resized and size_of(record) != dealer.size)
+        ):
             saved["epoch_order"] = {}
+            self._warn_of_repeats("unless the loader keeps its order", change.most_repeated(done))
             return None
 
+        if size_of(record) != dealer.size:
+            why = f"unless the {dealer.size:,} samples have kept their indices"
+            self._warn_of_repeats(why, change.most_repeated(done))
         saved["epoch_order"], num_skipped = dealer.convert(record, done)
         return num_skipped
+
+    def _warn_of_repeats(self, why: str, num: int) -> None:
+        if num and self._rank == 0:
+            logger.warning(REPEATS.format(why=why, num=num))
 
     def keep_order(self) -> None:
         """Call in place of `resplit` if the samplers draw one order for all ranks, as before.

@@ -1,5 +1,5 @@
-"""Convert a position in an epoch when the batch size, the gradient accumulation or the number of
-processes changes.
+"""Convert a position in an epoch when the batch size, the gradient accumulation, the number of
+processes or the number of samples changes.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ _LABELS = {
     "world_size": "processes",
     "batches": "batches per epoch",
     "ranks_per_batch": "processes per batch",
+    "num_samples": "samples",
 }
 _KEYS = (*_LABELS, "planned_ranks")
 """With the last one, the accumulation and the batches are those of a planned rank.
@@ -50,6 +51,16 @@ class SplitChange:
         return "planned_ranks" in self.before or "planned_ranks" in self.now
 
     @property
+    def is_resized(self) -> bool:
+        """Whether the number of processes has changed."""
+        return self.before.get("world_size") != self.now.get("world_size")
+
+    @property
+    def has_other_samples(self) -> bool:
+        """Whether the data has another length."""
+        return self.before.get("num_samples") != self.now.get("num_samples")
+
+    @property
     def keeps_steps(self) -> bool:
         """Whether other ranks compute the same micro-batches in the same steps."""
         has_single = 1 in (self.before.get("world_size"), self.now.get("world_size"))
@@ -58,17 +69,20 @@ class SplitChange:
             return False
         is_same = all(
             self.before.get(name) == self.now.get(name)
-            for name in ("batch", "accumulation", "batches")
+            for name in ("batch", "accumulation", "batches", "num_samples")
         )
         return self.is_dealt and is_same and _data_ranks(self.before) == _data_ranks(self.now)
+
+    @property
+    def step_ratio(self) -> float:
+        """The samples of a step now, for each one before."""
+        return _step_size(self.now) / _step_size(self.before)
 
     def batch_warning(self) -> str:
         """Return what to tell the user if another number of processes has changed the global batch,
         or "".
         """
-        before = _step_size(self.before)
-        now = _step_size(self.now)
-        if before == now or self.before["world_size"] == self.now["world_size"]:
+        if self.step_ratio == 1 or not self.is_resized:
             return ""
         unless = (
             ""
@@ -77,11 +91,19 @@ class SplitChange:
         )
         return (
             f"WARNING: on {self.now['world_size']} processes instead of "
-            f"{self.before['world_size']}, the global batch is {now / before:.3g} times as "
+            f"{self.before['world_size']}, the global batch is {self.step_ratio:.3g} times as "
             f"large{unless}. The learning rate is not adapted, so the training changes. To avoid "
             "that, use a spare node, or keep the product of batch size, accumulation and "
-            "processes."
+            "processes. UNBROKEN_BATCH_SCALING=linear or sqrt adapts the rate."
         )
+
+    def most_repeated(self, done: int) -> int:
+        """Return how many samples an epoch may use twice if it goes on in another order after
+        `done` batches, or 0 if that is unknown.
+        """
+        size, length = (int(self.before.get(name, -1)) for name in ("num_samples", "batches"))
+        used = done * _global_batch(self.before) or done * size // max(length, 1)
+        return max(0, min(used, int(self.now.get("num_samples", -1)) - used))
 
     def batches(self, done: int, accumulation: int | None = None) -> int:
         """Convert a rank's number of finished batches in the current epoch.
@@ -117,7 +139,7 @@ class SplitChange:
         )
         data = (
             "the current epoch may repeat or omit samples"
-            if self.converted is None
+            if self.converted is None or (self.converted and self.has_other_samples)
             else "the data continues at the first unused sample"
         )
         if self.keeps_steps:
@@ -126,8 +148,9 @@ class SplitChange:
 
 
 def with_split(metadata: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `metadata` with the split of `other`."""
-    return {name: value for name, value in metadata.items() if name not in _KEYS} | split_of(other)
+    """Return `metadata` with the split of `other`, which lacks the samples up to release 0.4.0."""
+    kept = {name for name in metadata if name not in _KEYS or name == "num_samples"}
+    return {name: value for name, value in metadata.items() if name in kept} | split_of(other)
 
 
 def _data_ranks(metadata: Mapping[str, Any]) -> int:

@@ -412,7 +412,7 @@ class _AcceleratedLoop(Adapter):
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         return self.resume_order.loader.resplit(
-            saved["place"], self._progress.epoch, self._progress.batches
+            saved["place"], self._progress.epoch, self._progress.batches, change
         )
 
 

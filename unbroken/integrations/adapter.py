@@ -96,7 +96,7 @@ class TrainingSetup:
         model: A module or a pipeline stage, or a list or dict of them.
         optimizer: An optimizer, or a list or dict of them.
         settings: The JSON values that decide which samples each step gets. A restart with other
-            values is refused.
+            values is refused, apart from those of the batch split and the number of samples.
         batches_per_step: The number of micro-batches in one step, over all ranks.
         scheduler: A scheduler, or a list or dict of them.
         scaler: A GradScaler.
@@ -119,6 +119,9 @@ class TrainingSetup:
         on_rewind: Called by `rewind`, to restore what needs the objects that start-up hooks create.
         resplit: Converts a saved rank state in place to another batch split. Returns the epoch's
             finished batches, or None to round.
+        loader_change: For a stack whose `settings` do not describe its loader. Given a saved rank
+            state, it returns the loader's "batch", "batches" and "num_samples" then and now, or
+            None if they are equal.
         inexact: Why the data cannot be reproduced exactly, if the adapter positions it itself.
         mismatch: Returns why a restart has not reproduced that data, or "". It is called after the
             first step.
@@ -154,6 +157,7 @@ class TrainingSetup:
     on_open: Callable[[], None] = do_nothing
     on_rewind: Callable[[], None] = do_nothing
     resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
+    loader_change: Callable[[Mapping[str, Any]], SplitChange | None] | None = None
     inexact: str = ""
     mismatch: Callable[[], str] = str
     continues_imports: bool = False
@@ -667,6 +671,7 @@ class Adapter:
             rank_state=self._whole_rank_state,
             inexact=order.loader.inexact if order.has_loader else setup.inexact,
             resplit=setup.resplit,
+            loader_change=setup.loader_change,
             mismatch=lambda: order.loader.mismatch() if order.has_loader else setup.mismatch(),
             max_steps=setup.max_steps,
             kept_batch=setup.kept_batch,

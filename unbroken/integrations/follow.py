@@ -639,7 +639,8 @@ class FollowedRun(Controls):
         }
         return state | self._updates.state()
 
-    def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:
+    def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         if self._loader is None:
             return None
-        return self._loader.resplit(saved["loader"], self._position.epoch, self._position.done)
+        position = self._position
+        return self._loader.resplit(saved["loader"], position.epoch, position.done, change)

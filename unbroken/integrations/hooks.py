@@ -49,7 +49,10 @@ def has_user_hooks(owners: Iterable[Any], names: Sequence[str]) -> bool:
 
 def length_of(dataset: Any) -> int:
     """Return the number of samples, or -1 for a stream."""
-    return len(dataset) if hasattr(dataset, "__len__") else -1
+    try:
+        return len(dataset)
+    except (TypeError, NotImplementedError):
+        return -1
 
 
 def do_nothing(*_: Any, **__: Any) -> None:

@@ -155,7 +155,7 @@ class ResumeOrder:
         if change.keeps_steps:
             self.loader.keep_order()
             return min(done, int(change.now["batches"]))
-        converted = self.loader.resplit(saved["place"], epoch, done)
+        converted = self.loader.resplit(saved["place"], epoch, done, change)
         is_inside_step = (
             converted not in (None, change.now["batches"])
             and converted % change.now["accumulation"]

@@ -7,9 +7,9 @@
 | is finished, and gets more steps| also resumes, unless a hyperparameter differs         |
 | is finished                     | is refused, because it would save the old weights     |
 
-A restart or a requeue resumes with a warning, because nobody is there to answer. Two findings stop
-any start: a split of the data that was drawn again, and other hyperparameters in a run that the
-launcher has only guessed for a sweep's training.
+A restart or a requeue resumes with a warning, because nobody is there to answer. Three findings
+stop any start: a split of the data that was drawn again, data of a very different length, and other
+hyperparameters in a run that the launcher has only guessed for a sweep's training.
 
 `training/launches/relaunch.py` collects the facts, and acts.
 """
@@ -45,10 +45,13 @@ class Kind(enum.IntEnum):
     COMMAND = 1
     """An argument, a file or a variable, or a setting that may follow from the number of steps."""
     HYPERPARAMETER = 2
+    """Or samples that were removed from the data, or added to it."""
     JOB = 3
     """The initial weights or the data."""
     SPLIT = 4
     """Other rows of the same data, among which are probably those that were held out."""
+    LENGTH = 5
+    """Under half as many samples, or over twice as many, as if a disk were not mounted."""
 
 
 class Difference(Struct, frozen=True):
@@ -112,8 +115,10 @@ def lacking(progress: Progress, differences: Sequence[Difference], start: Start)
             if start.may_refuse and progress is not Progress.FINISHED:
                 needed.add(Permission.SPLIT)
             continue
+        if kind is Kind.LENGTH:
+            needed.add(Permission.DATA)
         if start.is_guess and kind >= Kind.HYPERPARAMETER and start.reason != StartReason.RESTART:
             needed.add(Permission.ARGUMENTS)
         if is_checked and kind >= _REFUSED_FROM[progress] and not start.reason.is_automatic:
-            needed.add(Permission.DATA if kind is Kind.JOB else Permission.SETTINGS)
+            needed.add(Permission.DATA if kind >= Kind.JOB else Permission.SETTINGS)
     return frozenset(needed - start.allowed)

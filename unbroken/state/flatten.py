@@ -83,9 +83,12 @@ def view(item: Item) -> memoryview:
 
 def has_state(value: Any) -> bool:
     """True for an object (no class) that has both state_dict() and load_state_dict()."""
-    return not isinstance(value, type) and all(
-        callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict")
-    )
+    try:
+        return not isinstance(value, type) and all(
+            callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict")
+        )
+    except KeyError:  # a dict that gives its entries as attributes
+        return False
 
 
 def _holds_addresses(data: torch.Tensor | bytes) -> bool:

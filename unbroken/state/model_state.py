@@ -319,6 +319,11 @@ class ModelState:
             return []
         return layers
 
+    def filled_items(self, pieces: Pieces) -> list[Item]:
+        """Return the `tensor_items` that a restore fills, and does not create anew."""
+        recreated = {one for kind in KINDS for one in self._to_recreate(pieces, kind).values()}
+        return [item for item in self.tensor_items() if item.piece.pointer not in recreated]
+
     def check(self, pieces: Pieces, fit: Fit) -> None:
         """Add the differences between the checkpoint and the models to `fit`. Changes nothing."""
         recreated = {kind: self._to_recreate(pieces, kind) for kind in KINDS}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict, deque
 from typing import Any
 
@@ -13,6 +14,7 @@ from blake3 import blake3
 from unbroken.state import tensors
 
 SCALARS = {type(None), bool, int, float, str, bytes}
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, deque)}
 _FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
 
@@ -59,16 +61,25 @@ def fill(live: Any, value: Any) -> Any:
 def are_plain(items: list[Any]) -> bool:
     """Return True if all items are scalars that MessagePack can hold."""
     classes = set(map(type, items))
+    if str in classes and has_surrogates("".join([item for item in items if type(item) is str])):
+        return False
     if int in classes and classes <= SCALARS:
         integers = items if len(classes) == 1 else [item for item in items if type(item) is int]
         return bool(max(map(abs, integers)).bit_length() < 64)
     return classes <= SCALARS
 
 
+def has_surrogates(text: str) -> bool:
+    """Return True for text that UTF-8 cannot hold, such as a file name in another encoding."""
+    return not text.isascii() and _SURROGATE.search(text) is not None
+
+
 def _pack(value: Any) -> Any:
     kind = type(value)
     if kind is int and value.bit_length() > 63:  # the state of a NumPy generator
         return ["int", hex(value)]
+    if kind is str and has_surrogates(value):
+        return ["text", value.encode(errors="surrogatepass")]
     if kind in SCALARS:
         return value
     if kind in _COLLECTIONS.values():
@@ -109,6 +120,8 @@ def _unpack(packed: Any) -> Any:
     match packed:
         case ["int", digits]:
             return int(digits, 16)
+        case ["text", raw]:
+            return raw.decode(errors="surrogatepass")
         case ["dict", flavour, keys, values]:
             table = dict(zip(_unpack(keys), _unpack(values), strict=True))
             return (

@@ -47,6 +47,7 @@ from unbroken.state.flatten import DICTS, OBJECT, has_state
 from unbroken.state.model_state import ModelState, Option, folded
 from unbroken.state.optimizer_pieces import optimizer_items
 from unbroken.state.optimizer_state import OptimizerState, members, unwrapped
+from unbroken.state.precision import PrecisionChange
 from unbroken.state.rebuild import Builder
 from unbroken.state.restore import build_for
 from unbroken.state.rng import RngState
@@ -181,6 +182,7 @@ class TrainingState:
         is_sharded: No single rank holds the whole state.
         vacant: Pointers of the extras that the last restore has left None, because they are objects
             that only the first rank has.
+        other_precision: How the last restore has changed the checkpoint's precision, or "".
     """
 
     def __init__(self, parts: Parts, streams: RngState) -> None:
@@ -210,6 +212,7 @@ class TrainingState:
         self._aliases = AliasCheck()
         self._constants = ConstantTensors()
         self.vacant: tuple[str, ...] = ()
+        self.other_precision = ""
         self.edits: list[settings.Edit] = []
         self._unreadable: Exception | None = None
         try:
@@ -473,9 +476,17 @@ class TrainingState:
         }
         has_own_extras = own_streams and "/rank_extras" in pieces
         unedited |= _resizable_rank_extras(pieces, parts.rank_extras) if has_own_extras else set()
-        self._check(
+        weights = [] if self._divider is not None else self.models.filled_items(pieces)
+        precision = PrecisionChange(pieces, weights, parts.scaler)
+        pieces = precision.pieces()
+        fit = self._compare(
             pieces, unedited, has_origin=bool(origin.layouts), has_own_extras=has_own_extras
         )
+        if precision.keeps_scaler:
+            fit.objects("/scaler", {"": parts.scaler})
+        fit.require()
+        precision.cast_weights()
+        self.other_precision = str(precision) if precision else ""
         # A layer that initializes itself from its first batch unless it was loaded must still do so
         # when step 0 is restored.
         is_trained = origin.is_imported or bool(rebuild(pieces, "/counters/step"))
@@ -489,13 +500,14 @@ class TrainingState:
         for key, optimizer in optimizers.items():
             optimizer.restore(pieces, naming.optimizer_order.get(key, []))
             optimizer.restore_strides(naming.strides)
+        precision.cast_moments(parts.optimizers.values())
         for key, scheduler in parts.schedulers.items():
             scheduler.load_state_dict(
                 build_for(
                     pieces, f"/scheduler/{pointers.token(key)}".rstrip("/"), scheduler.state_dict()
                 )
             )
-        if parts.scaler is not None:
+        if precision.keeps_scaler:
             parts.scaler.load_state_dict(rebuild(pieces, "/scaler"))
         if has_own_extras:
             load_into(
@@ -710,9 +722,9 @@ class TrainingState:
                 )
 
     @unchanging()
-    def _check(
+    def _compare(
         self, pieces: Pieces, unedited: Set[str], *, has_origin: bool, has_own_extras: bool
-    ) -> None:
+    ) -> Fit:
         parts, fit = self.parts, Fit(pieces, unedited)
         for optimizer in self.optimizer_views().values():
             optimizer.check(pieces)
@@ -722,13 +734,12 @@ class TrainingState:
             may_add_groups=not has_origin,
         )
         fit.objects("/scheduler", parts.schedulers)
-        fit.objects("/scaler", {} if parts.scaler is None else {"": parts.scaler})
         fit.values("/extras", parts.extras)
         if has_own_extras and parts.rank_extras:
             fit.values("/rank_extras", parts.rank_extras)
         for optimizer in self.optimizer_views().values():
             fit.differs(optimizer.misfit(pieces))
-        fit.require()
+        return fit
 
 
 def group_items(groups: dict[str, list[dict[str, Any]]]) -> list[Item]:

@@ -19,15 +19,17 @@ def scaling_options(
 ) -> dict[str, Any]:
     """Return what a new run stores about its rule.
 
+    A loop outside `Run` stores nothing, because each of its launches may choose.
+
     Raises ValueError if the data cannot follow it.
     """
-    if rule == "per_rank" and not isinstance(source, ExternalSource):
+    if rule == "keep" or isinstance(source, ExternalSource):
+        return {}
+    if rule == "per_rank":
         raise ValueError(
             'batch_scaling="per_rank" is for loops outside unbroken.Run: use "linear" or "sqrt", '
             "or leave it out"
         )
-    if rule == "keep" or rule == "per_rank":  # noqa: PLR1714  narrows the type
-        return {}
     if not isinstance(source, OrderedSource):
         raise ValueError(
             f"batch_scaling={rule!r} needs unbroken.Run with unbroken.Batches or "

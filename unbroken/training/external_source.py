@@ -40,6 +40,10 @@ class ExternalSource(ABC):
         """Return the plan as if the run had today's batch split and number of processes."""
 
     @abstractmethod
+    def step_ratio(self, plan: Plan, world_size: int) -> float:
+        """Return the samples of a step, for each one that the run was created with."""
+
+    @abstractmethod
     def describe_job(self) -> JobFacts:
         """Return what tells this launch from another one. Call on rank 0."""
 

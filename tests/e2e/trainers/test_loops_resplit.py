@@ -100,6 +100,44 @@ def test_each_sample_is_used_once_in_each_epoch_as_the_job_grows_restarts_and_sh
     ) == 2 and "did not repeat" not in str(differences)
 
 
+def test_a_selection_for_each_rank_is_no_redrawn_split_after_a_resize(jobs, tmp_path):
+    (tmp_path / "train.py").write_text(
+        SETUP
+        + textwrap.dedent("""
+            own = range(dist.get_rank(), 36, dist.get_world_size())
+            loader = DataLoader(torch.utils.data.Subset(list(range(36)), own), 2)
+            for epoch in range(3):
+                for batch in loader:
+                    update(epoch, batch)
+        """)
+    )
+    for num_ranks, fail_at in ((2, 3), (3, 5), (3, None)):
+        result = jobs.run(tmp_path, num_ranks, fail_at=fail_at, is_sharded=False)
+        end_agent(tmp_path / "run")
+    assert result == str(3 + 4 + 12)
+
+
+@pytest.mark.parametrize(("rule", "factor"), [("linear", 1.5), ("sqrt", 1.5**0.5), ("keep", 1)])
+def test_batch_scaling_follows_its_rule_at_each_resize(jobs, tmp_path, rule, factor):
+    """The gradient of the bias is constant, so Adam moves it by the rate in each step."""
+    (tmp_path / "train.py").write_text(
+        f"import os; os.environ['UNBROKEN_BATCH_SCALING'] = {rule!r}"
+        + SETUP.replace("AdamW(model.parameters()", "Adam(model.parameters(), lr=0.01")
+        + textwrap.dedent("""
+            first = model.module.bias[0].item()
+            for batch in loader:
+                update(0, batch)
+            result = [first - model.module.bias[0].item(), optimizer.param_groups[0]["lr"]]
+        """)
+    )
+    for num_ranks, fail_at in ((2, 3), (3, 4), (3, 5), (2, None)):
+        result = jobs.run(tmp_path, num_ranks, fail_at=fail_at, is_sharded=False)
+        end_agent(tmp_path / "run")
+    assert json.loads(result) == pytest.approx([0.01 * (3 + 2 * factor + 3), 0.01], rel=1e-4)
+    differences = unbroken.open(tmp_path / "run").certify().differences
+    assert sum("batch_scaling" in one for one in differences) == (0 if rule == "keep" else 2)
+
+
 def test_two_loaders_in_one_iterator_are_refused_and_the_run_stays_usable(jobs, tmp_path):
     (tmp_path / "train.py").write_text(
         SETUP

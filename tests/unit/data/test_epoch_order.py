@@ -75,11 +75,12 @@ def test_I8_only_the_last_batch_is_padded_or_dropped(kind):
         )
 
 
-def test_nothing_is_promised_for_an_unknown_order():
+def test_nothing_is_promised_for_an_unknown_order(capfd):
     loader = DataLoader(DATA, 2, sampler=WeightedRandomSampler([1] * len(DATA), len(DATA)))
     position = PositionedLoader(loader, None, 0)
     position.begin(0, RngState(0, torch.device("cpu")))
     next(iter(loader))
-    assert "may repeat or omit" in str(
-        SplitChange({"batch": 2}, {"batch": 3}, position.resplit(position.state(), 0, 1))
-    )
+    sides = [{"batch": batch, "world_size": 1, "num_samples": len(DATA)} for batch in (2, 3)]
+    converted = position.resplit(position.state(), 0, 1, SplitChange(*sides))
+    assert "may repeat or omit" in str(SplitChange(*sides, converted))
+    assert "uses up to 2 samples twice" in capfd.readouterr().err

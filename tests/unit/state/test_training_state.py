@@ -318,8 +318,6 @@ def changed(what: str) -> TrainingState:
             "a": parts.schedulers[""],
             "b": torch.optim.lr_scheduler.StepLR(optimizer, 1),
         }
-    elif what == "no scaler":
-        parts.scaler = None
     elif what == "extra's shape":
         parts.extras["ema"]["w"] = torch.zeros(4)
     elif what == "extra":
@@ -343,7 +341,6 @@ CHANGES = {
     "another optimizer": "missing in the checkpoint: /optimizer/groups/b",
     "no scheduler": "not in the live state: /scheduler",
     "another scheduler": "missing in the checkpoint: /scheduler/b",
-    "no scaler": "not in the live state: /scaler",
     "extra's shape": "extras",
     "extra": "new",
     "no extras": "not in the live state: extras.ema",
@@ -381,14 +378,27 @@ def test_all_differences_are_listed_at_once() -> None:
     model.extra = nn.Parameter(torch.zeros(1))
     del model.hidden
     stack.parts.optimizers[""].param_groups[0]["params"].pop()
-    stack.parts.scaler = None
     stack.parts.extras["ema"]["w"] = torch.zeros(4)
     with pytest.raises(LayoutMismatch) as refused:
         TrainingState(stack.parts, stack.streams).restore(stored, own_streams=True)
-    for words in ("parameters/extra", "buffers/hidden", "/optimizer/groups/0", "/scaler", "ema"):
+    for words in ("parameters/extra", "buffers/hidden", "/optimizer/groups/0", "ema"):
         assert words in str(refused.value)
     assert refused.value.missing == ("/model/parameters/extra",)
-    assert refused.value.unexpected == ("/model/buffers/hidden", "/scaler")
+    assert refused.value.unexpected == ("/model/buffers/hidden",)
+
+
+def test_a_loss_scale_is_dropped_and_begins_anew_with_the_precision() -> None:
+    stored = pieces_of(full(2)[0])
+    stack, _ = full(3)
+    scaler, stack.parts.scaler = stack.parts.scaler, None
+    state = TrainingState(stack.parts, stack.streams)
+    state.restore(stored, own_streams=True)
+    assert state.other_precision.endswith("another precision (loss scaling off)")
+
+    stored = pieces_of(state)
+    stack.parts.scaler = scaler
+    state.restore(stored, own_streams=True)
+    assert state.other_precision.endswith("(loss scaling on)") and scaler.get_scale() == 12
 
 
 # -- names and labels ------------------------------------------------------------------------------

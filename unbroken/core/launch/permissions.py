@@ -15,7 +15,6 @@ class Permission(enum.Enum):
     DATA = "data"
     SPLIT = "split"
     ARGUMENTS = "arguments"
-    CODE = "code"
     EDITS = "edits"
     SKIPPED = "skipped"
     PREPARATION = "preparation"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -12,6 +12,9 @@ from msgspec import Meta, Struct
 from unbroken.core.errors import Damaged
 
 _Positive = Annotated[int, Meta(ge=1)]
+
+RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
+"""The factor on the learning rate, for a factor on the global batch."""
 
 
 class BatchScaling(Struct, frozen=True, kw_only=True):
@@ -45,8 +48,7 @@ class BatchScaling(Struct, frozen=True, kw_only=True):
 
     def lr_factor(self, world_size: int) -> float:
         """Return the factor on the learning rate on this many ranks."""
-        ratio = self.units_at(world_size) / self.units
-        return ratio if self.rule == "linear" else math.sqrt(ratio)
+        return RULES[self.rule](self.units_at(world_size) / self.units)
 
     def describe(self, world_size: int) -> str:
         """Describe the batch and the learning rate on this many ranks."""

@@ -1,30 +1,24 @@
-"""What a restart checks before it trusts a snapshot's variables: the source and the set-up's
-numbers. Also names what is lost.
+"""What a resume compares before it trusts a snapshot's variables: the source, and the set-up's
+numbers and loaders. Also names what is lost.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from unbroken.core.errors import Refused
-from unbroken.core.launch.permissions import (
-    Permission,
-    allowing,
-)
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
+from unbroken.data.split import SplitChange
+from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import SOURCES
-from unbroken.training.config import Options, configure
-from unbroken.training.launches.relaunch import WAYS_ON
 from unbroken.worker.attach.wrapping import process_rank
-from unbroken.worker.start_reason import attempt, start_reason
 
 MAX_NAMED = 50
 
@@ -40,10 +34,14 @@ _OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
 class _Stored(msgspec.Struct):
     sources: dict[str, str]
     numbers: dict[str, int]
+    loaders: dict[str, dict[str, int]] = {}
 
 
 class Evidence:
-    """Create it when the loop begins."""
+    """Digests of the loop's source, the set-up's integers, and the sizes of its loaders.
+
+    A resume compares them to detect edits. Create it when the loop begins.
+    """
 
     def __init__(self, known: LoopGraph) -> None:
         with_loops = (
@@ -63,6 +61,10 @@ class Evidence:
         )
         self._told: set[str] = set()
 
+    def measure(self, loaders: Mapping[str, Any]) -> None:
+        """Note the loaders' sizes. Call before the restore. It runs the program's `__len__`."""
+        self._own.loaders = {path: _sizes_of(loader) for path, loader in loaders.items()}
+
     def state(self, now: Capture) -> dict[str, Any]:
         """A restart takes the numbers that have not changed in training from its own set-up, so
         those are stored.
@@ -76,32 +78,31 @@ class Evidence:
             "evidence": msgspec.msgpack.encode(msgspec.structs.replace(self._own, numbers=numbers))
         }
 
-    def compare(
-        self, rank_state: Mapping[str, Any], directory: str, step: int, *, is_resplit: bool
-    ) -> str:
-        """Return why the resume may be inexact, or "".
+    def loader_change(
+        self, rank_state: Mapping[str, Any], paths: Iterable[str]
+    ) -> SplitChange | None:
+        """Compare these loaders with those that the snapshot's set-up had built."""
+        before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored).loaders
+        now = self._own.loaders
+        common = (path for path in paths if path in before and path in now)
+        return next(
+            (SplitChange(before[path], now[path]) for path in common if before[path] != now[path]),
+            None,
+        )
 
-        Raises:
-            Refused: The user has started another script, and has not said that it continues the
-                run.
-        """
+    def compare(self, rank_state: Mapping[str, Any], step: int, *, is_resplit: bool) -> str:
+        """Return why the resume may be inexact, or ""."""
         before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored)
         # Another release may have found training loops in other files.
         named = ((os.path.basename(path), source) for path, source in SOURCES.items())
         present = {(name, source.digest) for name, source in named if name in before.sources}
         edited = [name for name, digest in before.sources.items() if (name, digest) not in present]
-        is_by_hand = edited and not (attempt() or start_reason(directory).is_automatic)
-        if is_by_hand and Permission.CODE not in configure(None, None, Options()).permissions:
-            raise Refused(
-                f"{listed(edited)} has changed since step {step} of {directory} was saved. "
-                f"{WAYS_ON.format(step=step, allowing=allowing(Permission.CODE))}"
-            )
         changed = [
             name
             for name, value in before.numbers.items()
             if self._own.numbers.get(name, value) != value
         ]
-        if is_resplit:  # they follow from the number of ranks
+        if is_resplit:  # they follow from the batch split
             changed = []
         problem = (
             f"{listed([*edited, *changed])} has changed since step {step}"
@@ -121,6 +122,15 @@ class Evidence:
                 file.write("".join(f"{path}\n" for path in new))
         if new and not is_silent and process_rank() == 0:
             logger.warning(f"WARNING: {LOST.format(listed(new, limit=MAX_NAMED))}")
+
+
+def _sizes_of(loader: Any) -> dict[str, int]:
+    batch = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
+    return {
+        "batch": batch if type(batch) is int else 0,
+        "batches": length_of(loader),
+        "num_samples": length_of(loader.dataset),
+    }
 
 
 def listed(names: Sequence[str], limit: int = 4) -> str:

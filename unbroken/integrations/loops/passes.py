@@ -88,7 +88,7 @@ class Loaders:
         consumers: The cursors that are starting or fetching right now, from the outermost.
         is_replaying: A restart has not reached its saved position yet.
         digest, samples: Of the batches that cursors have fetched since `take`.
-        is_resplit: That position is from another number of ranks.
+        is_resplit: That position is from another batch split.
         may_skip: A batch that cannot be loaded becomes a `FailedBatch`. The outermost cursor raises
             its error, unless `is_dropping`.
         step: The step in progress.

@@ -1,4 +1,5 @@
-"""Convert a saved position to another number of ranks, as if the run had always had that number.
+"""Convert a saved position to another number of ranks, batch size or number of samples, as if the
+run had always had it.
 
 Each rank keeps its variables, and a new rank gets those of rank 0. A cursor over a DataLoader moves
 to the first unused sample. Any other iterator keeps its count, because it counts steps or epochs.
@@ -6,12 +7,18 @@ to the first unused sample. Any other iterator keeps its count, because it count
 
 from __future__ import annotations
 
-from typing import Any
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, cast
 
 import msgspec
 
 from unbroken.core.errors import Refused
 from unbroken.data.split import SplitChange
+from unbroken.integrations.hooks import length_of
+from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.passes import LOADERS, Tracker
 from unbroken.integrations.loops.position import decode_position
 from unbroken.state import packing
@@ -24,11 +31,19 @@ NOT_CONVERTIBLE = (
 )
 
 
+def loaders_in_use(rank_state: Mapping[str, Any]) -> list[str]:
+    """Return the paths of the loaders that the saved loop was reading."""
+    goals = packing.decode(decode_position(rank_state["position"]).cursors)
+    passes = (loader["saved"] for goal in goals for loader in goal["loaders"])
+    return [saved.get("path", "") for saved in passes if saved]
+
+
 def convert_position(rank_state: dict[str, Any], change: SplitChange, directory: str) -> int | None:
     """Convert a rank's state in place. Returns the value for `SplitChange.converted`.
 
     Raises:
-        Refused: The loop combines several loaders, or its epochs share one pass.
+        Refused: The ranks have changed, and the loop combines several loaders, or its epochs share
+            one pass.
     """
     position = decode_position(rank_state["position"])
     goals = packing.decode(position.cursors)
@@ -39,14 +54,16 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
         if tracker.path and tracker.path not in resting
     ]
 
-    converted = []
+    converted: list[int | None] = []
     for goal in goals:
         if not any(loader["saved"] for loader in goal["loaders"]):
             continue
         if not _is_convertible(goal):
-            raise Refused(
-                NOT_CONVERTIBLE.format(ranks=change.before["world_size"], directory=directory)
-            )
+            if change.is_resized:
+                ranks = change.before["world_size"]
+                raise Refused(NOT_CONVERTIBLE.format(ranks=ranks, directory=directory))
+            converted.append(None)  # it keeps its number of batches
+            continue
         saved = goal["loaders"][0]["saved"]
         # Version 1 has no paths.
         tracker = next((one for one in in_use if one.path == saved.get("path", one.path)), None)
@@ -65,6 +82,31 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
     rank_state["position"] = msgspec.msgpack.encode(position)
     rank_state["gradients"]["pending"] = {}
     return converted[0] if converted and None not in converted else None
+
+
+def convert_new_loader(cursor: Cursor) -> SplitChange | None:
+    """Convert a cursor's goal if its epoch has made a loader of another length than before.
+
+    Call before its first item. The set-up's loaders have been compared when the run was opened.
+    """
+    goal, trackers = cast("dict[str, Any]", cursor.goal), cursor.trackers
+    if LOADERS.is_resplit or not goal or len(trackers) != 1 or trackers[0].path:
+        return None
+    saved = next((loader["saved"] for loader in goal["loaders"]), None)
+    before, now = saved and saved.get("batches"), trackers[0].placed.length
+    if not (before and now) or before == now or not _is_convertible(goal):
+        return None
+    LOADERS.is_resplit = True
+    both = {"world_size": 1, "num_samples": length_of(trackers[0].loader.dataset)}
+    change = SplitChange(both | {"batches": before}, both | {"batches": now})
+    return replace(change, converted=_convert_cursor(goal, trackers[0], change))
+
+
+def end_accumulation(known: LoopGraph) -> None:
+    """A snapshot is between two updates, so Accelerate's count of micro-batches must be too."""
+    kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
+    for _, accelerator in known.of_type(kind) if kind else ():
+        accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
 
 
 def _is_convertible(goal: dict[str, Any]) -> bool:
@@ -100,7 +142,7 @@ def _convert_cursor(
     length = exact = None
     if tracker is not None:
         length = tracker.placed.length
-        exact = tracker.placed.resplit(saved["place"], saved["number"] - 1, done)
+        exact = tracker.placed.resplit(saved["place"], saved["number"] - 1, done, change)
     else:
         saved["place"]["epoch_order"] = {}
     lengths = {"batches": saved.get("batches") or -1}, {"batches": length or -1}

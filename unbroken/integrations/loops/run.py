@@ -22,6 +22,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.journal.inexact import INEXACT_RESUME
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
@@ -49,7 +50,12 @@ from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.rereading import RereadNotice
-from unbroken.integrations.loops.resplit import convert_position
+from unbroken.integrations.loops.resplit import (
+    convert_new_loader,
+    convert_position,
+    end_accumulation,
+    loaders_in_use,
+)
 from unbroken.integrations.loops.saving import Capture, capture
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
@@ -151,6 +157,7 @@ class LoopRun(Adapter):
         search = {"search": "wide"} if found.is_wide else {}
         search |= {"found": "indirectly"} if self._bindings else {}
         search |= {"engine": "megatron"} if megatron_core.is_left_out_of_project() else {}
+        self._evidence.measure(self._known.loaders)
         setup = TrainingSetup(
             model=found.models,
             optimizer=found.optimizers,
@@ -161,6 +168,7 @@ class LoopRun(Adapter):
             settings={"loader": "loops", "world_size": world_size} | search,
             on_rewind=self._after_hooks,
             resplit=self._resplit,
+            loader_change=self._loader_change,
             mismatch=self._mismatch,
             discovery=self._discovery,
             batches_per_step=world_size,
@@ -212,6 +220,11 @@ class LoopRun(Adapter):
     def _capture(self, live: Names) -> Capture:
         remade = {identity for level in self._levels for identity in level.remade}
         return capture(self._known, Stack(self._levels, live).read(), remade)
+
+    def _loader_change(self, saved: Mapping[str, Any]) -> SplitChange | None:
+        if "position" not in saved:
+            return None
+        return self._evidence.loader_change(saved, loaders_in_use(saved))
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         LOADERS.is_resplit = True
@@ -634,7 +647,7 @@ class LoopRun(Adapter):
         if "position" not in saved:
             raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
         self._problem = self._evidence.compare(
-            saved, os.fspath(self.directory), self.own_loop.completed, is_resplit=LOADERS.is_resplit
+            saved, self.own_loop.completed, is_resplit=LOADERS.is_resplit
         )
         self._interval = saved.get("update_interval", 1)
         self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
@@ -683,6 +696,10 @@ class LoopRun(Adapter):
         if level.top is not None:  # its saved iteration has ended without the saved loop inside it
             with uncatchable(leave=self.leave):
                 raise self._not_reached(resume)
+        if level.cursor is not None and (change := convert_new_loader(level.cursor)):
+            self._problem = str(change).removeprefix(f"{INEXACT_RESUME} with ")
+            if process_rank() == 0:
+                logger.warning(f"WARNING: {change}")
         resume.skip_iterations(self._levels)
         if resume.ends_at(depth):
             self._begin_training(level.live_at_head)
@@ -719,6 +736,8 @@ class LoopRun(Adapter):
         saved = self.own_loop.rank_state
         restore_gradients(self._found.optimizers.values(), saved["gradients"])
         megatron_core.restore(self._found.megatron, saved, is_resplit=LOADERS.is_resplit)
+        if LOADERS.is_resplit:
+            end_accumulation(self._known)
         self._referenced = self._capture(self._live).referenced
         unrestored = sorted(
             path

@@ -144,7 +144,7 @@ class MegatronLoop(Adapter):
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         change = self.own_loop.split_change
         # Else this may be another rank's state.
-        if change is None or change.before["world_size"] == change.now["world_size"]:
+        if change is None or not change.is_resized:
             self._parts.load_rank_state(saved)
 
     def _resplit(self, saved: dict[str, Any], change: Any) -> int | None:

@@ -37,7 +37,7 @@ from unbroken.state.discovery.kinds import (
 from unbroken.state.discovery.tasks import TaskHandle
 from unbroken.state.flatten import has_state
 from unbroken.state.generators import KINDS
-from unbroken.state.packing import SCALARS, are_plain
+from unbroken.state.packing import SCALARS, are_plain, has_surrogates
 
 MAX_DEPTH = 40
 
@@ -79,7 +79,8 @@ class Encoder:
         if known is not None:
             self.referenced.add(known)
             return _known(known, value)
-        if type(value) is int and value.bit_length() > 63:
+        is_wide = type(value) is int and value.bit_length() > 63
+        if is_wide or (type(value) is str and has_surrogates(value)):
             return ["packed", packing.encode(value)]
         if type(value) in SCALARS:
             return value
@@ -165,7 +166,8 @@ class Encoder:
     ) -> list[Any]:
         pairs = []
         for position, (key, child) in enumerate(list(found.items())):
-            key_node = key if type(key) is str else self.value(path, key, depth)
+            is_name = type(key) is str and not has_surrogates(key)
+            key_node = key if is_name else self.value(path, key, depth)
             child_path = path + label_of(key, position) if is_dict else f"{path}.{key}"
             is_logged = type(key) is not str or path.endswith("]")
             encode = self.value if is_logged else self.variable

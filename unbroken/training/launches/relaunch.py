@@ -55,11 +55,10 @@ from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.current import launch_record
 from unbroken.worker.start_reason import StartReason, reason_after, start_reason
 
-WAYS_ON = (
-    "To train anew, use a new run folder. To continue from step {step} on purpose, set {allowing}"
+_OTHER_JOB = (
+    "{directory} holds step {step} of another job: {differences}. To train anew, use a new run "
+    "folder. To continue from step {step} on purpose, set {allowing}"
 )
-
-_OTHER_JOB = "{directory} holds step {step} of another job: {differences}. " + WAYS_ON
 _OTHER_COMMAND = (
     "{directory} has finished at step {step} with another command: {differences}. If that does not "
     "affect the training, set {allowing} to use the stored weights. Otherwise use a new run folder."
@@ -287,7 +286,7 @@ class Relaunch:
         # Without a step, no row has been trained on yet.
         differences = [one for one in job.differences if one.kind is not Kind.SPLIT or plan.step]
         if job.is_restart:
-            differences = [one for one in differences if one.kind is Kind.SPLIT]
+            differences = [one for one in differences if one.kind >= Kind.SPLIT]
         is_same_launch = before is not None and bool(now.launch) and before.launch == now.launch
         if not (is_same_launch or reason is StartReason.RESTART):
             differences += _command_differences(before, now)

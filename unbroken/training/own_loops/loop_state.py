@@ -253,9 +253,7 @@ class LoopState:
         return held
 
     def _resume_held(self, held: HeldState, change: SplitChange | None) -> None:
-        is_resharded = (
-            change is not None and change.before["world_size"] != change.now["world_size"]
-        )
+        is_resharded = change is not None and change.is_resized
         # The release that began to save held state also began to store the job's identity, which
         # the first rank keeps.
         lacks_identity = self._session.exchange.rank == 0 and "job" not in self._saved

@@ -37,8 +37,10 @@ from unbroken.data.failed import FailedBatch
 from unbroken.data.foreign import num_samples
 from unbroken.diagnosis import batch
 from unbroken.state import sharded
+from unbroken.state.optimizer_state import unwrapped
 from unbroken.state.training_state import Parts
 from unbroken.store.tiers.choose import absolute
+from unbroken.training.batch_scaling import scale_learning_rates
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.config import Options
 from unbroken.training.launches.attempts import launch_id
@@ -151,6 +153,8 @@ class OwnLoop:
         self.joins = JoinWatcher(self._leaving_join, self._left_join)
         self._hooks = ExitStack()
         self._hooks.callback(self.joins.stop)
+        self._scaling = ExitStack()
+        """Stays in force if saving is turned off."""
         live = LiveState(self.state.training, data, self.state.device)
         self.session = Session(
             RunContext(directory, config, live, self._clock, began_s=began_s),
@@ -187,6 +191,9 @@ class OwnLoop:
             is_state_guessed=self._data.is_state_guessed,
         )
         self._hooks.callback(self.checks.close)
+        optimizers = {unwrapped(one) for one in self.state.parts.optimizers.values()}
+        for hook in scale_learning_rates(optimizers, session.context.settings.lr_factor):
+            self._scaling.callback(hook.remove)
         self.reports = StepQueue(session, self.state, self.checks)
         self.state.resume(session, seeded, lambda: self.completed)
         if session.exchange.world_size > 1:
@@ -639,6 +646,7 @@ class OwnLoop:
         with self.safeguard.guard():
             self.session.close()
         self.state.close()
+        self._scaling.close()
         if is_whole and not self.resumes_early:
             self.state.check_if_finished_before()
 
@@ -646,6 +654,7 @@ class OwnLoop:
         """Close without another snapshot. Earlier snapshots still become durable. Idempotent."""
         self._move_to(StepPhase.ABANDONED)
         self.session.close()
+        self._scaling.close()
 
     def _finish(self) -> bool:
         self.session.heartbeat.mark(Phase.OUTSIDE)

@@ -9,7 +9,7 @@ import torch
 
 from unbroken.core.errors import LayoutMismatch, Refused
 from unbroken.core.order.ledger import check_same
-from unbroken.core.order.scaling import BatchScaling
+from unbroken.core.order.scaling import RULES, BatchScaling
 from unbroken.core.protocol.messages import Plan, Rules
 from unbroken.data.loader import OrderedSource
 from unbroken.store.logs.log import Log, replay_of
@@ -130,7 +130,7 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
         wrong.append(f"grad_norm: created with {grad_norm!r}, now {config.grad_norm!r}")
     scaling = BatchScaling.of(created_options)
     rule = scaling.rule if scaling else "keep"
-    if config.batch_scaling not in (rule, "per_rank"):  # any launch may choose the latter
+    if config.batch_scaling != rule and not isinstance(context.live.source, ExternalSource):
         wrong.append(f"batch_scaling: created with {rule!r}, now {config.batch_scaling!r}")
     if config.reduce == "ring" and plan.stored_world_size not in (0, context.exchange.world_size):
         wrong.append(
@@ -177,6 +177,20 @@ def scale_batch(context: RunContext, plan: Plan, counters: Counters) -> tuple[st
     context.live.source.resize(counters.resizes, scaling.unit_size)
     context.change_settings(lr_factor=scaling.lr_factor(world_size))
     return () if context.settings.lr_factor == 1 else (scaling.describe(world_size),)
+
+
+def scale_own_loop(context: RunContext, plan: Plan) -> tuple[str, ...]:
+    """Follow `batch_scaling` in a loop whose ranks keep their batch, and return what it changes."""
+    rule, source = context.config.batch_scaling, context.live.source
+    if rule not in RULES or not isinstance(source, ExternalSource):
+        return ()
+    ratio = source.step_ratio(plan, context.exchange.world_size)
+    context.change_settings(lr_factor=RULES[rule](ratio))
+    text = (
+        f"the global batch is {ratio:.3g} times the first, and the learning rate "
+        f"{context.settings.lr_factor:.4g} times the script's (batch_scaling={rule!r})"
+    )
+    return () if ratio == 1 else (text,)
 
 
 def rules_of(config: RunConfig) -> Rules:

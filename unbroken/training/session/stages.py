@@ -53,6 +53,7 @@ from unbroken.training.session.options import (
     require_sound_parts,
     rules_of,
     scale_batch,
+    scale_own_loop,
 )
 from unbroken.training.session.restore import Restorer
 from unbroken.training.session.standby import follow_until_promoted
@@ -245,6 +246,8 @@ class Stages:
             differences = environment_changes(
                 context.exchange, restorer.stored, known, changed_inputs(context.settings.directory)
             )
+            if context.live.state.other_precision:
+                differences += (context.live.state.other_precision,)
             job = JobComparison()
             if isinstance(source, ExternalSource):
                 job = source.compare_job(plan, loader_state, context.exchange)
@@ -257,6 +260,7 @@ class Stages:
                 )
             if split_change is not None:
                 differences += (str(split_change),)
+            differences += scale_own_loop(context, plan)
         elif context.config.anomalies.nan != "ignore":
             # Of a sharded state each rank sees its own part.
             together(context.exchange, partial(self._require_finite, counters))

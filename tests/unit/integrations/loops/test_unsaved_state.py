@@ -142,18 +142,15 @@ def test_a_data_file_that_has_changed_is_reported_by_what_it_changes_first(tmp_p
     assert script.certificate().grade == "inexact"
 
 
-def test_an_edited_script_is_refused_until_the_user_accepts_it(tmp_path, monkeypatch):
+def test_an_edited_script_continues_with_a_warning(tmp_path, capsys):
     script = Script(tmp_path, LOOP.replace("hidden", "1"))
     script.attached(fail_after=8)
     script.write("# A comment is no edit.\n" + LOOP.replace("hidden", "1"))
     assert script.attached(fail_after=2) is None
+    assert "has changed" not in capsys.readouterr().err
     script.write(LOOP.replace("hidden", "2"))
-    with pytest.raises(
-        Refused, match=r"train\.py has changed since step 6 .* UNBROKEN_IF_CHANGED=code"
-    ):
-        script.attached()
-    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "code")
     assert script.attached() is not None and script.num_updates == 9
+    assert "train.py has changed since step 6" in capsys.readouterr().err
     assert script.certificate().grade == "inexact"
 
 

@@ -37,8 +37,10 @@ MAX_SEARCHED_ROWS = 1 << 21
 """If the samples have moved, they are looked for among this many rows, however long that takes."""
 
 _MASK = (1 << 32) - 1
+_NO_INDICES = row_hash([])[0] & _MASK
 
-Verdict = Literal["same", "shuffled", "resplit", "unclear", "replaced", "edited"]
+Verdict = Literal["same", "shuffled", "resplit", "unclear", "replaced", "edited", "amended"]
+""""amended" data has lost or gained rows, and kept the others."""
 
 
 class ColumnSketch(msgspec.Struct, array_like=True):
@@ -60,11 +62,13 @@ class WholeHashes(msgspec.Struct, array_like=True):
     """`floats` has each column's `total` with all floats of a row, if there was time for that.
 
     `indices` covers up to `MAX_INDICES` of each selection. `selected` covers all, in any order.
+    `sampled` has evenly spaced indices of the outermost selection.
     """
 
     floats: dict[str, int]
     indices: int
     selected: int | None = None
+    sampled: list[int] = []
 
 
 class Sketch(msgspec.Struct, array_like=True):
@@ -110,7 +114,11 @@ class DataSketcher:
         selections = list(indices_of(dataset, sys.maxsize))
         indices = [one[:MAX_INDICES] for one in selections]
         first_indices = [one[:NUM_INDICES].tolist() for one in indices]
-        self._whole = WholeHashes(floats, row_hash(indices)[0] & _MASK, _hash_of_sets(selections))
+        self._selection = selections[0] if selections else None
+        sampled = [int(one[at]) for one in selections[:1] for at in _sampled_positions(len(one))]
+        self._whole = WholeHashes(
+            floats, row_hash(indices)[0] & _MASK, _hash_of_sets(selections), sampled
+        )
         self.sketch = Sketch(
             columns, _source_of(dataset), row_hash(first_indices)[0] & _MASK, self._whole
         )
@@ -142,9 +150,7 @@ class DataSketcher:
             return "same" if is_same and whole.indices == self._whole.indices else "shuffled"
 
         # Only a column whose rows differ from each other shows where a row has gone.
-        keys = [
-            name for name, one in before.items() if len(set(one.samples)) >= 0.75 * len(one.samples)
-        ]
+        keys = [name for name, one in before.items() if _is_key(one)]
         moved = [name for name in keys if kept[name] < 0.5]
         if not moved and keys:
             return "edited" if all(kept[name] >= 0.9 for name in changed) else "replaced"
@@ -166,8 +172,31 @@ class DataSketcher:
         may_be_seeds = not self._has_only_rows and len(moved) < len(keys)
         return "unclear" if is_drawn_from_same or may_be_seeds else "replaced"
 
+    def judge_other_length(self, created: Sketch) -> Verdict:
+        """Like `judge`, for data with another number of samples. Looks for the earlier ones."""
+        verdict = self.judge(created)
+        if verdict in ("edited", "replaced"):
+            return verdict
+        searches = [
+            (one.samples, self._hashes.get(name) or self._read_now(name))
+            for name, one in created.columns.items()
+            if _is_key(one) and (now := self.sketch.columns.get(name)) is not None
+            if one.length != now.length <= MAX_SEARCHED_ROWS
+        ]
+        sampled = [] if created.whole is None else created.whole.sampled
+        if self._selection is not None and sampled:
+            searches.append((sampled, self._selection.tolist()))
+        elif created.indices == _NO_INDICES != self.sketch.indices:
+            # A filter has been added. A `Subset` gives the same columns other names.
+            columns = [one.samples for one in self.sketch.columns.values()]
+            if any(one.samples in columns for one in created.columns.values() if _is_key(one)):
+                return "amended"
+        verdicts = {_verdict_of_search(*search) for search in searches}
+        worst_first: tuple[Verdict, ...] = ("replaced", "resplit", "amended")
+        return next((one for one in worst_first if one in verdicts), "unclear")
+
     def _read(self, column: Column) -> ColumnSketch:
-        positions = sorted({number * column.length // NUM_SAMPLES for number in range(NUM_SAMPLES)})
+        positions = _sampled_positions(column.length)
         samples, floats = zip(
             *(row_hash(column.row(position)) for position in positions), strict=True
         )
@@ -209,6 +238,25 @@ def _differs(
         return kept < 0.25
     has_other_total = None not in (before.total, now.total) and before.total != now.total
     return kept < 1 or has_other_total or has_other_floats
+
+
+def _sampled_positions(length: int) -> list[int]:
+    return sorted({number * length // NUM_SAMPLES for number in range(NUM_SAMPLES) if length})
+
+
+def _is_key(column: ColumnSketch) -> bool:
+    return len(set(column.samples)) >= 0.75 * len(column.samples)
+
+
+def _verdict_of_search(samples: list[int], rows: list[int]) -> Verdict:
+    """Removing rows keeps the order of the others. A new split loses some, and mixes the rest."""
+    present = set(rows)
+    found = [sample for sample in samples if sample in present]
+    if len(found) < 0.25 * len(samples):
+        return "replaced"
+    later = iter(rows)
+    is_in_order = all(sample in later for sample in found)
+    return "amended" if is_in_order or found == samples else "resplit"
 
 
 def _hash_of_sets(selections: Iterable[np.ndarray[Any, Any]]) -> int:

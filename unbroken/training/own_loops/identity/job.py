@@ -19,6 +19,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, describe
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
+from unbroken.data.split import SplitChange
 from unbroken.same_training.rule import Difference, Kind
 from unbroken.state.flatten import Item
 from unbroken.training.collectives.exchange import Exchange
@@ -71,7 +72,7 @@ class Findings(msgspec.Struct, frozen=True):
 
     certain: list[str] = []
     possible: list[str] = []
-    has_other_split: bool = False
+    of_data: data.Verdict = "same"
 
 
 class JobCheck:
@@ -140,12 +141,15 @@ class JobCheck:
             self.digest = _digest_of(self.stored, with_totals=True) if is_whole else ""
             self.sampled_digest = _digest_of(self.stored, with_totals=False)
 
-    def compare(self, stored: bytes, step: int, exchange: Exchange) -> list[Difference]:
+    def compare(
+        self, stored: bytes, step: int, change: SplitChange, exchange: Exchange
+    ) -> list[Difference]:
         """Compare with the restored run. Call on all ranks. Only rank 0 gets the differences.
 
         Args:
             stored: `stored` of the run, or nothing if an earlier version has created it.
             step: The restored step.
+            change: Its batch split, and today's.
             exchange: All ranks.
         """
         if self._has_compared:  # a rollback
@@ -153,15 +157,25 @@ class JobCheck:
         # A spare's launcher has not opened the run yet.
         self.is_restart = any(exchange.share(self.is_restart, bool))
         found = Findings()
-        if exchange.rank == 0 and stored:
-            judge = self._findings_of_restart if self.is_restart else self._findings
-            found = judge(_decode(stored))
+        if exchange.rank == 0 and (stored or change.has_other_samples):
+            created = _decode(stored) if stored else Identity()
+            of_data = self._judge_data(created.rows, change)
+            found = (
+                _findings_of_restart(of_data)
+                if self.is_restart
+                else self._findings(created, of_data)
+            )
         self.end()
 
         differences = [Difference(Kind.JOB, text) for text in found.certain]
         differences += [Difference(Kind.DOUBTFUL, text) for text in found.possible]
-        differences += [Difference(Kind.SPLIT, _DATA["resplit"])] * found.has_other_split
+        if found.of_data == "resplit":
+            differences.append(Difference(Kind.SPLIT, _DATA["resplit"]))
+        if exchange.rank == 0 and change.has_other_samples:
+            differences.append(_other_length(change, found.of_data))
         is_accepted = self._continues and not self.is_restart and bool(differences)
+        # Later starts compare with the data that the run goes on with.
+        is_accepted |= change.has_other_samples or (change.is_resized and found.of_data != "same")
         if exchange.rank != 0:
             self.stored = b""
         elif stored and not is_accepted:
@@ -179,17 +193,18 @@ class JobCheck:
         self._sketcher = None
         self._has_compared = True
 
-    def _findings_of_restart(self, created: Identity) -> Findings:
-        """The weights are restored, but the set-up has built the data again, perhaps with a seed
-        from the clock.
-        """
-        verdict = "same" if self._sketcher is None else self._sketcher.judge(created.rows)
-        if verdict in ("same", "resplit"):
-            return Findings(has_other_split=verdict == "resplit")
-        return Findings(certain=["a restart has built other training data, or another split of it"])
+    def _judge_data(self, created: data.Sketch, change: SplitChange) -> data.Verdict:
+        if self._sketcher is None:
+            return "same"
+        judge = (
+            self._sketcher.judge_other_length if change.has_other_samples else self._sketcher.judge
+        )
+        verdict = judge(created)
+        # A script may give each rank its own selection, which then follows from their number.
+        return "shuffled" if verdict == "resplit" and change.is_resized else verdict
 
-    def _findings(self, created: Identity) -> Findings:
-        now, found = self._now, Findings()
+    def _findings(self, created: Identity, of_data: data.Verdict) -> Findings:
+        now, found = self._now, Findings(of_data=of_data)
         of_weights: weights.Verdict = "same"
         if created.initial_weights and now.initial_weights:
             trained = weights.sketch_weights(self._read_weights())
@@ -209,7 +224,6 @@ class JobCheck:
                 "the initial weights differ, as if they were drawn with another seed or none"
             )
 
-        of_data = "same" if self._sketcher is None else self._sketcher.judge(created.rows)
         if created.data_name and now.data_name and now.data_name != created.data_name:
             found.certain.append(
                 f"the training data has changed from {created.data_name!r} to {now.data_name!r}"
@@ -217,11 +231,28 @@ class JobCheck:
         elif of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):
             # An unseeded script may draw its data too.
             found.certain.append(_DATA[of_data])
-        elif of_data == "resplit":
-            return msgspec.structs.replace(found, has_other_split=True)
-        elif of_data != "same":
+        elif of_data not in ("same", "resplit", "amended"):
             found.possible.append(_DATA[of_data])
         return found
+
+
+def _findings_of_restart(of_data: data.Verdict) -> Findings:
+    """The weights are restored, but the set-up has built the data again, perhaps with a seed from
+    the clock.
+    """
+    if of_data in ("same", "resplit"):
+        return Findings(of_data=of_data)
+    return Findings(
+        ["a restart has built other training data, or another split of it"], [], of_data
+    )
+
+
+def _other_length(change: SplitChange, of_data: data.Verdict) -> Difference:
+    before, now = (int(side.get("num_samples", -1)) for side in (change.before, change.now))
+    text = f"the training data has {now:,} samples (was {before:,})"
+    if 2 * min(before, now) < max(before, now):
+        return Difference(Kind.LENGTH, text)
+    return Difference(Kind.HYPERPARAMETER if of_data == "amended" else Kind.JOB, text)
 
 
 def _digest_of(stored: bytes, *, with_totals: bool) -> str:
