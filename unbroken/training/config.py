@@ -130,8 +130,8 @@ class Options(TypedDict, total=False):
         start_from: Initial state of a new run: another tool's checkpoint, or DIR@STEP. Pass
             `{"source": ..., "take": ["model"]}` to load only some parts.
         batch_scaling: On another number of ranks, "keep" the global batch (default, exact), or
-            scale it and the learning rate by the "linear" or "sqrt" rule. Fixed when the run is
-            created. Outside `Run`, "per_rank" keeps each rank's batch instead.
+            scale it and the learning rate by the "linear" or "sqrt" rule. `Run` fixes it when
+            the run is created. Outside `Run`, "per_rank" keeps each rank's batch and the rate.
         grad_norm: How `run.step` computes the norm for clipping. "torch" has the bits of
             `clip_grad_norm_`, but must gather sharded gradients. "sharded" gathers none, and is the
             default for a sharded model. Fixed when the run is created.
@@ -448,7 +448,7 @@ class RunConfig:
         "keep",
         choice("keep", "linear", "sqrt", "per_rank"),
         "On another number of ranks, keep the global batch or each rank's, or scale it with a "
-        "learning-rate rule (fixed at creation).",
+        "learning-rate rule.",
     )
     grad_norm: Literal["torch", "sharded"] | None = option(
         None,

@@ -454,6 +454,8 @@ def _refusal(directory: str, step: int, found: _Assessment) -> str:
     text = template.format(
         directory=directory, step=step, differences=_listed(certain), allowing=allowing(*needed)
     )
+    if arguments := _printable_arguments():
+        text += f"\nThis command continues:\n  {allowing(*needed)} unbroken run {arguments}"
     return text + _anew_advice("\nThis command trains anew:")
 
 
