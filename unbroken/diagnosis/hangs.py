@@ -179,12 +179,18 @@ def _different_calls(ranks: Ranks) -> Diagnosis | None:
             f"{name_ranks(usual)} called "
             f"{_name(usual_call)}{_at(_line(usual_call, ranks[usual[0]]))}"
         )
+        # Gloo may let a rank finish such a call, and has not recorded its line.
+        ahead = "".join(
+            f" Rank {rank} now waits at {ranks[rank].place}."
+            for rank in (odd[0], usual[0])
+            if ranks[rank].place and not _line(calls[rank], ranks[rank])
+        )
         return Diagnosis(
             kind="mismatch",
             ranks=tuple(odd) if len(usual) > len(calls) / 2 else (),
             opening=f"{name_ranks(odd).capitalize()} called {_name(call)}",
             place=_line(call, ranks[odd[0]]),
-            rest=f", but {others}.",
+            rest=f", but {others}.{ahead}",
         )
     return None
 

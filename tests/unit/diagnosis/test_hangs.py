@@ -473,3 +473,13 @@ def test_ranks_in_one_collective_at_different_lines_are_a_mismatch(name, backend
 )
 def test_a_slow_job_whose_ranks_are_at_different_lines_is_no_mismatch(ranks):
     assert diagnose(dict(enumerate(ranks)), len(ranks)).kind != "mismatch"
+
+
+def test_a_rank_that_has_got_past_the_mismatch_is_named_with_its_present_line():
+    ahead = waiting_at(47, "all_gather", 4, number=8)
+    (passed,) = waiting_at(47, "all_gather", 20).calls[1:]
+    ahead = replace(ahead, calls=(replace(passed, is_pending=False), ahead.calls[1]))
+    assert diagnose({0: waiting_at(44, "all_gather", 2), 1: ahead}, 2).text == (
+        "Rank 1 called all_gather of 20 Float, but rank 0 called all_gather of 2 Float at "
+        "train.py:44. Rank 1 now waits at train.py:47."
+    )
