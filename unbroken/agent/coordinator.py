@@ -196,6 +196,8 @@ class Coordinator(NodeAgent):
             "hosts": hosts,
             "clocks": self._clocks,
         }
+        if (on_local_disks := self._registry.local.last_step) is not None:
+            facts["last_on_local_disks"] = on_local_disks
         if names != hosts:
             facts["node_names"] = names
         return facts

@@ -7,7 +7,7 @@ from __future__ import annotations
 import itertools
 import os
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -39,8 +39,10 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.commits.logged import born_with
 from unbroken.store.commits.quantise import in_words, why_not
+from unbroken.store.copies.archived import Archived, only_archived
+from unbroken.store.copies.fetch import Found, fetch_archived
 from unbroken.store.logs.lease import BucketLease, WriterLease, own_writer
-from unbroken.store.logs.log import is_exact, visible
+from unbroken.store.logs.log import is_exact, key_of, visible
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import is_object, tier_at
 from unbroken.store.tiers.single_writer import settled
@@ -168,6 +170,28 @@ class RunFolder:
             and request.resume != "never"
             and self._repository is None
         )
+
+    def archived_for(self, request: Begin) -> Archived | None:
+        """Return the archived milestone that a rollback should go to, if the folder has no newer
+        checkpoint for it.
+        """
+        if request.at_most is None or self._repository is None:
+            return None
+        archived = {key_of(one.commit): one for one in only_archived(self._repository.log)}
+        commits = [one.commit for one in archived.values()]
+        usable = [
+            key_of(commit)
+            for commit in (*commits, *self._repository.visible(lossy=True))
+            if commit.step <= request.at_most and (is_exact(commit) or request.rules.allow_lossy)
+        ]
+        return archived.get(max(usable)) if usable else None
+
+    def fetch(self, archived: Archived, say: Callable[[str], None]) -> Found:
+        """Bring an archived milestone back for a start. It takes long, so call it in a thread."""
+        with self._turn:
+            self._is_starting = True
+        self.remover.wait(REMOVAL_WAIT_S)  # it may be deleting that milestone's files
+        return fetch_archived(self, archived, say)
 
     def tell(self, notes: Sequence[str], lacking: str = "") -> None:
         """Record the result of checking `copy_to`: `notes` for the next plan, `lacking` for a

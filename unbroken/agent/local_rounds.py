@@ -21,11 +21,13 @@ class LocalRounds:
     Attributes:
         own_state: Returns the state of this node, or is None if the tier is off.
         order: For all nodes, while a round's snapshot is held.
+        last_step: That of the newest round which every node has finished.
     """
 
     def __init__(self, inventories: Inventories, clock: Clock) -> None:
         self.own_state: Callable[[], LocalState] | None = None
         self.order: KeepLocal | None = None
+        self.last_step: int | None = None
         self._inventories = inventories
         self._clock = clock
         self._cut: MemoryCut | None = None
@@ -72,5 +74,7 @@ class LocalRounds:
         if not is_done and cut in cuts and now_s < self._deadline_s:
             return False
         self._last = cut.generation, cut.step
+        if is_done and not any(state.has_failed for state in self.states()):
+            self.last_step = cut.step
         self._due_s = now_s + max(MIN_REST_S, *(state.rest_s for state in self.states()))
         return True

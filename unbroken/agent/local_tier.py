@@ -74,7 +74,9 @@ class LocalTier:
         if self._writing is not None and self._writing[1].done():
             snapshot, future = self._writing
             self._writing = None
-            self.state = replace(self.state, done=snapshot, rest_s=self._outcome(future))
+            has_failed = future.exception() is not None
+            rest_s = self._outcome(future)
+            self.state = replace(self.state, done=snapshot, rest_s=rest_s, has_failed=has_failed)
         if order is not None and self._writing is None and order.id != self.state.done:
             slots, copies = self._memory.contents(order.id)
             if not self.is_on or not slots:

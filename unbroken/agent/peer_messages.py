@@ -54,6 +54,7 @@ class LocalState(Struct, frozen=True, omit_defaults=True):
     Attributes:
         done: The last snapshot that it has written, or has failed to.
         rest_s: The pause that its disk needs after that.
+        has_failed: It could not write `done`.
         searched: The last search that it has answered.
         offered: The last snapshots that it has found.
     """
@@ -62,6 +63,7 @@ class LocalState(Struct, frozen=True, omit_defaults=True):
     rest_s: float = 0.0
     searched: LocalSearch | None = None
     offered: tuple[SnapshotId, ...] = ()
+    has_failed: bool = False
 
 
 class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):

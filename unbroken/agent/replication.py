@@ -5,6 +5,9 @@ Training never waits for it.
 `store/copies/copier.py` chooses the next checkpoint and skips superseded ones, so a slow tier
 receives fewer copies. An unreachable tier is retried with backoff, and reported in the journal and
 by `status`.
+
+With `archive`, the same thread archives milestones while no copy is due. That may take an hour for
+a large one, so it pauses for newer checkpoints.
 """
 
 from __future__ import annotations
@@ -12,9 +15,10 @@ from __future__ import annotations
 import threading
 import traceback
 from collections import deque
-from typing import Any
+from typing import Any, cast
 
 from unbroken.agent.folder import RunFolder
+from unbroken.core.codec.quantised import Scheme
 from unbroken.core.errors import Refused, UnbrokenError, describe
 from unbroken.core.host.os import yield_to_others
 from unbroken.core.journal.events import (
@@ -29,8 +33,10 @@ from unbroken.core.journal.events import (
 )
 from unbroken.core.journal.records import CommitEntry, EventRecord
 from unbroken.core.ports import SystemClock
+from unbroken.store.commits.quantise import Rules
 from unbroken.store.copies.copier import Abandoned, CopyRoute
 from unbroken.store.copies.copying import Cadence
+from unbroken.store.logs.log import Key
 
 IDLE_WAIT_S = 60.0
 """The idle thread wakes this often, so that no wait is unbounded."""
@@ -41,6 +47,10 @@ MAX_PAUSE_S = 60.0
 
 MAX_EVENTS = 64
 MAX_REASON_CHARS = 1000
+
+
+class _Interrupted(Exception):
+    """Training has ended, so the archiving is left to the next launch."""
 
 
 class Copier:
@@ -61,6 +71,8 @@ class Copier:
         self._failing_since_s = 0.0
         self._pause_s = FIRST_PAUSE_S
         self._clock = SystemClock()
+        self._damaged: set[Key] = set()
+        self._archives_until_s = 0.0
 
     @property
     def is_wanted(self) -> bool:
@@ -76,6 +88,8 @@ class Copier:
         been fixed.
         """
         self._is_refused = self._at_once = False
+        if self._folder.is_open:  # this generation may have other rules
+            self._folder.repository.archived = frozenset()
         self.go_on()
 
     def go_on(self) -> None:
@@ -141,7 +155,7 @@ class Copier:
             if self._is_refused:
                 continue
             try:
-                while self._copy_next():
+                while self._copy_next() | self._archive_next():
                     self._error = ""
                     self._pause_s = FIRST_PAUSE_S
                 self._error = ""
@@ -171,6 +185,37 @@ class Copier:
         if sent_bytes is not None:
             self._copied(route, commit, sent_bytes, self._clock.monotonic() - began_s)
         return True
+
+    def _archive_next(self) -> bool:
+        """Take a milestone to its next stage; False when none has one. Call after `_copy_next`."""
+        rules, route = self._folder.rules, self._route
+        if not rules.archive or route is None or self._at_once or not self._folder.is_open:
+            return False
+        lossy = None
+        if rules.archive != "exact":
+            scheme = cast(Scheme, rules.archive)
+            lossy = Rules(weights=scheme, keep_exact=rules.copy_keep, milestones=True)
+        try:
+            commit = route.archiver.advance(lossy, self._pause_archiving, self._damaged)
+        except _Interrupted:
+            return True
+        route.repository.archived = route.archiver.released
+        if commit is not None and (failure := route.prune(rules.copy_keep)):
+            self._tell(COPY_COLLECT_FAILED, failure)
+        return commit is not None
+
+    def _pause_archiving(self) -> None:
+        """Copy a new checkpoint. Archiving gets as much time as that takes, or it could starve."""
+        if self._ending:
+            raise Abandoned
+        if self._at_once:
+            raise _Interrupted
+        began_s = self._clock.monotonic()
+        if self._woken and began_s >= self._archives_until_s:
+            self._woken = False
+            self._copy_next()
+            self._copying = None
+            self._archives_until_s = 2 * self._clock.monotonic() - began_s
 
     def _reach(self) -> CopyRoute:
         folder = self._folder

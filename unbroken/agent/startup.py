@@ -15,7 +15,7 @@ from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.server import Client
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import Key, MemoryCut
-from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.errors import Refused, UnbrokenError, describe
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.protocol.messages import Bad, Begin, LocalSearch, Plan, Replan
 from unbroken.core.protocol.vector_clock import why_mixed
@@ -24,6 +24,11 @@ from unbroken.store.copies.fetch import Found, bring_back, mend
 
 INVENTORY_WAIT_S = 2.0
 """A follower reports its snapshots as it joins, so they arrive within a round trip."""
+
+LATE_RECORD = (
+    "the run has been restored from {url} only after the job's set-up, which needs its launch "
+    "record to draw the same seeds and names. Start the same command again"
+)
 
 
 class StartHandler:
@@ -73,6 +78,11 @@ class StartHandler:
                 message,
                 self._wait_for_commit,
                 lambda client, message, _: self._plan(client, message),
+            )
+            return
+        if (archived := self._folder.archived_for(message)) is not None:
+            self._tasks.ask(
+                client, message, lambda say: self._folder.fetch(archived, say), self._brought
             )
             return
         if not self._folder.looks_at_copy(message):
@@ -235,6 +245,8 @@ class StartHandler:
     def _brought(self, client: Client, message: Begin, found: Found) -> None:
         for note in found.notes:
             self._say(note)
+        if found.has_new_record and message.lacks_record:
+            raise Refused(LATE_RECORD.format(url=message.rules.copy_to))
         self._folder.tell(found.notes, found.lacking)
         self._plan(client, message)
 

@@ -28,8 +28,9 @@ from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
 from unbroken.store.commits.quantise import told
+from unbroken.store.copies.archived import holder_of, only_archived
 from unbroken.store.heads import locate
-from unbroken.store.logs.log import replay_of
+from unbroken.store.logs.log import key_of, replay_of
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository, VerifyReport, naming
@@ -50,6 +51,7 @@ class CheckpointInfo(Struct, frozen=True, kw_only=True):
             (recomputed) or "quantised".
         root: The state root.
         loss: Measured error of a quantised checkpoint.
+        archived_in: The copy that holds it, if it has left the run's folder.
     """
 
     step: int
@@ -61,6 +63,7 @@ class CheckpointInfo(Struct, frozen=True, kw_only=True):
     milestone: bool
     lineage: str = MAIN_LINEAGE
     loss: Loss | None = None
+    archived_in: str = ""
 
 
 class Diff(Struct, frozen=True, kw_only=True):
@@ -166,12 +169,15 @@ class Archive(Maintenance):
         return [*log.damage, *([known] if lost else [])]
 
     def steps(self) -> list[CheckpointInfo]:
-        """Return the checkpoints in order of step. Reads only the log."""
+        """Return the checkpoints in order of step. Reads only the folder's logs."""
         repository = self._fresh()
         commits = repository.visible(lossy=True)
         times = reader.commit_times(
             repository.tier, repository.lineage, repository.log.head, commits
         )
+        archived = only_archived(repository.log)
+        times |= {key_of(one.commit): one.commit.time for one in archived}
+        places = {one.commit.step: one.url for one in archived}
         return [
             CheckpointInfo(
                 step=commit.step,
@@ -185,8 +191,9 @@ class Archive(Maintenance):
                 milestone=commit.milestone,
                 lineage=repository.lineage,
                 loss=commit.loss if isinstance(commit.loss, Loss) else None,
+                archived_in=places.get(commit.step, ""),
             )
-            for commit in commits
+            for commit in sorted((*commits, *(one.commit for one in archived)), key=key_of)
         ]
 
     def stored_bytes(self) -> int:
@@ -267,7 +274,7 @@ class Archive(Maintenance):
         """
         from unbroken.state.select import assemble, pointer_of, select
 
-        repository = self._fresh()
+        repository = self._fresh(step)
         wanted = None if keys is None else {key: pointer_of(key) for key in keys}
 
         def use(commit: CommitEntry) -> Any:
@@ -307,7 +314,7 @@ class Archive(Maintenance):
         Raises:
             NoCheckpoint: No usable checkpoint matches.
         """
-        repository = self._fresh()
+        repository = self._fresh(step)
         with naming(self._root):
             commit = (
                 reader.newest_plausible(repository)
@@ -323,7 +330,7 @@ class Archive(Maintenance):
         )
         for stored in (
             *unsharded,
-            *StoredState(self._tier, commit, manifests=manifests).pieces.values(),
+            *StoredState(repository.tier, commit, manifests=manifests).pieces.values(),
         ):
             seen.setdefault(
                 (stored.piece.pointer, -1 if stored.rank is None else stored.rank), stored
@@ -355,7 +362,7 @@ class Archive(Maintenance):
             Damaged: A checkpoint is damaged.
         """
         theirs = other if isinstance(other, Archive) else open(other)
-        ours, others = self._fresh(), theirs._fresh()
+        ours, others = self._fresh(step), theirs._fresh(other_step)
         with naming(self._root):
             a, b = choose_commits(ours, step, others, other_step)
             found = compare((ours, a), (others, b))
@@ -405,7 +412,7 @@ class Archive(Maintenance):
         """
         with naming(self._root):
             return export(
-                self._fresh(),
+                self._fresh(step),
                 self._root,
                 step,
                 os.fspath(to),
@@ -449,9 +456,10 @@ class Archive(Maintenance):
                 self._tier, self._repository.lineage, against=other, against_lineage=against_lineage
             )
 
-    def _fresh(self) -> Repository:
+    def _fresh(self, step: int | None = None) -> Repository:
+        """Return the run, or its copy if this step is archived there."""
         self._repository.refresh()
-        return self._repository
+        return holder_of(self._repository, step)
 
 
 def _described(stored: StoredPiece) -> dict[str, Any]:

@@ -4,11 +4,15 @@ The branch entry is written first and protects the base's files from deletion. T
 then read again to confirm that the base still exists. Packs (changed values only), manifest,
 journal and commit follow. Only the commit makes the branch visible, so the name can be reused after
 an interruption.
+
+An archived milestone is fetched before the branch entry. The parent may take its files for
+leftovers until then, so they are checked again afterwards.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from msgspec import UNSET, Struct
@@ -35,14 +39,21 @@ from unbroken.store.commits.lineages import (
     require_lineage,
     require_unmarked,
 )
+from unbroken.store.copies.archived import holder_of
+from unbroken.store.copies.copying import Carrier
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.lease import WriterLease, own_writer
-from unbroken.store.logs.log import Log, branch_of, replay_of, visible
+from unbroken.store.logs.log import Log, branch_of, is_exact, replay_of, visible
 from unbroken.store.packs.index import reindexed
 from unbroken.store.packs.manifests import check_cut
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier
+
+NOT_EXACT = (
+    "step {step} is quantised, so a branch could not continue its history. To train from it, use a "
+    "new run folder with UNBROKEN_START_FROM={directory}@{step} and UNBROKEN_ALLOW_LOSSY=1"
+)
 
 
 class Branch(Struct, frozen=True, kw_only=True):
@@ -122,7 +133,15 @@ def make_branch(
     check_name(name)
     if not isinstance(tier, DiskTier):
         raise Refused("a branch is made in a run's folder, not in an object store")
-    base = reader.commit_of(source, step)
+    writer, holder = own_writer(clock), holder_of(source, step)
+    base = reader.commit_of(holder, step, lossy=True)
+    if not is_exact(base):
+        raise Refused(NOT_EXACT.format(step=step, directory=tier.root))
+    fetch = partial(
+        Carrier(holder.log, source.log, writer, clock, is_back=True).carry_objects, base
+    )
+    if holder is not source:
+        fetch()
     manifests = reader.checked_manifests(source, base)
     changed = (
         change_settings(_settings(StoredState(tier, base, manifests=manifests)), settings)
@@ -131,7 +150,6 @@ def make_branch(
     )
     _require_shared(changed, manifests)
     _require_free(Log.open(tier, name), name)
-    writer = own_writer(clock)
     lease = WriterLease.acquire(tier.root, writer, name)
     try:
         log = Log.open(tier, name)
@@ -147,7 +165,10 @@ def make_branch(
         )
         log.append(branch, writer=writer, clock=clock, check=lambda state: None)
         failpoint("branch.pinned")
-        _require_base(source, base)
+        if holder is source:
+            _require_base(source, base)
+        else:
+            fetch()
         commit = _begin(
             Repository(tier, source.facts, log),
             base,

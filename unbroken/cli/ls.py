@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
@@ -19,7 +20,7 @@ from unbroken.cli.output import (
 )
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.log import terminal_safe
-from unbroken.core.readable.amounts import size
+from unbroken.core.readable.amounts import counted, size
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.archive import CheckpointInfo
@@ -70,6 +71,8 @@ def command(
         for one in between:
             console().print(_told(one))
         console().print(f"{size(archives[0].stored_bytes())} on disk in all")
+        for url, num in Counter(one.archived_in for one in found if one.archived_in).items():
+            console().print(f"{counted(num, 'milestone')} archived in {url}")
 
 
 def _told(one: Replayable) -> str:
@@ -91,6 +94,7 @@ def _table(found: list[CheckpointInfo], *, with_lineage: bool) -> str:
     rows = [("step", "generation", "size", "created", "kind", "root", "lineage")]
     for one in found:
         kind = f"{one.kind}, milestone" if one.milestone else one.kind
+        kind += ", archived" if one.archived_in else ""
         kind = (
             kind
             if one.loss is None

@@ -292,6 +292,10 @@ def _attached_command(
     """Begin to answer an attached command's requests. Raises Fenced if its job is running."""
     if command.attachment is None:
         return None
+    if command.attachment.copy_to and trial_in_force() is None:
+        from unbroken.cluster.attached.second_site import restore_runs  # it loads the codecs
+
+        restore_runs(command.attachment, around.clock, around.say)
     scratch = os.path.dirname(links.path)
     attached = AttachedCommand(
         command.attachment, command.program, scratch, around.clock, around.say

@@ -33,6 +33,7 @@ from unbroken.reporting.timeline import (
     outline_of,
     to_unix,
 )
+from unbroken.store.copies.archived import only_archived
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import newest_generation
@@ -54,7 +55,7 @@ class Status(Struct, frozen=True, kw_only=True):
 
     Attributes:
         hosts, node_names: Those of the first nodes.
-        tiers: May have "memory", "disk" and "copy".
+        tiers: May have "memory", "local disks", "disk", "copy" and "archive".
         step_age_s: The time since the last step ended.
         lag: Why a running job's memory snapshots or step records stay behind.
         late: Who holds up a running job.
@@ -112,6 +113,7 @@ class _Progress(Struct):
     generation: int | None = None
     last_applied: int | None = None
     last_ready: int | None = None
+    last_on_local_disks: int | None = None
     workers: int | None = None
     unprotected: Unprotected | None = None
     nodes: int = 0
@@ -264,7 +266,13 @@ def _read_run(
         if is_live and progress.last_ready is not None
         else None
     )
-    newest = {"memory": memory, "disk": durable, "copy": copied.step if copied else None}
+    newest = {
+        "memory": memory,
+        "local disks": progress.last_on_local_disks,
+        "disk": durable,
+        "copy": copied.step if copied else None,
+        "archive": max((one.commit.step for one in only_archived(repository.log)), default=None),
+    }
     return Status(
         state=state,
         detail=detail,

@@ -48,6 +48,10 @@ BOARD = ".launcher"
 HEADS = ".heads"
 BRANCHES = "branches"
 IMPORTS = ".imports"
+TRACKERS = ".trackers"
+LAUNCH = ".launch"
+KEPT = "kept"
+LAUNCH_NOTES = ("settings.jsonl", "training.notes", "preparation.notes")
 
 _REMOVED = ".removed-"
 _ORIGIN = slice(2, 16)
@@ -104,6 +108,11 @@ def log_entry(lineage: str, n: int) -> str:
 
 def skipped_folder(lineage: str) -> str:
     return f"runs/{lineage}/skipped"
+
+
+def archive(lineage: str) -> str:
+    """The list of a lineage's milestones that are verified in its copy."""
+    return f".archive/{check_lineage(lineage)}.jsonl"
 
 
 def journal_folder(lineage: str) -> str:

@@ -113,6 +113,8 @@ class Repository:
         self.lineage = log.lineage
         self._catalog = Catalog(tier)
         self.holds = Holds()
+        self.archived: frozenset[Key] = frozenset()
+        """The milestones that the cold tier has, and which retention may therefore withdraw."""
         self._lock = threading.RLock()
         self._others = OtherLineages(tier, log.lineage)
         self._writing = ShareWriter(tier, nonces or SystemNonces(), self.holds, self._lock)
@@ -528,7 +530,9 @@ class Repository:
             collector = Collector(
                 self.tier, self.log, self._catalog, self._others, self.holds, opened=self._opened
             )
-            collector.withdraw(keep, values, in_grace, writer=writer, clock=clock)
+            collector.withdraw(
+                keep, values, in_grace, writer=writer, clock=clock, archived=self.archived
+            )
         return lambda: self._plan_removal(collector)
 
     def verify(self, *others: str) -> VerifyReport:

@@ -65,6 +65,7 @@ from unbroken.store.commits import retention
 from unbroken.store.paths import check_lineage
 from unbroken.store.tiers.choose import check_place, place_of, shown
 from unbroken.training.anomalies import Anomalies, parse_anomalies, sets_watch
+from unbroken.worker.attach.trainings import current_training
 
 Resume = Literal["auto", "must", "never"]
 Reduce = Literal["ordered", "ring"]
@@ -108,6 +109,8 @@ class Options(TypedDict, total=False):
         copy_every: Duration or step count between copies. Default: every checkpoint, as long as
             copying keeps up.
         copy_keep: Number of recent copies to keep, in addition to milestones.
+        archive: "exact" removes each old milestone from the folder once it is verified in
+            `copy_to`. "int7", "int8" or "fp8" also quantises it there. Default: "off".
         collective_timeout: How long a rank waits for the others in a collective, "10m" by default.
         hang_timeout: How long a rank may stall before all ranks are restarted. "auto" (default)
             uses 5 times the median and spread of recent steps, and at least 30 s. A rank that is
@@ -161,6 +164,7 @@ class Options(TypedDict, total=False):
     copy_to: str | None
     copy_every: str | timedelta | None
     copy_keep: int
+    archive: Literal["off", "exact", "int7", "int8", "fp8"]
     reduce: Reduce
     collective_timeout: str | timedelta
     hang_timeout: str | timedelta | None
@@ -386,6 +390,11 @@ class RunConfig:
         "Number of recent copies to keep, in addition to milestones.",
         from_text=number,
     )
+    archive: str = option(
+        "off",
+        choice("off", "exact", "int7", "int8", "fp8"),
+        "Keep old milestones only in copy_to: exact, or with weights that are quantised to this.",
+    )
 
     collective_timeout: float = option(
         f"{COLLECTIVE_TIMEOUT_S:g}s",
@@ -581,6 +590,7 @@ def _of_trial(trial: Trial | None) -> dict[str, Any]:
         "resume": "auto",
         "log_to": (),
         "copy_to": None,
+        "archive": "off",
         "snapshot_every": "off",
         "keep": 100,  # a removal would race with the copies of the folder
     }
@@ -589,6 +599,10 @@ def _of_trial(trial: Trial | None) -> dict[str, Any]:
 
 
 def _config(values: dict[str, Any], origins: tuple[str, ...] = ()) -> RunConfig:
+    if values["archive"] != "off" and values["copy_to"] is None:
+        raise ValueError(f"archive={values['archive']!r} needs a place: set copy_to as well")
+    if (training := current_training()) is not None and training.is_in_numbered_folder:
+        values["copy_to"] = training.attachment.copy_of(training.number, values["copy_to"])
     if values["start_from"] is not None:
         values["start_from"] = replace(values["start_from"], allow_lossy=values["allow_lossy"])
     return RunConfig(interval=values.pop("lose_at_most"), origins=origins, **values)

@@ -27,7 +27,7 @@ from tests.rigs.fake_trainer import (
 )
 from tests.rigs.tiny_run import flip
 from tests.rigs.waiting import kill, wait_until
-from unbroken.core.journal.records import GenerationEntry, LogEntry
+from unbroken.core.journal.records import GenerationEntry, Keep, LogEntry
 from unbroken.core.protocol import messages as m
 from unbroken.store.logs.log import Log
 from unbroken.store.repository import Repository
@@ -99,6 +99,23 @@ def _events(directory: str, job: FakeJob) -> dict[str, Any]:
     job.train(1)
     job.save()  # a commit makes the journal durable
     return events_of(directory, job.ranks[0].generation)
+
+
+def test_a_rollback_fetches_an_archived_milestone(directory: str, copy: str) -> None:
+    job = FakeJob(directory, 2)
+    begin = rules(copy, archive="exact", keep=Keep(newest=1))
+    job.start(**begin)
+
+    def has_left(step: int) -> bool:
+        job.train(1)
+        job.save(milestone=job.step == step)
+        return job.step > step + 4 and step not in steps(directory)
+
+    wait_until(lambda: has_left(2), "the milestone has left the folder and the memory")
+    job.vanish()
+    plan = job.start(**begin | {"from_copy": False}, resume="must", at_most=2)
+    assert (plan.step, plan.source) == (2, "disk") and "Fetched step 2" in str(plan.notes)
+    assert steps(directory) == [2] and Repository.open(DiskTier(directory)).verify().ok
 
 
 def test_retention_of_the_copy_is_its_own(directory: str, copy: str) -> None:

@@ -4,6 +4,7 @@ those of a launcher inside it.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
@@ -16,9 +17,10 @@ from msgspec import structs
 
 from unbroken.cluster.slurm import Step, current_step, is_placed, undecided_step
 from unbroken.core.launch.attachment import Attachment
+from unbroken.core.options.settings import early_option
 from unbroken.core.ports import whole_environment
 from unbroken.core.scheduler.platforms import own_copy
-from unbroken.store.tiers.choose import absolute
+from unbroken.store.tiers.choose import absolute, check_place
 
 MEETING = (
     "standalone",
@@ -66,6 +68,7 @@ def attach(
         loops=args.loops,
         loops_in=tuple(args.loops_in or ()),
         arguments=shlex.join(argv),
+        copy_to=_copy_to(),
     )
     program, copy = args.training_script, own_copy()
     _drop_interpreter(args)
@@ -227,3 +230,10 @@ def _is_this_python(path: str) -> bool:
     return os.path.samefile(folder, os.path.dirname(sys.executable)) and os.path.samefile(
         path, sys.executable
     )
+
+
+def _copy_to() -> str:
+    """Return that option, or "". The check of all options reports a bad value."""
+    with contextlib.suppress(ValueError):
+        return check_place(early_option("run", "copy_to"))
+    return ""

@@ -33,6 +33,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
         loops: Also protect training loops that have no trainer.
         loops_in: Installed packages in which to look for such loops.
         arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
+        copy_to: That option, if it is given to the whole command.
         is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part
             of the command.
         is_managed: A framework starts this process for its driver, and ends it. It is no program
@@ -50,6 +51,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
     loops: bool = False
     loops_in: tuple[str, ...] = ()
     arguments: str = ""
+    copy_to: str = ""
     is_rank: bool = False
     is_managed: bool = False
     trainings_before: int = 0
@@ -60,6 +62,11 @@ class Attachment(Struct, frozen=True, kw_only=True):
     def directory_of(self, number: int) -> str:
         """Return the run folder of a training, counted from 1."""
         return self.directory if number == 1 else f"{self.directory.rstrip('/')}-{number}"
+
+    def copy_of(self, number: int, copy_to: str | None) -> str | None:
+        """Return where a training is copied. The command's `copy_to` is numbered like its runs."""
+        is_shared = number > 1 and copy_to == self.copy_to
+        return f"{self.copy_to.rstrip('/')}-{number}" if is_shared else copy_to
 
     def encoded(self) -> str:
         return msgspec.json.encode(self).decode()

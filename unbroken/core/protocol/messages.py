@@ -70,6 +70,7 @@ class Rules(Struct, frozen=True, kw_only=True):
         copy_steps, copy_s: The copy interval. With neither, copy every checkpoint as far as the
             tier keeps up.
         copy_keep: How many copies to keep, besides milestones.
+        archive: "exact" or a scheme of quantisation, to keep old milestones only there. Or "".
         allow_lossy: Allow resuming from a quantised checkpoint.
         peer_bytes_per_s: The rate at which each node copies another node's snapshots. 0 turns peer
             copies off.
@@ -86,6 +87,7 @@ class Rules(Struct, frozen=True, kw_only=True):
     copy_steps: int | None = None
     copy_s: float | None = None
     copy_keep: int = KEEP_NEWEST
+    archive: str = ""
     allow_lossy: bool = False
     peer_bytes_per_s: float = 0.0
     persists_all: bool = True
@@ -99,6 +101,7 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
             options.
         at_most: The newest acceptable step.
         from_copy: Also check `copy_to` for a checkpoint newer than the folder's.
+        lacks_record: An attached program has run its set-up without a launch record.
         followers: The `agent_id` of each other node, besides those of a preceding `Retain`. Only
             these agents' memory snapshots count.
         from_peers: Allow a memory snapshot that was taken on several nodes.
@@ -111,6 +114,7 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
     at_most: int | None = None
     from_copy: bool = False
     from_peers: bool = True
+    lacks_record: bool = False
     rules: Rules = Rules()
     followers: tuple[str, ...] = ()
 

@@ -11,7 +11,7 @@ deleted at any time, without a lock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -135,16 +135,28 @@ class Collector:
         self._named: set[str] = set()
 
     def withdraw(
-        self, keep: Keep, values: Values, in_grace: set[Key], *, writer: Writer, clock: Clock
+        self,
+        keep: Keep,
+        values: Values,
+        in_grace: set[Key],
+        *,
+        writer: Writer,
+        clock: Clock,
+        archived: Container[Key] = (),
     ) -> None:
-        """Withdraw the commits that no rule keeps.
+        """Withdraw the commits that no rule keeps. Being a milestone keeps none that is `archived`.
 
         Raise Fenced, without changes, if a newer generation exists.
         """
 
         def make(state: LogState) -> PruneEntry:
             check_collector(state, self.opened)
-            going = withdrawn(state, keep, values, spare(self._holds.borrowed(), in_grace))
+            commits = tuple(
+                replace(one, milestone=False) if key_of(one) in archived else one
+                for one in state.commits
+            )
+            spared = spare(self._holds.borrowed(), in_grace)
+            going = withdrawn(replace(state, commits=commits), keep, values, spared)
             self._named = self._objects(going)
             if not going:
                 raise _Nothing

@@ -11,7 +11,7 @@ collection then removes its files.
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, get_args
 
@@ -220,7 +220,7 @@ class Quantiser:
 
     Unchanged data is shared with the previous quantised checkpoint, and is exact if it was there.
     Nothing is shared with exact checkpoints, because a few shared bytes would keep their packs
-    alive.
+    alive. `pause` is called before each large tensor.
     """
 
     def __init__(
@@ -234,7 +234,9 @@ class Quantiser:
         writer: Writer,
         clock: Clock,
         nonces: Nonces,
+        pause: Callable[[], None] = lambda: None,
     ) -> None:
+        self._pause = pause
         self._tier = tier
         self._log = log
         self._holds = holds
@@ -262,6 +264,7 @@ class Quantiser:
         key = (-1, -1) if before is None else key_of(before)
         state = replace(self._log.state, commits=() if before is None else (before,))
         encoder = _Quantising(self._rules, self._tier, key, bases, _classify(manifests))
+        encoder.pause = self._pause
         written: list[tuple[Manifest, ManifestRef]] = []
         for exact in manifests:
             done = [manifest for manifest, _ in written]
@@ -277,7 +280,7 @@ class Quantiser:
         root = check_cut([manifest for manifest, _ in written])
         for manifest, _ in written:
             for _ in read_pieces(self._tier, manifest, manifest.pieces):
-                pass
+                self._pause()
         failpoint("quantise.written")
         weights, moments = (encoder.meters[group].measured() for group in get_args(Group))
         entry = replace(
@@ -352,6 +355,7 @@ class _Quantising(Encoder):
         schemes: dict[Group, Scheme] = {"weights": rules.weights, "moments": rules.moments}
         self.meters = {group: Meter(scheme) for group, scheme in schemes.items()}
         self._schemes = schemes
+        self.pause: Callable[[], None] = lambda: None
         self._classes = classes
         self._tier = tier
         self._made: dict[tuple[str, int], tuple[Quantised, Located | None]] = {}
@@ -398,6 +402,7 @@ class _Quantising(Encoder):
         ), base if stored.codec in NEEDS_BASE else None
 
     def _read(self, manifest: Manifest, stored: StoredPiece, group: Group | None) -> memoryview:
+        self.pause()
         ((_, data),) = read_pieces(self._tier, manifest, [stored])
         exact = memoryview(data).cast("B")
         if group is None:

@@ -10,11 +10,15 @@ reference.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 
 from unbroken.core.errors import Fenced, UnbrokenError, describe
 from unbroken.core.journal.records import CommitEntry, Writer
 from unbroken.core.ports import Clock, Tier
+from unbroken.store import paths
+from unbroken.store.copies.archiver import Archiver
 from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, next_to_copy
+from unbroken.store.copies.launch_files import copy_launch_files
 from unbroken.store.logs.log import Log, key_of, newest_number, visible
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, tier_at
@@ -42,6 +46,7 @@ class CopyRoute:
     ) -> None:
         self.repository = repository
         self.url = url
+        self._directory = directory
         self._source = Log.open(tier_at(directory), repository.lineage)
         tier: Tier = tier_at(url, RETRY_S)
         tier, self.note = settled(tier) if is_object(url) else (tier, "")
@@ -49,6 +54,14 @@ class CopyRoute:
         self._thinner = Thinner(self._there)
         self._writer = writer
         self._clock = clock
+
+    @cached_property
+    def archiver(self) -> Archiver:
+        """Call `due` before it, and `prune` after it."""
+        holds, writer = self._thinner.holds, self._writer
+        return Archiver(
+            self._source, self._there, self.url, holds, writer=writer, clock=self._clock
+        )
 
     @property
     def newest(self) -> CommitEntry | None:
@@ -83,6 +96,7 @@ class CopyRoute:
             self._source.refresh()
             if all(key_of(known) != key_of(commit) for known in self._source.state.commits):
                 return None  # withdrawn before it was held
+            self._copy_outer_record()
             try:
                 carrier.carry(commit)
             except Passed:
@@ -108,6 +122,13 @@ class CopyRoute:
         except (OSError, UnbrokenError) as error:
             return describe(error)
         return ""
+
+    def _copy_outer_record(self) -> None:
+        """A branch that is a run of its own has its launch record in the folder around it."""
+        folder, separator, _ = self._directory.rpartition(f"/{paths.BRANCHES}/")
+        url, other_separator, _ = self.url.rpartition(f"/{paths.BRANCHES}/")
+        if separator and other_separator:
+            copy_launch_files(tier_at(folder), tier_at(url, RETRY_S))
 
     def _carrier(self, pause: Callable[[], None]) -> Carrier:
         return Carrier(

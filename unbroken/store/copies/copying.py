@@ -34,6 +34,7 @@ from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
 from unbroken.store.commits.collect import Collector, Removal
 from unbroken.store.commits.lineages import OtherLineages
+from unbroken.store.copies.launch_files import copy_launch_files
 from unbroken.store.logs.fence import check_collector
 from unbroken.store.logs.holds import Holds
 from unbroken.store.logs.journal import read_journal
@@ -97,7 +98,7 @@ def next_to_copy(
     Older ordinary checkpoints are skipped. With `at_once`, the newest is due regardless of the
     interval.
     """
-    commits = visible(source)
+    commits = visible(source, lossy=True)
     done = {key_of(commit): commit.milestone for commit in there.commits}
     missing = [
         commit
@@ -257,7 +258,7 @@ class Carrier:
         failpoint("copying.begotten")
 
     def carry(self, commit: CommitEntry) -> None:
-        """Copy packs, manifests, generations and journal, then commit.
+        """Copy packs, manifests, generations, journal and launch record, then commit.
 
         Raises Passed if the copy is no longer needed, and Damaged for a bad object in the source or
         an irreplaceable one at the destination.
@@ -275,6 +276,7 @@ class Carrier:
         for generation in self.source.state.generations:
             if generation.number in (commit.generation, newest_number(self.source.state)):
                 self.carry_journal(generation)
+        copy_launch_files(self.source.tier, self.there.tier, is_back=self.is_back)
         failpoint("copying.before_commit")
         self._propose(lambda state: self._check(state, commit))
         failpoint("copying.committed")
@@ -435,13 +437,13 @@ class Thinner:
         self._there = there
         self._catalog = Catalog(there.tier)
         self._others = OtherLineages(there.tier, there.lineage)
-        self._holds = Holds()
+        self.holds = Holds()
 
     def abandon(self, objects: Iterable[str]) -> None:
         """Delete these objects of a failed copy in the next `run`, unless a checkpoint needs them
         by then.
         """
-        self._holds.doomed.update(objects)
+        self.holds.doomed.update(objects)
 
     def run(self, keep_newest: int, opened: int, *, writer: Writer, clock: Clock) -> list[str]:
         """Withdraw and delete; return the paths.
@@ -450,12 +452,12 @@ class Thinner:
         """
         check_collector(self._there.state, opened)
         collector = Collector(
-            self._there.tier, self._there, self._catalog, self._others, self._holds, opened=opened
+            self._there.tier, self._there, self._catalog, self._others, self.holds, opened=opened
         )
         collector.withdraw(Keep(newest=keep_newest), {}, set(), writer=writer, clock=clock)
         collector.list_older()
         return Removal(
-            self._there.tier, *collector.choose(), sweeps=True, deleted=self._holds.deleted
+            self._there.tier, *collector.choose(), sweeps=True, deleted=self.holds.deleted
         ).run()
 
 

@@ -24,8 +24,10 @@ from unbroken.core.errors import (
 from unbroken.core.journal.records import CommitEntry, RunFacts, Writer
 from unbroken.core.ports import Clock, Tier
 from unbroken.store import paths
+from unbroken.store.copies.archived import Archived
 from unbroken.store.copies.copying import (
     Carrier,
+    Passed,
     candidates,
     check_histories,
     facts_at,
@@ -33,6 +35,7 @@ from unbroken.store.copies.copying import (
     require_same_run,
 )
 from unbroken.store.copies.failover import check_not_promoted
+from unbroken.store.copies.launch_files import has_launch_files, require_launch_files
 from unbroken.store.copies.repair import Repair
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.repository import Repository
@@ -53,12 +56,14 @@ Without one, the normal timeouts apply.
 class Found:
     """The result of a restore.
 
-    `lacking` is added to the error if the folder has no checkpoint either.
+    `lacking` is added to the error if the folder has no checkpoint either. `has_new_record` means
+    that the folder had no run, and has now got one with a launch record.
     """
 
     notes: list[str] = field(default_factory=list)
     lacking: str = ""
     written_bytes: int = 0
+    has_new_record: bool = False
 
 
 class Folder(Protocol):
@@ -114,6 +119,25 @@ def bring_back(
             f"used: {describe(error)}\n"
             "Fix that and start again; a fresh start needs another folder and another copy_to"
         ) from error
+
+
+def fetch_archived(folder: Folder, archived: Archived, say: Callable[[str], None]) -> Found:
+    """Commit an archived milestone in the folder again. A failure is only reported."""
+    step, url = archived.commit.step, archived.url
+    say(f"fetching step {step} from the archive in {url}")
+    try:
+        copy = Log.open(tier_at(url, RETRY_S), folder.lineage)
+        here = Log.open(tier_at(folder.directory), folder.lineage)
+        carrier = Carrier(copy, here, folder.writer, folder.clock, is_back=True)
+        commit = next((one for one in visible(copy.state, lossy=True) if one.step == step), None)
+        if commit is None:
+            raise NoCheckpoint("it is no longer there")
+        with suppress(Passed):
+            carrier.carry(commit)
+    except (OSError, UnbrokenError) as error:
+        text = f"step {step} could not be fetched from the archive in {url}: {describe(error)}"
+        return Found([text], lacking=text)
+    return Found([f"Fetched step {step} from the archive in {url}."])
 
 
 def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], None]) -> Found:
@@ -195,6 +219,8 @@ def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) 
             f"{folder.directory} holds remains of another run than the one in {url}: choose an "
             "empty folder"
         )
+    if local.facts is None:
+        require_launch_files(tier)
     carrier = Carrier(
         source=copy, there=local.log, writer=folder.writer, clock=folder.clock, is_back=True
     )
@@ -216,6 +242,7 @@ def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) 
         )
         found.notes += carrier.notes
         found.written_bytes = carrier.sent_bytes
+        found.has_new_record = local.facts is None and has_launch_files(tier)
         return found
     state = copy.state
     if local.newest is None and (

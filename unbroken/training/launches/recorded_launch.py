@@ -39,6 +39,13 @@ def changed_inputs(directory: str) -> list[str]:
     return [] if record is None else record.call(record.changes, directory) or []
 
 
+def lacks_launch_record() -> bool:
+    """Return True if an attached program has found no run when its set-up began."""
+    record, training = launch_record(), nearest_training()
+    is_attached = training is not None and training.is_in_numbered_folder
+    return is_attached and record is not None and not record.process.directory
+
+
 def has_compared_inputs() -> bool:
     """Return True if `changed_inputs` had an earlier start to compare with."""
     record = launch_record()

@@ -208,5 +208,6 @@ def rules_of(config: RunConfig) -> Rules:
         copy_steps=None if every is None else every.steps,
         copy_s=None if every is None else every.seconds,
         copy_keep=config.copy_keep,
+        archive="" if config.archive == "off" else config.archive,
         allow_lossy=config.allow_lossy,
     )

@@ -35,7 +35,7 @@ from unbroken.training.launches.attempts import (
     opened_so_far,
     tell_launcher,
 )
-from unbroken.training.launches.recorded_launch import changed_inputs
+from unbroken.training.launches.recorded_launch import changed_inputs, lacks_launch_record
 from unbroken.training.launches.relaunch import JobComparison
 from unbroken.training.progress import Counters
 from unbroken.training.recovery.resident import Resident
@@ -431,6 +431,7 @@ class Stages:
             rules=rules_of(context.config),
             followers=tuple(context.connections.nodes.followers) if from_peers else (),
             from_peers=from_peers,
+            lacks_record=lacks_launch_record(),
             **terms,
         )
         return context.connections.nodes.plan(context.connections.link, begin, elsewhere)

@@ -95,14 +95,15 @@ class Storage:
         """Raises UnbrokenError if the run's storage fails."""
         if self._tier is None:
             return []
-        paths = [path for path in self._tier.list(self._prefix) if path.endswith(JOURNAL)]
+        listed = self._tier.list(self._prefix)
+        paths = [path for path in listed if path.endswith(JOURNAL)]
         own = self._shared_path(self.rank, JOURNAL)
         chosen = [
             path for number, path in enumerate(paths) if number < MAX_RANKS_READ or path == own
         ]
         lines = [line for path in chosen for line in decoded(self._tier.read(path), Line)]
         contents = self._shared_path(0, f".{_CONTENTS}")
-        if self._of_this_user(contents) == contents:
+        if contents in listed and self._of_this_user(contents) == contents:  # a copy has none
             of_rank_0 = [line.entry for line in lines if line.rank == 0]
             self._shared_contents |= {one.version for one in of_rank_0 if isinstance(one, Input)}
         return lines

@@ -1,0 +1,122 @@
+"""An unchanged, attached job with a real S3 server as its second site and its archive."""
+
+import contextlib
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import time
+
+import pytest
+
+import unbroken
+from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.tiny_run import end_agent
+from unbroken.store.tiers.choose import tier_at
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1500), pytest.mark.usefixtures("runtime")]
+
+SECRET = "correct-horse-1234"
+SWEEP = "set -e\npython train.py a 6 8\npython train.py b 60 8\n"
+
+
+@pytest.fixture
+def url(s3, monkeypatch):
+    for name, value in s3.environment().items():
+        monkeypatch.setenv(name, value)
+    return s3.place()
+
+
+def launch(site, command, **variables):
+    site.mkdir(exist_ok=True)
+    shutil.copy(UNMODIFIED / "drawn_split.py", site / "train.py")
+    (site / "settings.json").write_text(json.dumps({"lr": 1e-3, "password": SECRET}))
+    env = {"UNBROKEN_LOSE_AT_MOST": None, "MY_TOKEN": SECRET}
+    env |= {f"UNBROKEN_{name.upper()}": value for name, value in variables.items()}
+    return Job(site, command.split(), attach=["--loops"], env=env)
+
+
+def results(site):
+    return [json.loads((site / f"{name}.json").read_text()) for name in "ab"]
+
+
+def steps_in(place):
+    with contextlib.suppress(unbroken.UnbrokenError):
+        return unbroken.open(place).steps()
+    return []
+
+
+def test_I13_a_sweep_with_unseeded_splits_ends_at_the_second_site_like_the_first(tmp_path, url):
+    east, west, late = tmp_path / "east", tmp_path / "west", tmp_path / "late"
+    for site in (east, west, late):
+        site.mkdir()
+        (site / "job.sh").write_text(SWEEP)
+    (east / "slow-b").touch()
+    job = launch(east, "bash job.sh", copy_to=url, lose_at_most="5 steps")
+    job.wait_for(lambda: any(one.step for one in steps_in(f"{url}-2")), "a step is copied")
+    os.kill(job.process.pid, signal.SIGTERM)
+    job.finish()
+    for run in ("run", "run-2"):
+        end_agent(east / run)
+    copied = steps_in(f"{url}-2")[-1].step
+    for tier in map(tier_at, (url, f"{url}-2")):
+        assert not any(SECRET.encode() in tier.read(path) for path in tier.list(""))
+
+    # The first site goes on alone, to give the expected bits.
+    (east / "slow-b").unlink()
+    launch(east, "bash job.sh").finish()
+    job = launch(west, "bash job.sh", copy_to=url).finish()
+    assert 0 < copied < 60 and job.output.startswith(f"step b {copied + 1} ")
+    assert results(west) == results(east) and "WARNING: this launch differs" not in job.errors
+    assert unbroken.open(west / "run-2").certify().grade != "inexact"
+    for run in ("run", "run-2"):
+        end_agent(west / run)
+
+    # The launcher cannot know a place that the script sets.
+    (late / "job.sh").write_text(f"export UNBROKEN_COPY_TO={url}\npython train.py a 6 8\n")
+    assert "Start the same command again" in launch(late, "bash job.sh").finish(4).errors
+    launch(late, "bash job.sh").finish()
+    assert json.loads((late / "a.json").read_text()) == results(east)[0]
+
+    tier = tier_at(url)
+    lost = next(path for path in tier.list(".launch") if path.endswith("000000.jsonl"))
+    tier.delete(lost)
+    job = launch(tmp_path / "empty", "python train.py a 6 8", copy_to=url).finish(3)
+    assert f"{lost}: is missing" in job.errors and "step a" not in job.output
+
+
+def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3):
+    site, chance = tmp_path / "site", random.Random(0)
+    site.mkdir()
+    (site / "slow-a").touch()
+    options = {"copy_to": url, "archive": "int7", "milestone_every": "20"}
+    job = launch(site, "python train.py a 1000000 256", **options)
+
+    def quantised():
+        return [one for one in steps_in(job.run) if one.archived_in and one.kind == "quantised"]
+
+    for number in range(1, 7):
+        job.wait_for(lambda: len(quantised()) >= 3 * number, "more is archived")  # noqa: B023
+        time.sleep(chance.uniform(0, 2))
+        if number % 3 == 0:
+            with s3.stopped():
+                time.sleep(chance.uniform(1, 8))
+        elif number % 3 == 1:
+            os.kill(int(re.findall(r"pid (\d+)\n", job.output)[-1]), signal.SIGKILL)
+        else:
+            end_agent(job.run)
+    job.wait_for(lambda: len(quantised()) >= 20, "20 milestones are archived")
+    os.kill(job.process.pid, signal.SIGTERM)
+    last = job.finish().outcome["committed"]
+    end_agent(job.run)
+
+    milestones = [one for one in steps_in(job.run) if one.milestone]
+    assert [one.step for one in milestones] == list(range(20, last + 1, 20))
+    assert unbroken.open(url).verify().ok and unbroken.open(job.run).verify().ok
+    assert not milestones[-1].archived_in and steps_in(url)[-1].kind != "quantised"
+    for one in quantised():
+        with pytest.warns(unbroken.CheckpointWarning, match="is quantised"):
+            assert unbroken.open(job.run).load(one.step, ["model"], allow_lossy=True)
+        assert one.loss.weights.rms < 0.01

@@ -1,0 +1,150 @@
+"""The cold tier: old milestones leave the folder, and every reader still finds them."""
+
+import os
+import shutil
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+import unbroken
+from tests.rigs.commands import run_command
+from tests.rigs.paths import ROOT
+from tests.rigs.tiny_run import flip
+from tests.rigs.waiting import wait_until
+from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.store.copies.archived import read_archived
+from unbroken.store.tiers.disk import DiskTier
+
+pytestmark = [
+    pytest.mark.usefixtures("runtime"),
+    pytest.mark.filterwarnings("ignore::unbroken.CheckpointWarning"),
+]
+
+
+class Training:
+    """Each step is a milestone, and begins once the agent has done what it can with the others."""
+
+    def __init__(self, tmp_path, archive):
+        self.run, self.copy = tmp_path / "run", tmp_path / "copy"
+        self.options = {"copy_to": str(self.copy), "archive": archive, "keep": 1, "copy_keep": 1}
+
+    def train(self, steps, is_done=None, **options):
+        torch.manual_seed(0)
+        model = nn.Linear(256, 256)
+        optimizer = torch.optim.AdamW(model.parameters())
+        options = self.options | {"milestone_every": 1} | options
+        run = unbroken.follow(self.run, model=model, optimizer=optimizer, **options)
+        for step in run.steps(steps):
+            if step > 1:
+                wait_until(partial(is_done or self.has_listed, step - 1), "it is archived")
+            loss = model(torch.randn(8, 256)).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            torch.save(model.weight.detach(), self.run.with_name(f"weight-{step + 1}"))
+            run.step(loss)
+        run.close()
+        return self
+
+    def trained(self, step):
+        return torch.load(self.run.with_name(f"weight-{step}"))
+
+    def listed(self):
+        return {one.commit.step: one.commit for one in read_archived(self.tier, "main").values()}
+
+    def has_listed(self, step):
+        return step in self.listed()
+
+    def has_quantised(self, step):
+        return step < 2 or getattr(self.listed().get(step - 1), "kind", "") == "quantised"
+
+    @property
+    def tier(self):
+        return DiskTier(str(self.run))
+
+    def archived(self):
+        return [one.step for one in unbroken.open(self.run).steps() if one.archived_in]
+
+    def weight_at(self, step, place=None, **options):
+        pointer = "/model/parameters/weight"
+        return unbroken.open(self.run, place or "main").load(step, [pointer], **options)[pointer]
+
+
+@pytest.fixture
+def exact(tmp_path):
+    return Training(tmp_path, "exact").train(6)
+
+
+def test_old_milestones_leave_the_folder_and_are_listed_loaded_and_exported(exact, tmp_path):
+    assert exact.archived()[:3] == [1, 2, 3] and 6 not in exact.archived()
+    assert [one.step for one in unbroken.open(exact.run).steps()] == [1, 2, 3, 4, 5, 6]
+    assert unbroken.open(exact.run).stored_bytes() < unbroken.open(exact.copy).stored_bytes() * 0.6
+    assert torch.equal(exact.weight_at(2), exact.trained(2))
+    run_command("export", f"{exact.run}@3", "--to", tmp_path / "3.pt", "--format", "torch")
+    assert torch.equal(torch.load(tmp_path / "3.pt")["model"]["weight"], exact.trained(3))
+    assert f"milestones archived in file://{exact.copy}" in run_command("ls", exact.run).stdout
+    assert "\narchive " in run_command("status", exact.run).stdout
+    assert unbroken.open(exact.run).certify().certified
+
+    shutil.rmtree(exact.copy)
+    with pytest.raises(NoCheckpoint, match=r"step 2 is archived in .*copy, which cannot be read"):
+        exact.weight_at(2)
+
+
+def test_a_branch_and_going_back_fetch_an_archived_milestone(exact):
+    unbroken.open(exact.run).branch(2, "side")
+    assert torch.equal(exact.weight_at(2, "side"), exact.trained(2))
+    assert unbroken.open(exact.run, "side").verify().ok
+
+    expected = exact.trained(4)
+    exact.train(4, bool, start_from=f"{exact.run}@1")
+    assert [one.step for one in unbroken.open(exact.run).steps()][-1] == 4
+    assert torch.equal(exact.trained(4), expected)
+
+
+def test_a_copy_that_does_not_read_back_is_replaced_before_the_milestone_leaves(tmp_path):
+    training = Training(tmp_path, "exact")
+
+    training.train(2, bool, archive="off")
+    for path in (training.copy / "packs").rglob("*.pack"):
+        flip(path, os.path.getsize(path) // 2)
+    training.train(6)
+    assert 1 in training.archived()
+    assert torch.equal(training.weight_at(1), training.trained(1))
+
+
+def test_without_the_option_every_milestone_stays(tmp_path):
+    training = Training(tmp_path, "off").train(4, bool)
+    assert not training.archived() and len(unbroken.open(training.run).steps()) == 4
+    with pytest.raises(ValueError, match="set copy_to as well"):
+        training.train(5, copy_to=None, archive="int7")
+
+
+def test_old_milestones_are_quantised_in_the_copy_and_the_newest_stays_exact(tmp_path):
+    training = Training(tmp_path, "int7")
+    training.train(8, training.has_quantised)
+    there = unbroken.open(training.copy)
+    assert [one.kind for one in there.steps()][:5] == 5 * ["quantised"]
+    assert there.steps()[-1].kind == "full" and there.verify().ok
+    assert there.stored_bytes() < 0.6 * sum(one.size_bytes for one in there.steps())
+
+    error = (training.weight_at(4, allow_lossy=True) - training.trained(4)).abs().max()
+    assert 0 < error / training.trained(4).abs().max() <= there.steps()[3].loss.weights.largest
+    with pytest.raises(Refused, match="allow_lossy"):
+        training.weight_at(4)
+    with pytest.raises(Refused, match=r"UNBROKEN_START_FROM=(\S+)@4 and UNBROKEN_ALLOW_LOSSY=1"):
+        unbroken.open(training.run).branch(4, "side")
+    anew = Training(tmp_path / "anew", "off")
+    anew.train(0, start_from=f"{training.run}@4", allow_lossy=True)
+    assert torch.equal(anew.weight_at(0), training.weight_at(4, allow_lossy=True))
+
+
+def test_the_golden_list_is_read():
+    listed = read_archived(DiskTier(str(ROOT / "tests/golden/archive")), "main")
+    assert [(key, one.commit.kind) for key, one in listed.items()] == [
+        ((1, 0), "quantised"),
+        ((2, 0), "full"),
+    ]
+    assert {one.url for one in listed.values()} == {"s3://bucket/run"}

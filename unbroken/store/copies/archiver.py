@@ -1,0 +1,134 @@
+"""Make a run's copy the cold tier of its milestones.
+
+Each milestone goes through these stages, and a kill between any two loses nothing:
+
+    copied -> read back -> listed in the folder -> released to retention -> quantised, on request
+
+The next stage follows from the two logs and the list, so a restarted agent goes on. Quantisation
+happens in the copy, so it never touches a checkpoint that the job could resume from.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from unbroken.core.errors import Damaged, Fenced
+from unbroken.core.journal.records import CommitEntry, Writer
+from unbroken.core.ports import Clock, SystemNonces, failpoint
+from unbroken.store.commits.quantise import Quantiser, Rules, choose
+from unbroken.store.copies.archived import Archived, add_archived, read_archived
+from unbroken.store.copies.copying import Carrier, fault_of_pack
+from unbroken.store.logs.holds import Holds
+from unbroken.store.logs.log import Key, Log, key_of, newest_generation, visible
+from unbroken.store.packs.manifests import load_manifests
+
+
+class Archiver:
+    """Archives the milestones of one lineage. Call it in the thread that writes the copy.
+
+    Args:
+        source, there: The logs of the folder and of its copy.
+        holds: Those of the copy's retention, which deletes what quantisation has replaced.
+    """
+
+    def __init__(
+        self, source: Log, there: Log, url: str, holds: Holds, *, writer: Writer, clock: Clock
+    ) -> None:
+        self._source = source
+        self._there = there
+        self._url = url
+        self._holds = holds
+        self._writer = writer
+        self._clock = clock
+        self._listed = read_archived(source.tier, source.lineage)
+        self._sound_packs: set[str] = set()
+
+    @property
+    def released(self) -> frozenset[Key]:
+        """The milestones that the folder need not keep."""
+        there = {key_of(commit) for commit in self._milestones()}
+        return frozenset(key for key in there if self._is_listed(key))
+
+    def advance(
+        self, rules: Rules | None, pause: Callable[[], None], left_out: set[Key]
+    ) -> CommitEntry | None:
+        """Take one milestone to its next stage, and return it. Returns None if none has any.
+
+        Args:
+            rules: How old milestones are quantised, or None to keep them exact.
+            pause: Called between two packs or tensors. It may copy a newer checkpoint, or raise.
+            left_out: Milestones that are damaged beyond repair. One that turns out so is added.
+
+        Raises:
+            Damaged: That has happened. The folder keeps the milestone, if it still has it.
+        """
+        milestones = [one for one in self._milestones() if key_of(one) not in left_out]
+        unlisted = (one for one in milestones if self._listed.get(key_of(one)) != self._entry(one))
+        fates = () if rules is None else choose(self._there.state, rules, {})
+        old = (fate.commit for fate in fates if fate.goes and fate.commit in milestones)
+        try:
+            if (commit := next(unlisted, None)) is not None:
+                self._list(commit, pause)
+            elif rules is not None and (commit := next(old, None)) is not None:
+                self._quantise(commit, rules, pause)
+        except Damaged:
+            assert commit is not None
+            left_out.add(key_of(commit))
+            raise
+        return commit
+
+    def _milestones(self) -> list[CommitEntry]:
+        return [commit for commit in visible(self._there.state, lossy=True) if commit.milestone]
+
+    def _entry(self, commit: CommitEntry) -> Archived:
+        return Archived(self._url, commit)
+
+    def _is_listed(self, key: Key) -> bool:
+        return key in self._listed and self._listed[key].url == self._url
+
+    def _list(self, commit: CommitEntry, pause: Callable[[], None]) -> None:
+        is_here = key_of(commit) in map(key_of, self._source.state.commits)
+        if is_here and not self._is_sound(commit, pause):
+            self._sound_packs.clear()
+            Carrier(
+                self._source, self._there, self._writer, self._clock, is_back=True, pause=pause
+            ).carry_objects(commit)
+            if not self._is_sound(commit, pause):
+                raise Damaged(f"step {commit.step}", f"does not read back from {self._url}")
+        add_archived(self._source.tier, self._source.lineage, self._entry(commit))
+        self._listed[key_of(commit)] = self._entry(commit)
+        failpoint("archive.listed")
+
+    def _is_sound(self, commit: CommitEntry, pause: Callable[[], None]) -> bool:
+        """Read the milestone back. Packs that it shares with an earlier one are read once."""
+        try:
+            manifests = load_manifests(self._there.tier, commit)
+        except Damaged:
+            return False
+        packs = {chunk.pack for manifest in manifests for chunk in manifest.chunks}
+        for pack in sorted(packs - self._sound_packs):
+            pause()
+            if fault_of_pack(self._there.tier, pack, manifests):
+                return False
+            self._sound_packs.add(pack)
+        return True
+
+    def _quantise(self, commit: CommitEntry, rules: Rules, pause: Callable[[], None]) -> None:
+        generation = newest_generation(self._there.state)
+        assert generation is not None
+        quantiser = Quantiser(
+            self._there.tier,
+            self._there,
+            self._holds,
+            generation,
+            rules=rules,
+            writer=self._writer,
+            clock=self._clock,
+            nonces=SystemNonces(),
+            pause=pause,
+        )
+        # The job has restarted meanwhile, so the next call begins again. If another job has taken
+        # the copy over, the next look at it says so.
+        with suppress(Fenced):
+            quantiser.run(commit)
