@@ -11,6 +11,7 @@ import pytest
 import typer
 
 from tests.rigs.commands import run_command
+from tests.rigs.launch import TIMEOUT_S
 from tests.rigs.tiny_run import end_agent, train
 from tests.rigs.warm import search_path
 from unbroken.cli.app import app
@@ -115,7 +116,7 @@ def in_ascii_locale(*words, cwd):
         cwd=cwd,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        timeout=200,
+        timeout=TIMEOUT_S,
     )
     printed = done.stdout.decode(errors="replace")
     assert not re.search("codec can|surrogates not allowed", printed), printed

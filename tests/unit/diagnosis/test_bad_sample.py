@@ -4,6 +4,8 @@ import numpy as np
 import pytest
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
+import unbroken
+from tests.rigs.tiny_run import open_run
 from unbroken.data.source import WorkerStart
 from unbroken.diagnosis import batch
 
@@ -65,3 +67,20 @@ def test_the_script_gets_pytorchs_own_error(method):
     assert type(error) is KeyError and not vars(error)
     assert str(error).startswith("Caught KeyError in DataLoader worker process 0.\nOriginal ")
     assert "unbroken/" not in str(error) and str(error).endswith("KeyError: 417\n")
+
+
+class Rows:
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, row):
+        return 1 // (row - 5)
+
+
+@pytest.mark.usefixtures("runtime")
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_a_run_names_the_sample(directory, workers):
+    data = unbroken.Batches(Rows(), global_batch=8, num_workers=workers)
+    with pytest.raises(ZeroDivisionError) as raised, open_run(directory, data=data) as run:
+        list(next(iter(run)))
+    assert batch.describe_batch(raised.tb).endswith("sample 5")
