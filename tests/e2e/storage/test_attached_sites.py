@@ -33,7 +33,7 @@ def launch(site, command, **variables):
     site.mkdir(exist_ok=True)
     shutil.copy(UNMODIFIED / "drawn_split.py", site / "train.py")
     (site / "settings.json").write_text(json.dumps({"lr": 1e-3, "password": SECRET}))
-    env = {"UNBROKEN_LOSE_AT_MOST": None, "MY_TOKEN": SECRET}
+    env = {"UNBROKEN_LOSE_AT_MOST": None, "MY_TOKEN": SECRET, "SABOTAGE_DIR": str(site.parent)}
     env |= {f"UNBROKEN_{name.upper()}": value for name, value in variables.items()}
     return Job(site, command.split(), attach=["--loops"], env=env)
 
