@@ -8,6 +8,7 @@ import contextlib
 import faulthandler
 import inspect
 import os
+import re
 import sys
 import traceback
 import zlib
@@ -79,9 +80,9 @@ def is_first_report(error: BaseException, frames: TracebackType | None) -> bool:
     """Return False if a worker of this launch has already printed this traceback where this one
     would.
     """
-    # Plain torchrun keeps the folders of its ranks side by side.
-    attempt_folder = os.path.dirname(os.path.dirname(environment(_ERROR_FILE)))
-    prefix = environment("UNBROKEN_LAUNCH_FILE") or (attempt_folder and f"{attempt_folder}/rank")
+    # Plain torchrun has a new folder for each attempt. In any other, a mark would outlast the job.
+    attempt = re.fullmatch(r"(.*/attempt_\d+)/\d+/error\.json", environment(_ERROR_FILE))
+    prefix = environment("UNBROKEN_LAUNCH_FILE") or (attempt and f"{attempt[1]}/rank")
     if not prefix:
         return True
     try:

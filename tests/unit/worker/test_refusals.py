@@ -61,13 +61,14 @@ def test_ranks_and_launcher_print_it_once(links, error_file, capfd, kind, text, 
     assert text[:10] in shown and kind.__name__ not in printed + shown
 
 
-def test_the_ranks_of_a_plain_torchrun_print_it_once(tmp_path, monkeypatch, capfd):
-    for rank in range(2):
+@pytest.mark.parametrize(("folder", "count"), [("attempt_0", 1), ("not torchrun's", 2)])
+def test_the_ranks_of_a_plain_torchrun_print_it_once(tmp_path, monkeypatch, capfd, folder, count):
+    for rank in "01":
+        (tmp_path / folder / rank).mkdir(parents=True)
+        monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / folder / rank / "error.json"))
         monkeypatch.setattr(log, "_refusals", [])
-        monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / str(rank) / "error.json"))
-        (tmp_path / str(rank)).mkdir(exist_ok=True)
         report_error(errors.Refused(TEXTS[0]))
-    assert capfd.readouterr().err == f"unbroken: ERROR: {TEXTS[0]}\n"
+    assert capfd.readouterr().err == count * f"unbroken: ERROR: {TEXTS[0]}\n"
 
 
 def test_the_error_that_has_caused_it_keeps_its_traceback(capfd):
