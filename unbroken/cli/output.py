@@ -169,6 +169,11 @@ def errors_as_exit_codes(as_json: bool) -> Iterator[None]:
         yield
     except UnbrokenError as error:
         raise _fail(error, error.exit_code, as_json) from error
+    except UnicodeEncodeError as error:  # not the whole text, which may be a secret's
+        is_utf8 = sys.getfilesystemencoding() == "utf-8"
+        problem = "is not UTF-8" if is_utf8 else "is not readable in this locale: set PYTHONUTF8=1"
+        text = f"an argument, a path or an environment variable {problem}"
+        raise typer.Exit(fail(type(error).__name__, text, 2, as_json=as_json)) from error
     except (ValueError, MissingExtra) as error:
         raise _fail(error, 2, as_json) from error
     except ModuleNotFoundError as error:

@@ -187,7 +187,12 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
         "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
         "batch": describe_batch(frames),
     }
-    text = json.dumps({"message": {"message": _in_words(error), "extraInfo": extra}})
+    # The launcher cannot decode the surrogates of a file name that is not in the locale's encoding.
+    message, extra["py_callstack"] = (
+        text.encode(errors="backslashreplace").decode()
+        for text in (_in_words(error), extra["py_callstack"])
+    )
+    text = json.dumps({"message": {"message": message, "extraInfo": extra}})
     if path:
         store_error(path, text)
     else:  # the launcher may be on another host

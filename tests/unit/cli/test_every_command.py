@@ -109,10 +109,10 @@ def test_a_refusal_is_one_line_without_our_class(tmp_path, name):
         assert re.fullmatch(r"unbroken: ERROR: .*\n", done.stderr)
 
 
-def in_ascii_locale(*words, cwd):
+def in_ascii_locale(*words, cwd, **variables):
     done = subprocess.run(
         [sys.executable, *words],
-        env=os.environ | ASCII_LOCALE | {"PYTHONPATH": search_path()},
+        env=os.environ | ASCII_LOCALE | {"PYTHONPATH": search_path()} | variables,
         cwd=cwd,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -153,12 +153,12 @@ def test_no_command_crashes_in_an_ascii_locale(tmp_path):
 
 
 FAILING = """
-import sys, torch
+import os, torch
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 for step in range(4):
     if step == 2:
-        raise OSError(f"样本 {sys.argv[1]}")
+        raise OSError(f"样本 {os.listdir('data')[0]}")
     model(torch.ones(2)).sum().backward()
     optimizer.step()
 """
@@ -167,11 +167,21 @@ for step in range(4):
 @pytest.mark.long
 @pytest.mark.parametrize("flags", ["", "--attach run --loops -- python"], ids=["plain", "attached"])
 def test_a_job_reports_its_error_in_an_ascii_locale(tmp_path, flags):
-    (tmp_path / "训练.py").write_text(FAILING, encoding="utf-8")
-    words = ["run", "--max-restarts", "1", "--log-dir", "logs", *flags.split(), "训练.py", "é"]
+    (tmp_path / "train.py").write_text(FAILING, encoding="utf-8")
+    (tmp_path / "data" / "é").mkdir(parents=True)
+    words = ["run", "--max-restarts", "0", "--log-dir", "logs", *flags.split(), "train.py"]
     code, printed = in_ascii_locale("-m", "unbroken", *words, cwd=tmp_path)
     assert code == 5 and printed.count("Traceback") == 1, printed
     assert re.search(r"failed at .*\.py:7.*OSError: \\u6837", printed), printed
     uses = [["status", "run"], ["report", "run" if flags else "logs"]]
     _, printed = in_ascii_locale("-c", EACH_COMMAND, json.dumps(uses), cwd=tmp_path)
     assert "Traceback" not in printed and "OSError: \\u6837" in printed, printed
+
+
+@pytest.mark.long
+def test_an_argument_that_the_locale_cannot_read_is_refused_with_a_remedy_that_works(tmp_path):
+    words = ["-m", "unbroken", "run", "--attach", "run", "--", "echo", "训练"]
+    code, printed = in_ascii_locale(*words, cwd=tmp_path)
+    assert code == 2 and "set PYTHONUTF8=1" in printed
+    code, printed = in_ascii_locale(*words, cwd=tmp_path, PYTHONUTF8="1")
+    assert code == 0 and "训练" in printed

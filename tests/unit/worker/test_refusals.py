@@ -88,3 +88,9 @@ def test_a_crash_reporter_still_gets_it(monkeypatch):
     monkeypatch.setattr(sys, "excepthook", lambda kind, *_: seen.append(kind))
     report_error(errors.Refused(TEXTS[0]))
     assert seen == [errors.Refused]
+
+
+def test_an_error_about_a_name_that_the_locale_cannot_read_reaches_the_launcher(error_file):
+    name = "é".encode().decode("ascii", "surrogateescape")
+    write_error_file(OSError(f"{name} is truncated"), None)
+    assert root_cause({0: (1, error_file)})[1].endswith(r"OSError: \udcc3\udca9 is truncated")
