@@ -43,6 +43,9 @@ campaign-fleet: $(STAMP) $(ENGINES) ## 200 faults and incidents in a ZeRO 3 job,
 bench-steering: $(STAMP) ## Time lost with and without --steer when the fault rate rises tenfold. 3 minutes on an idle machine.
 	$(call record,steering)
 
+bench-twin: $(STAMP) ## How well `simulate --from` forecasts the second half of a run with kills. 14 minutes.
+	$(call record,twin)
+
 campaign-soak: $(STAMP) ## Inject 200 seeded faults into one job on three nodes. Its run must be exact, and nothing may leak. About 6 minutes.
 	$(call record,soak)
 

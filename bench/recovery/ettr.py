@@ -225,8 +225,9 @@ def measure(arm: Arm, faults: int, scratch: str) -> dict[str, Any]:
             job.kill()
     if arm.name == "unbroken":
         ledger_s = [incident.outage_s for incident in read_ledger(job.repository()).failures]
-        return {
-            "inputs": calibrate(job.repository()),
+        inputs = calibrate(job.repository())
+        return {  # the campaign chooses intervals of its own
+            "inputs": {name: inputs[name] for name in inputs.keys() - {"interval_s", "snapshot_s"}},
             "outages_s": job.outages_s(),
             "ledger_outages_s": ledger_s,
         }

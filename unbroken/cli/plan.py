@@ -141,6 +141,11 @@ def _print_advice(plan: Plan, scenario: Scenario) -> None:
         if best.name == "barrier" and plan.spares
         else ""
     )
+    if current := plan.current:
+        out.print(
+            f"As the run is now, with a checkpoint every {duration(current.interval_s)}: ETTR "
+            f"{current.ettr:.2%}, cost {Money(current.cost, plan.price.currency)}."
+        )
     out.print(
         styled(
             f"Recommended: {plan.recommended}",

@@ -44,7 +44,8 @@ class Policy(Struct, frozen=True, kw_only=True):
     Attributes:
         interval_s, stall_s: The training time between checkpoints, and the wait for each.
         snapshot_s: The training time between snapshots of any kind.
-        overhead: The waits for all of them, as a multiple of the training time.
+        delays: The waits for all of them, and whatever else slows a healthy job down, by cause.
+            Each is a multiple of the training time.
         rescue_share: The share of failures that cost only the step in progress.
     """
 
@@ -55,8 +56,13 @@ class Policy(Struct, frozen=True, kw_only=True):
     replace_s: float
     restore_s: float
     snapshot_s: float
-    overhead: float
+    delays: dict[str, float]
     rescue_share: float
+
+    @property
+    def overhead(self) -> float:
+        """The sum of the delays."""
+        return sum(self.delays.values())
 
     @property
     def continues(self) -> bool:
@@ -85,7 +91,8 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
         else best_interval_s(scenario.failures_per_s, stall_s)
     )
     best_s = min(best_s, max(_MAX_INTERVAL_S, _MIN_INTERVAL_STALLS * stall_s))
-    if scenario.interval_s:
+    # The baseline would never checkpoint as often as a run that does so in the background.
+    if scenario.interval_s and not (blocks and scenario.has_measured_interval):
         steps = math.floor(scenario.interval_s / scenario.step_s + 1e-9)
     else:
         steps = max(
@@ -99,12 +106,19 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
     snapshot_s = (
         min(interval_s, _automatic_interval_s(scenario)) if restarts_from_memory else interval_s
     )
+    delays = {
+        "snapshot": (stall_s + (interval_s / snapshot_s - 1) * _memory_stall_s(scenario))
+        / interval_s,
+        "overhead": 0.0 if blocks else scenario.overhead_ratio,
+        "stragglers": scenario.straggler_ratio,
+        "evaluation": scenario.evaluation_ratio,
+    }
     return Policy(
         name=name,
         interval_s=interval_s,
         stall_s=stall_s,
         snapshot_s=snapshot_s,
-        overhead=(stall_s + (interval_s / snapshot_s - 1) * _memory_stall_s(scenario)) / interval_s,
+        delays={cause: ratio for cause, ratio in delays.items() if ratio or cause == "snapshot"},
         rescue_share=scenario.rescue_share if restarts_from_memory else 0.0,
         restart_s=scenario.requeue_s if blocks else scenario.restart_s,
         replace_s=scenario.requeue_s if name in ("full", "incremental") else scenario.restart_s,
@@ -113,6 +127,8 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
 
 
 def _automatic_interval_s(scenario: Scenario) -> float:
+    if scenario.snapshot_s:
+        return max(scenario.snapshot_s, scenario.step_s)
     if scenario.interval_s or not scenario.snapshot_share:
         return math.inf
     # The next snapshot waits for the budget, and for the copy of this one, which takes about as

@@ -141,6 +141,14 @@ class Scenario:
     )
 
     interval_s: float = _input(0.0, 0, DAY_S, "training time between snapshots; 0 chooses the best")
+    snapshot_s: float = _input(
+        0.0, 0, DAY_S, "training time between memory snapshots; 0 follows snapshot_share"
+    )
+    overhead_ratio: float = _input(
+        0.0, 0, 1e9, "unbroken's own work in the steps, apart from stalls, per second of training"
+    )
+    straggler_ratio: float = _input(0.0, 0, 1e9, "extra time of slow steps, likewise")
+    evaluation_ratio: float = _input(0.0, 0, 1e9, "time of evaluations, likewise")
     unsaved_s: float = _input(
         0.0,
         0,
@@ -150,7 +158,7 @@ class Scenario:
     stall_s: float = _input(0.0, 0, 1e7, "wait for a memory snapshot; a GPU's state at 55.6 GB/s")
     restore_s: float = _input(0.0, 0, 1e7, "restore from a peer's memory; a GPU's state at 50 GB/s")
     trailing_stall_s: float = _input(
-        0.015, 0, 1e4, "stall of a memory snapshot that is copied behind the next step"
+        0.015, 0, 1e7, "stall of a memory snapshot that is copied behind the next step"
     )
     snapshot_share: float = _input(
         0.01,
@@ -213,6 +221,11 @@ class Scenario:
     def failures_per_s(self) -> float:
         """Rate of all failures that come without warning."""
         return self.node_faults_per_s * (1 - self.recall) + self.crashes_per_day / DAY_S
+
+    @property
+    def has_measured_interval(self) -> bool:
+        """True if `interval_s` is what a run has had, and not what someone has asked for."""
+        return self.sources.get("interval_s") == "measured"
 
     def inputs(self) -> list[Input]:
         """List every input with its value and source."""

@@ -220,7 +220,8 @@ class Job:
         unsaved_s = self._running_s % cycle_s if roll_back else 0.0
         cycles = (self._running_s - unsaved_s) / cycle_s
         self.productive_s += cycles * self._policy.snapshot_s
-        self.lost_s["snapshot"] += cycles * self._policy.snapshot_s * self._policy.overhead
+        for cause, ratio in self._policy.delays.items():
+            self.lost_s[cause] += cycles * self._policy.snapshot_s * ratio
         self.lost_s["recomputed"] += unsaved_s
         self._running_s = 0.0
         if cycles:

@@ -27,6 +27,8 @@ FORMULAS = (
     "between memory snapshots, in ETTR",
     "async and shadow: interval = step_s and join_s added, times (1 - idle replicas / replicas) * "
     "interval / (interval + stall)",
+    "overhead_ratio, straggler_ratio and evaluation_ratio add to the stall, in proportion to the "
+    "interval",
     "predictor: ETTR is multiplied by exp(-migration_s * node faults per second * recall / "
     "precision)",
     "waiting = the share of the job that stands still while repairs outnumber the spares; it "
@@ -98,6 +100,7 @@ class Plan(Struct, frozen=True, kw_only=True):
         attach_command: Starts an unchanged command with the same settings.
         cost_without_spares: The recommended strategy's cost if the job waits for every repair.
         warnings: Inputs that look like mistakes.
+        current: The forecast for a measured run that keeps its own intervals.
     """
 
     gpus: int
@@ -114,12 +117,19 @@ class Plan(Struct, frozen=True, kw_only=True):
     cost_without_spares: float
     with_run: WithRun | None
     warnings: list[str]
+    current: Strategy | None = None
 
 
 def make_plan(scenario: Scenario, price: Money) -> Plan:
     """Compare the policies for a job whose GPUs cost `price` per hour each."""
     asked, scenario = scenario, replace(scenario, gpus_per_node=_ranks_per_node(scenario))
     shares = job_down_shares(scenario)
+    current = None
+    if scenario.has_measured_interval:
+        current = _forecast(scenario, policy_for("barrier", scenario), shares, price.amount)
+        scenario = replace(scenario, interval_s=0.0)
+    if scenario.sources.get("snapshot_s") == "measured":
+        scenario = replace(scenario, snapshot_s=0.0)
     names = [name for name in POLICIES if name not in NEED_REPLICAS or scenario.replicas > 1]
     strategies = {
         name: _forecast(scenario, policy_for(name, scenario), shares, price.amount)
@@ -147,6 +157,7 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
             scenario, best, [one for one in strategies.values() if one.name in NEED_REPLICAS]
         ),
         warnings=plan_warnings(asked, scenario, price, best.memory_bytes_per_node),
+        current=current,
     )
 
 
@@ -201,7 +212,7 @@ def _forecast(
         ettr = expected_ettr(rate, at_risk_s, 0, recovery_s + scenario.join_s) * (
             1 - idle / scenario.replicas
         )
-        ettr *= policy.interval_s / (policy.interval_s + policy.stall_s)
+        ettr /= 1 + policy.overhead
     else:
         recovery_s = scenario.detect_s + policy.rescue_share * scenario.rescue_s + repair_s
         at_risk_s = (

@@ -158,6 +158,8 @@ class Ledger(Struct, frozen=True, kw_only=True):
         links_down: The outages of links that have restarted no worker, likewise.
         gave_up: Why the last launcher has stopped restarting.
         finished: The script has reached its end. None if its writer does not record that.
+        overhead: The share of rank 0's training thread that unbroken has taken, if that was
+            metered. It includes the stalls for snapshots, and the rest counts as productive.
     """
 
     started: str
@@ -180,6 +182,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     finished: bool | None = None
     spikes: list[SpikeRecord] = []
     links_down: list[LinkDown] = []
+    overhead: float | None = None
 
     @property
     def failures(self) -> list[Incident]:
@@ -265,6 +268,7 @@ def account(
         collect(corruptions, event)
     spikes = spikes_in(event for attempt in attempts for event in attempt.spike_events)
     links_down = [down for attempt in attempts for down in attempt.links_down.values()]
+    overhead, overhead_notes = _overhead(attempts)
     return Ledger(
         started=to_utc(start_s),
         wall_s=wall_s,
@@ -286,12 +290,13 @@ def account(
             *map(str, links_down[-_LINKS_SHOWN:]),
             *_skip_notes(attempts, surviving),
             *_steering_notes(attempts),
-            *_overhead_notes(attempts),
+            *overhead_notes,
             *restart_notes([incident.stages_s for incident in incidents], attempts),
         ],
         corruptions=corruptions,
         spikes=spikes,
         links_down=links_down,
+        overhead=overhead,
         gave_up=gave_up,
         finished=None if last.number(START, "attempt") is None else is_finished(last.events),
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
@@ -608,8 +613,8 @@ def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[s
     )
 
 
-def _overhead_notes(attempts: Sequence[Attempt]) -> list[str]:
-    """State the first seconds of each start apart.
+def _overhead(attempts: Sequence[Attempt]) -> tuple[float | None, list[str]]:
+    """Return the metered share and its note, with the first seconds of each start apart.
 
     They include the first writes to the snapshots' memory, which a longer run does not repeat.
     """
@@ -620,11 +625,12 @@ def _overhead_notes(attempts: Sequence[Attempt]) -> list[str]:
     spent_s, of_s = total("seconds"), total("of_s")
     early_s, early_of_s = total("early_seconds"), total("early_of_s")
     if of_s <= 0:
-        return []
+        return None, []
     if not 0 < early_of_s < of_s:
-        return [f"unbroken took {spent_s / of_s:.1%} of the time of rank 0's training thread."]
+        share = spent_s / of_s
+        return share, [f"unbroken took {share:.1%} of the time of rank 0's training thread."]
     share = (spent_s - early_s) / (of_s - early_of_s)
-    return [
+    return share, [
         f"unbroken took {share:.1%} of the time of rank 0's training thread, and before that "
         f"{early_s:.1f} s of the first {early_of_s:.0f} s of training."
     ]
