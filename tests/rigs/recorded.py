@@ -15,6 +15,7 @@ import torch
 
 from unbroken.cluster.attached.service import AttachedCommand
 from unbroken.core.launch.attachment import Attachment
+from unbroken.core.launch.permissions import permissions_in_force
 from unbroken.core.ports import SystemClock
 from unbroken.worker.attached_link import Training
 from unbroken.worker.job_files import current
@@ -69,10 +70,11 @@ class RecordedJob:
             "seed": name,
             "directory": directory,
             "ask": self._ask,
+            "allowed": permissions_in_force(),
         }
         states = random.getstate(), np.random.get_state(), torch.get_rng_state()
         self.files = current.install(
-            Process(private=private, program="train", is_attached=True, **given, **more)
+            Process(private=private, program="train", is_attached=True, **given | more)
         )
         self.record = self.files.record
         try:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.rigs.paths import ROOT
 from tests.rigs.recorded import attached_command
+from tests.rigs.refusals import lifted
 from unbroken.cluster.attached.events import Ending
 from unbroken.core.errors import Fenced
 from unbroken.same_training.settings import LaunchSettings, add_launch
@@ -100,6 +101,15 @@ def test_other_arguments_continue_an_unfinished_run_only_after_an_edit(sweep):
     assert "UNBROKEN_IF_CHANGED=arguments" in sweep.train("--lr 2")
     sweep.launch("edited.sh")
     assert sweep.train("--lr 2") == 1 and sweep.is_guess
+
+
+def test_the_printed_word_gives_an_unfinished_run_to_other_arguments(sweep):
+    sweep.train("--lr 1", finishes=False)
+    sweep.launch()
+    with lifted(sweep.train("--lr 2")):
+        sweep.launch()
+        assert sweep.train("--lr 2") == 1 and not sweep.is_guess
+    assert not sweep.launcher.left_out(has_trained=True, has_opened=True)
 
 
 def test_an_argument_that_the_person_has_typed_is_no_guess(sweep):
@@ -236,3 +246,7 @@ def test_a_script_may_skip_only_a_program_that_has_ended(sweep, has_ended):
     sweep.launch()
     left_out = sweep.launcher.left_out(has_trained=False, has_opened=True)
     assert left_out.endswith("UNBROKEN_IF_CHANGED=skipped") != has_ended
+    if left_out:
+        with lifted(left_out):
+            sweep.launch()
+            assert not sweep.launcher.left_out(has_trained=False, has_opened=True)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.refusals import lifted
 from unbroken.core.errors import Refused
 from unbroken.core.ports import SystemClock
 from unbroken.store.logs.lease import WriterLease, own_writer
@@ -163,8 +164,12 @@ def test_without_hard_links_small_files_are_copied(job, monkeypatch):
 def test_without_hard_links_the_loss_of_a_large_file_is_no_success(job, large, monkeypatch):
     monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
     clears_and_trains(job, 0, 3)
-    with pytest.raises(Refused, match="out/model-1 and 2 more"):
+    with pytest.raises(Refused, match=r"out/model-1 and 2 more.*leave an existing file alone"):
         clears_and_trains(job, 2, 4)
+
+    with job.start(launch="second"):
+        job.train(2)
+        assert list(job.steps(4)) == [3, 4]
 
 
 def folds(job, firsts, last, *, use, write=Path.write_text, **how):
@@ -208,9 +213,13 @@ def test_a_version_that_could_not_be_kept_stops_the_job_before_it_is_used(job, l
     monkeypatch.setattr(keeper, "spare_bytes", lambda _: 0)
     folds(job, (0, 0), 1, use=USES["copy"])
     before = files()
-    with pytest.raises(Refused, match=r"overwritten .*best"):
+    with pytest.raises(Refused, match=r"overwritten .*best") as refusal:
         folds(job, (2, 1), 2, use=USES["copy"])
     assert files() == before
+
+    with lifted(refusal.value):
+        folds(job, (2, 1), 2, use=lambda *_: None, launch="second")
+    assert files() == before | {"best": b"fold 1 step 2"}
 
 
 def test_a_finished_trainings_checkpoints_hold_no_space_once_they_are_deleted(job, large):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.refusals import lifted
 from unbroken.core.errors import Refused
 from unbroken.worker.attached_link import Waiting
 
@@ -84,7 +85,8 @@ def starts(job, set_up, **how):
     return seen
 
 
-def test_data_is_not_split_a_second_time(job):
+@pytest.mark.parametrize("remedy", ["the word", "take it out"])
+def test_data_is_not_split_a_second_time_until_the_remedy(job, remedy):
     os.mkdir("train")
     os.mkdir("test")
     for name in "abc":
@@ -95,9 +97,16 @@ def test_data_is_not_split_a_second_time(job):
         shutil.move(f"train/{min(os.listdir('train'))}", "test")
 
     starts(job, split)
-    with pytest.raises(Refused, match=r"move or remove .*train/b"):
+    with pytest.raises(Refused, match=r"move or remove .*train/b.*Take that work out") as refusal:
         starts(job, split)
     assert os.listdir("test") == ["a"]
+
+    if remedy == "the word":
+        with lifted(refusal.value):
+            starts(job, split, launch="second")
+    else:
+        starts(job, bool, launch="second")
+    assert sorted(os.listdir("test")) == (["a", "b"] if remedy == "the word" else ["a"])
 
 
 def test_a_rename_is_not_repeated_by_a_later_launch(job):
@@ -113,14 +122,22 @@ def doubles():
     return value
 
 
-def test_data_is_converted_in_place_once_or_the_job_stops(job):
+@pytest.mark.parametrize("remedy", ["the word", "take it out"])
+def test_data_is_converted_in_place_once_or_the_job_stops_until_the_remedy(job, remedy):
     Path("data.csv").write_text("1")
     with job.start(**TRAINS):
         doubles()
     assert [starts(job, doubles), starts(job, doubles)] == [2, 2]
-    with pytest.raises(Refused, match=r"has read .*data\.csv"):
+    with pytest.raises(Refused, match=r"has read .*data\.csv.*Take that work out") as refusal:
         starts(job, doubles, launch="second")
     assert Path("data.csv").read_text() == "2"
+
+    if remedy == "the word":
+        with lifted(refusal.value):
+            assert starts(job, doubles, launch="third") == 4
+    else:
+        starts(job, bool, launch="third")
+    assert Path("data.csv").read_text() == ("4" if remedy == "the word" else "2")
 
 
 def test_rows_are_added_to_data_once(job):

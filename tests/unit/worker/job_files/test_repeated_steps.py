@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.recorded import RecordedJob
+from tests.rigs.refusals import lifted
 from unbroken.core.errors import Refused
-from unbroken.core.launch.permissions import Permission
 from unbroken.worker.job_files import undo
 
 NUM_STEPS = 5
@@ -253,10 +253,11 @@ def test_a_step_that_needs_a_version_which_is_gone_stops_until_the_remedy(job, m
         count_up(bool, "out/total.dat", "1")
 
     saves(job, 0, 2, act)
-    with pytest.raises(Refused, match=r"reads .*out/total.*IF_CHANGED=lost"):
+    with pytest.raises(Refused, match=r"reads .*out/total.*IF_CHANGED=lost") as refusal:
         saves(job, 1, 2, act)
     assert contents() == {"out/total.dat": "11"}
-    saves(job, 1, 2, act, launch="second", allowed={Permission.LOST})
+    with lifted(refusal.value):
+        saves(job, 1, 2, act, launch="second")
 
 
 def test_a_table_that_the_job_has_not_created_does_not_go_back(job):
