@@ -53,7 +53,7 @@ def test_I13_a_sweep_with_unseeded_splits_ends_at_the_second_site_like_the_first
     for site in (east, west, late):
         site.mkdir()
         (site / "job.sh").write_text(SWEEP)
-    (east / "slow-b").touch()
+    (east / "slow-b").write_text("0.1")
     job = launch(east, "bash job.sh", copy_to=url, lose_at_most="5 steps")
     job.wait_for(lambda: any(one.step for one in steps_in(f"{url}-2")), "a step is copied")
     os.kill(job.process.pid, signal.SIGTERM)
@@ -90,12 +90,23 @@ def test_I13_a_sweep_with_unseeded_splits_ends_at_the_second_site_like_the_first
 def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3):
     site, chance = tmp_path / "site", random.Random(0)
     site.mkdir()
-    (site / "slow-a").touch()
+    (site / "slow-a").write_text("0.1")
     options = {"copy_to": url, "archive": "int7", "milestone_every": "20"}
     job = launch(site, "python train.py a 1000000 256", **options)
 
     def quantised():
-        return [one for one in steps_in(job.run) if one.archived_in and one.kind == "quantised"]
+        """Quantising comes after copying, so on busy cores the job must let it catch up."""
+        milestones = [one for one in steps_in(job.run) if one.milestone]
+        found = [one for one in milestones if one.archived_in and one.kind == "quantised"]
+        (site / "slow-a").write_text("0.02" if len(milestones) < len(found) + 7 else "0.5")
+        return found
+
+    def kill_worker():
+        num_lines, began_s = job.errors.count("after the failure"), time.monotonic()
+        os.kill(int(re.findall(r"pid (\d+)\n", job.output)[-1]), signal.SIGKILL)
+        job.wait_for(lambda: job.errors.count("after the failure") > num_lines, "it resumes")
+        told_s = int(re.findall(r"(\d+) s after the failure", job.errors)[-1])
+        assert told_s < time.monotonic() - began_s + 1, "it counts from an earlier failure"
 
     for number in range(1, 7):
         job.wait_for(lambda: len(quantised()) >= 3 * number, "more is archived")  # noqa: B023
@@ -104,7 +115,7 @@ def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3
             with s3.stopped():
                 time.sleep(chance.uniform(1, 8))
         elif number % 3 == 1:
-            os.kill(int(re.findall(r"pid (\d+)\n", job.output)[-1]), signal.SIGKILL)
+            kill_worker()
         else:
             end_agent(job.run)
     job.wait_for(lambda: len(quantised()) >= 20, "20 milestones are archived")

@@ -1,9 +1,10 @@
 """A loop with an unseeded split and an output folder that is named after the time.
 
 `python drawn_split.py NAME STEPS WIDTH` writes its weights and test rows to `NAME.json`. A step
-takes longer while the file `slow-NAME` exists.
+takes so many seconds longer as the file `slow-NAME` says.
 """
 
+import contextlib
 import json
 import os
 import sys
@@ -32,7 +33,8 @@ while step < steps:
         optimizer.zero_grad()
         step += 1
         print(f"step {name} {step} pid {os.getpid()}", flush=True)
-        time.sleep(0.1 * os.path.exists(f"slow-{name}"))
+        with contextlib.suppress(OSError, ValueError):
+            time.sleep(float(Path(f"slow-{name}").read_text()))
         if step == steps:
             break
 result = {"out": out.name, "test": test.indices, "weights": model[2].bias.tolist()}

@@ -290,11 +290,10 @@ class Session:
             self._report_device(has_stepped=True)
         if step > self.generation.plan.step:
             self._compiled.store_if_due()
-        if self.exchange.world_size > 1:
-            num_steps = partial(total_steps, context.settings, context.live.source)
-            self._pace.stepped(
-                context.settings.device, step, num_steps, self.checkpointer.tuner.write_s
-            )
+        num_steps = partial(total_steps, context.settings, context.live.source)
+        self._pace.stepped(
+            context.settings.device, step, num_steps, self.checkpointer.tuner.write_s
+        )
         # Another job owns the run now, so nothing that this one computes can be saved.
         if self.context.connections.link.fenced:
             raise Fenced(self.context.connections.link.fenced)
