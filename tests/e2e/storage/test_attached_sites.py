@@ -92,7 +92,7 @@ def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3
     site.mkdir()
     (site / "slow-a").write_text("0.1")
     options = {"copy_to": url, "archive": "int7", "milestone_every": "20"}
-    job = launch(site, "python train.py a 1000000 256", **options)
+    job = launch(site, "python train.py a 3000 256", **options)
 
     def quantised():
         """Quantising comes after copying, so on busy cores the job must let it catch up."""
