@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.text import Text
 
 from unbroken.cli.other_trainings import describe_other_trainings
-from unbroken.core.errors import MissingExtra, UnbrokenError
+from unbroken.core.errors import MissingExtra, UnbrokenError, encodable
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import start_own_line, terminal_safe
@@ -194,7 +194,7 @@ def fail(kind: str, text: str, code: int, *, as_json: bool) -> int:
             {
                 "error": {
                     "kind": kind,
-                    "text": text.encode(errors="backslashreplace").decode(),
+                    "text": encodable(text),
                     "exit_code": code,
                 }
             }

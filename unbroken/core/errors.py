@@ -222,6 +222,11 @@ def without_class(printed: str) -> str:
     return _OWN_CLASS.sub("", printed)
 
 
+def encodable(text: str) -> str:
+    """Escape the surrogates of a file name that the locale cannot read. JSON has no such text."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 def describe(error: BaseException) -> str:
     """Format an error and its cause, truncated to fit a message."""
     cause = error.__cause__
@@ -230,7 +235,7 @@ def describe(error: BaseException) -> str:
     kind = StoreError if may_pass else type(error)
     text = f"{kind.__name__}: {error}"[:MAX_DESCRIPTION_CHARS]
     known = cause is None or str(cause)[:MAX_DESCRIPTION_CHARS] in text
-    return (
+    return encodable(
         text
         if known
         else f"{text} (caused by {type(cause).__name__}: {str(cause)[:MAX_DESCRIPTION_CHARS]})"

@@ -60,7 +60,7 @@ def start_own_line(*, expects_bar: bool = False) -> None:
         sys.stderr.write(start)
 
 
-def print_refusal(text: str) -> None:
+def print_refusal(text: str, *, expects_bar: bool = True) -> None:
     """Print the error with which unbroken ends a job, unless this process has printed it.
 
     The other ranks repeat a rank's error behind its number, and may shorten it.
@@ -69,7 +69,7 @@ def print_refusal(text: str) -> None:
     with _refusals_lock, suppress(OSError, ValueError):  # the exit code must survive a full disk
         if not any(earlier.startswith(words) for earlier in _refusals):
             _refusals.append(words)
-            start_own_line(expects_bar=True)
+            start_own_line(expects_bar=expects_bar)
             print(f"unbroken: ERROR: {terminal_safe(text)}", file=sys.stderr, flush=True)
 
 

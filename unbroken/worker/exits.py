@@ -17,9 +17,9 @@ from datetime import datetime, timezone
 from types import TracebackType
 from typing import Any, NoReturn
 
-from unbroken.core.errors import SaveFailed, StepLost, UnbrokenError, without_class
+from unbroken.core.errors import SaveFailed, StepLost, UnbrokenError, encodable, without_class
 from unbroken.core.interpreter.optional_part import PACKAGE
-from unbroken.core.log import print_refusal, terminal_safe
+from unbroken.core.log import print_refusal
 from unbroken.core.ports import environment
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES
 from unbroken.diagnosis.batch import describe_batch
@@ -139,9 +139,9 @@ def report_refusal(error: BaseException) -> bool:
         and is_first_report(cause, cause.__traceback__)
     ):
         traceback.print_exception(cause)
-    text = terminal_safe(without_class(_in_words(error)))
+    text = encodable(without_class(_in_words(error)))
     if tell(Refusing(text)) is None and is_first_report(error, None):
-        print_refusal(text)
+        print_refusal(text, expects_bar="tqdm.std" in sys.modules)
     return True
 
 
@@ -181,18 +181,13 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
     if os.path.exists(path):
         return
     extra = {
-        "py_callstack": "".join(traceback.format_exception(type(error), error, frames)),
+        "py_callstack": encodable("".join(traceback.format_exception(type(error), error, frames))),
         "timestamp": str(int(datetime.now(timezone.utc).timestamp())),
         # An extension: tells the launcher whether a retry can help.
         "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
         "batch": describe_batch(frames),
     }
-    # The launcher cannot decode the surrogates of a file name that is not in the locale's encoding.
-    message, extra["py_callstack"] = (
-        text.encode(errors="backslashreplace").decode()
-        for text in (_in_words(error), extra["py_callstack"])
-    )
-    text = json.dumps({"message": {"message": message, "extraInfo": extra}})
+    text = json.dumps({"message": {"message": encodable(_in_words(error)), "extraInfo": extra}})
     if path:
         store_error(path, text)
     else:  # the launcher may be on another host

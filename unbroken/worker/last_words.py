@@ -38,6 +38,7 @@ _ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 _WRAPPED_HOOK = {
     "torch.distributed.distributed_c10d": "old_hook",
     "unbroken.worker.exitcode": "report",
+    "unbroken.core.interpreter.floors": "report",
 }
 """The modules that wrap the exception hook only to print or to exit, and the variable in which each
 keeps the inner one.
