@@ -19,6 +19,7 @@ from unittest import mock
 
 from tests.rigs import virtual_job
 from unbroken.cluster.flags.command import parse
+from unbroken.cluster.launcher.budget import BudgetWatch
 from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import Interrupted, SignalInbox
@@ -28,6 +29,7 @@ from unbroken.cluster.leader.meeting import JobOfOne, Meeting
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.core.host.mounts import mounts
+from unbroken.core.launch.attachment import Attachment
 from unbroken.reporting.launches import LaunchRecorder
 from unbroken.worker import exits
 from unbroken.worker.link import Report
@@ -171,7 +173,12 @@ class Node(virtual_job.Launcher):
             devices=command.devices,
             grace_s=command.grace_s,
         )
+        attached = Attachment(directory=str(world.folder / "run"))
+        self.budget = command.budget and BudgetWatch(
+            command.budget, attached, world, self.said.append, lambda alert: None
+        )
         around = Surroundings(
+            budget=self.budget,
             monitor=self.monitor,
             launches=LaunchRecorder(world, None),
             inbox=self.inbox_of_signals,
@@ -206,10 +213,14 @@ class Node(virtual_job.Launcher):
                     self.end = self.launcher.step()
                 except Interrupted as error:
                     self.end = JobState(phase="ended", exit_code=128 + error.signal)
+        if self.budget:
+            self.budget.wait()
 
     def close(self):
         if self.pool.is_started:
             self.pool.stop()
+        if self.budget:
+            self.budget.close()
         self.monitor.close()
         self.links.close()
         os.close(self.inbox_of_signals.fd)

@@ -71,7 +71,7 @@ def describe_end(outcome: Outcome, elapsed_s: float) -> tuple[str, str] | None:
     after = f"after {hours}:{minutes:02}:{seconds:02}"
     if outcome.restarts:
         after += f" and {restarts_text(outcome.restarts)}"
-    if outcome.end_signal is not None:
+    if outcome.end_signal is not None or outcome.is_over_budget:
         return "stopped", f"Stopped {after}: {outcome.reason}."
     if not outcome.exit_code:
         return "finished", f"Finished {after}."

@@ -7,7 +7,7 @@ import signal
 from msgspec import Struct, structs
 
 from unbroken.cluster.attached.state import NOT_REOPENED, Verdict
-from unbroken.core.errors import Refused
+from unbroken.core.errors import GaveUp, Refused
 from unbroken.core.restarts.failures import describe
 
 NOT_PREPARED = (
@@ -37,6 +37,7 @@ class EndFacts(Struct, frozen=True, kw_only=True):
         inner: How the last launcher inside it has ended, or None if it has died.
         awaited: An unfinished run that a restart has not opened again.
         left_out: Why a command that has ended with 0 has not done its work.
+        over_budget: What to say if the job has stopped because its budget is spent.
     """
 
     leader: ExitStatus | None
@@ -49,12 +50,15 @@ class EndFacts(Struct, frozen=True, kw_only=True):
     inner: ExitStatus | None = None
     awaited: str = ""
     left_out: str = ""
+    over_budget: str = ""
 
 
 def exit_status(facts: EndFacts) -> ExitStatus:
-    """Return the first that applies: the training's failure or stop, the script's own failure, a
-    run that was left unfinished (I25), and success.
+    """Return the first that applies: a spent budget, the training's failure or stop, the script's
+    own failure, a run that was left unfinished (I25), and success.
     """
+    if facts.over_budget:  # without a signal, which would have the job requeued
+        return ExitStatus(GaveUp.exit_code, facts.over_budget)
     verdict, stop = facts.verdict, facts.end_signal
     training = facts.inner if verdict.is_delegated else _own_status(facts)
     script_code = verdict.script_code if verdict.script_code >= 0 else 128 - verdict.script_code

@@ -164,7 +164,8 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
     finally:
         signal.set_wakeup_fd(-1)
         restore()
-    ended = Ended(msgspec.json.encode(outcome).decode(), outcome.is_spare, bool(outcome.end_signal))
+    report = msgspec.json.encode(outcome).decode()
+    ended = Ended(report, outcome.is_spare, bool(outcome.end_signal), outcome.is_over_budget)
     is_reported = tell(ended, attachment.link) is not None
     if not (outcome.exit_code or outcome.end_signal):
         return

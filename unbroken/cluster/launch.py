@@ -20,6 +20,7 @@ from unbroken.cluster.attached.state import State
 from unbroken.cluster.end_alert import EndAlert, events_destination
 from unbroken.cluster.flags.command import Command, parse
 from unbroken.cluster.launcher.attached_tasks import AttachedTasks
+from unbroken.cluster.launcher.budget import BudgetWatch
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
@@ -37,6 +38,8 @@ from unbroken.core.host.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, 
 from unbroken.core.host.runtime import scratch_directory
 from unbroken.core.interpreter.floors import warn_of_old_frameworks
 from unbroken.core.launch.attachment import ATTACHMENT, attachment_in_force
+from unbroken.core.launch.replay import replay_in_force
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import ignore_write_errors
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import SystemClock
@@ -184,7 +187,12 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
         links.launch.id = links.launch.id or launch_of_job()
     attached = "" if attachment is None else next_directory(attachment)
     target = command.health.destination if command.health else None
+    budget = None
+    # `unbroken check` and a replay are no launches of the job.
+    if command.budget is not None and trial_in_force() is None and replay_in_force() is None:
+        budget = BudgetWatch(command.budget, attachment, clock, say, partial(notify, target))
     return Surroundings(
+        budget=budget,
         monitor=monitor,
         bulletin=Bulletin(
             lambda: monitor.directory or attached,

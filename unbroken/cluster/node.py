@@ -45,6 +45,7 @@ from unbroken.core.ports import SystemNonces, environment
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.scheduler.platforms import own_copy
 from unbroken.diagnosis.causes import Surrender, refusal_of
+from unbroken.reporting.spending import REMEDY
 
 STANDBY_COST = (
     "each hot standby takes one more copy of the model and the optimizer state, on a worker's "
@@ -60,6 +61,7 @@ class Node:
 
     Raises:
         Fenced: The job of an attached command is running already.
+        Refused: The job's budget is spent.
     """
 
     def __init__(
@@ -71,6 +73,8 @@ class Node:
         self._vote = vote
         self._started_s = around.clock.monotonic()
         self._attached = _attached_command(command, links, around)
+        if around.budget is not None:
+            around.budget.refuse_if_spent()
         self._pool = _pool(command, links, around, self._attached)
         around.inbox.install()
         if self._pool.setup.server is not None:
@@ -102,13 +106,19 @@ class Node:
             around.monitor.close()
             if around.bulletin is not None:
                 around.bulletin.close()
+            if around.budget is not None:
+                around.budget.close(is_stopped=bool(self._over_budget()))
         if is_replaced:
             return None
         status = exit_status(self._end_facts(left_out))
         if self._verdict.is_delegated:  # that launcher has recorded the end, and has waited
             failures = tuple(self._launcher.history)
-            return _delegated_outcome(status, self._inner_outcome(), failures, self._seconds())
-        return structs.replace(self._end(status), directory=directory, unprotected=unprotected)
+            outcome = _delegated_outcome(status, self._inner_outcome(), failures, self._seconds())
+        else:
+            outcome = structs.replace(
+                self._end(status), directory=directory, unprotected=unprotected
+            )
+        return structs.replace(outcome, is_over_budget=bool(self._over_budget()))
 
     # While the job runs
 
@@ -218,6 +228,14 @@ class Node:
         outcomes = [] if self._links.state.command.sockets else self._inner_outcomes()
         return outcomes[-1] if outcomes else None
 
+    def _over_budget(self) -> str:
+        """Return the reason if the job has stopped because its budget is spent, or ""."""
+        if (inner := self._inner_outcome()) is not None and inner.is_over_budget:
+            return inner.reason
+        if not self._links.launch.stop_cause:
+            return ""
+        return f"the budget is spent, and the job is not finished. {REMEDY}"
+
     def _close_attached(self) -> str:
         """End the keeping of the job's files. Returns why an exit with 0 is no success, or ""."""
         if self._attached is None:
@@ -252,6 +270,7 @@ class Node:
             inner=ExitStatus(inner.exit_code, inner.reason, inner.end_signal) if inner else None,
             awaited=state.runs.awaited,
             left_out=left_out,
+            over_budget=self._over_budget(),
         )
 
     def _end(self, status: ExitStatus) -> Outcome:
@@ -263,10 +282,11 @@ class Node:
         around.launches.ended(code, end_signal, self._gave_up)
         if command.requeues and end_signal and environment("SLURM_JOB_ID") and not self._is_spare:
             around.say(requeue())
-        grace_s = command.grace_s if end_signal else None
+        is_stopped = bool(end_signal or self._over_budget())
+        grace_s = command.grace_s if is_stopped else None
         around.monitor.await_agents(around.inbox, grace_s, around.say)
         # If no worker has committed, as during a restart, the agents have done so only now.
-        committed = around.monitor.committed() if end_signal else None
+        committed = around.monitor.committed() if is_stopped else None
         return Outcome(
             exit_code=code,
             reason=reason if committed is None else f"{reason}; committed step {committed}",

@@ -18,7 +18,8 @@ class Outcome(Struct, frozen=True, kw_only=True):
     `log_dir` is where the workers' output and error files and the list of failures are, or None if
     nothing failed. `end_signal` is the signal that stopped the job, and `committed` the newest
     committed step then, if known. `evicted` lists the parts left out. `is_spare` means that this
-    node had no ranks at the end, and `node_index` is its index otherwise.
+    node had no ranks at the end, and `node_index` is its index otherwise. `is_over_budget` means
+    that the job has stopped unfinished because its budget is spent.
     """
 
     exit_code: int
@@ -36,3 +37,4 @@ class Outcome(Struct, frozen=True, kw_only=True):
     gave_up: Surrender | None = None
     is_spare: bool = False
     node_index: int | None = None
+    is_over_budget: bool = False

@@ -24,6 +24,17 @@ class Cost(Struct, frozen=True, kw_only=True):
     warning: str | None
 
 
+def common_currency(price: Money, budget: Money | None) -> str:
+    """Return the currency that either names. Raises ValueError if they name different ones."""
+    currency = price.currency or (budget.currency if budget else "")
+    if budget and budget.currency not in ("", currency):
+        raise ValueError(
+            f"--price is in {currency} and --budget in {budget.currency}: write the same currency "
+            "in both"
+        )
+    return currency
+
+
 def cost_of(
     ledger: Ledger, price: Money, budget: Money | None = None, total_steps: int | None = None
 ) -> Cost:
@@ -34,12 +45,7 @@ def cost_of(
     Raises:
         ValueError: If the price and the budget name different currencies.
     """
-    currency = price.currency or (budget.currency if budget else "")
-    if budget and budget.currency not in ("", currency):
-        raise ValueError(
-            f"--price is in {currency} and --budget in {budget.currency}: write the same currency "
-            "in both"
-        )
+    currency = common_currency(price, budget)
     spent = price.amount * sum(ledger.device_hours.values())
     per_step = spent / ledger.steps if ledger.steps else 0.0
     total_steps = total_steps or ledger.total_steps

@@ -10,7 +10,9 @@ from typing import Literal
 
 from msgspec import Struct
 
+from unbroken.core.scheduler.scheduler_job import OVER_BUDGET
 from unbroken.planner.quantities import duration
+from unbroken.reporting.spending import REMEDY
 from unbroken.reporting.status import Status
 
 Level = Literal["act", "watch"]
@@ -66,6 +68,10 @@ def status_concerns(
 ) -> Iterator[Concern]:
     """Yield the concerns of a run whose last step was `idle_s` ago, if that is known."""
     yield from _about_state(status, idle_s, is_stalled=is_stalled)
+    if status.spending is not None and status.spending.is_stopped:
+        yield Concern("budget", status.spending.note, f"{REMEDY}.")
+    elif status.stop_cause == OVER_BUDGET:  # a later training of the command
+        yield Concern("budget", "The job was stopped because its budget was spent.", f"{REMEDY}.")
     if problem := status.unprotected:
         text = f"The run is not protected since step {problem.since}: {problem.reason}."
         yield Concern("unprotected", text, f"{problem.remedy}.")
@@ -105,7 +111,7 @@ def _about_state(status: Status, idle_s: float | None, *, is_stalled: bool) -> I
         yield Concern("late", status.late.text, wait)
     elif status.state == "recovering":
         yield Concern("recovering", f"The run is recovering: {status.detail}.")
-    elif status.state == "stopped" and is_unfinished:
+    elif status.state == "stopped" and is_unfinished and status.stop_cause != OVER_BUDGET:
         yield Concern("stopped", f"The run ended before its last step: {status.text}.", restart)
 
 

@@ -38,6 +38,7 @@ from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
 from unbroken.reporting.restarts import restart_notes, restart_stages
+from unbroken.reporting.spending import read_spending
 from unbroken.reporting.timeline import (
     Attempt,
     AttemptReader,
@@ -234,6 +235,8 @@ def ledger_from(repository: Repository, reader: AttemptReader) -> Ledger:
     attempts, notes = reader.attempts(), reader.notes()
     if not attempts:
         raise NoCheckpoint(" ".join(["No training is recorded here yet.", *notes]))
+    if spending := read_spending(repository.tier):
+        notes.append(spending.note)
     return account(attempts, notes, per_step=has_steps(repository))
 
 

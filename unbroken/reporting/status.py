@@ -24,6 +24,7 @@ from unbroken.core.scheduler.scheduler_job import stop_in_words
 from unbroken.diagnosis.causes import Surrender, parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.reporting.board import current, read_board
+from unbroken.reporting.spending import Spending, read_spending
 from unbroken.reporting.timeline import (
     RECENT_STEPS,
     Attempt,
@@ -62,12 +63,13 @@ class Status(Struct, frozen=True, kw_only=True):
         gave_up: Why the launcher has stopped restarting.
         finished: The state is "stopped" because the script has reached its end.
         job: The scheduler and its job at the last start, such as "slurm 4711".
-        stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "".
+        stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "budget", or "".
         waiting: What a job that is "recovering" waits for.
         excluded: The moves that have left a device or node out of the job.
         shortages: What was given back to a job that is short of memory or disk space, and what
             protection remains.
         wear: What a live job's checkpoints have lately written, scaled to a day.
+        spending: What the launchers have counted, if the job has had a budget.
     """
 
     state: State
@@ -94,6 +96,7 @@ class Status(Struct, frozen=True, kw_only=True):
     excluded: tuple[Move, ...] = ()
     shortages: tuple[str, ...] = ()
     wear: Wear | None = None
+    spending: Spending | None = None
 
     @property
     def nearest_tier(self) -> TierStatus | None:
@@ -303,12 +306,21 @@ def _read_run(
         gave_up=gave_up,
         shortages=progress.shortages,
         wear=progress.wear,
+        spending=_spending(repository, stepped_s),
         finished=state == "stopped" and has_finished,
         job=_job(events.get(START.name)),
         stop_cause=str(events[STOPPED.name].facts.get("cause", ""))
         if state == "stopped" and STOPPED.name in events
         else "",
     )
+
+
+def _spending(repository: Repository, stepped_s: float | None) -> Spending | None:
+    """A launch without a budget may have continued the job since it was stopped."""
+    spending = read_spending(repository.tier)
+    if spending is not None and stepped_s is not None and stepped_s > spending.time_s + 1:
+        return msgspec.structs.replace(spending, is_stopped=False)
+    return spending
 
 
 def _after_stop(stopped: EventRecord, *, is_live: bool) -> tuple[State, str]:

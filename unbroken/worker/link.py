@@ -270,6 +270,7 @@ class Ended(Struct, frozen=True, tag=True):
     outcome: str
     is_spare: bool = False
     is_stopped: bool = False
+    is_over_budget: bool = False
 
 
 class Report(Struct, frozen=True, tag=True):
@@ -340,6 +341,7 @@ class Conditions(Struct, kw_only=True):
         failed_s: The Unix time of the failure since which no step has finished, or None.
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
+        stop_cause: Why it has stopped the job by itself, for the journal's `stopped` event.
         replaces_signalled: A signal to some workers alone restarts the workers, and does not end
             the job.
         lacks_memory: The job has run out of host memory, so snapshots are staged on disk.
@@ -366,6 +368,7 @@ class Conditions(Struct, kw_only=True):
     failed_s: float | None = None
     notes: list[Note] = []
     stop_signal: str = ""
+    stop_cause: str = ""
     replaces_signalled: bool = False
     lacks_memory: bool = False
     lost_mounts: tuple[str, ...] = ()

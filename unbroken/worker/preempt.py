@@ -164,6 +164,8 @@ class StopRequest:
             facts["restart"] = f"{self._recipients} got {self._cause.name}"
         elif reason := restart_reason():
             facts["restart"] = reason
+        elif (launch := tell(Ask())) is not None and launch.stop_cause:
+            facts["cause"] = launch.stop_cause
         elif self._recipients:
             facts["to"] = self._recipients
         return facts

@@ -17,6 +17,7 @@ from unbroken.cluster.flags.attach import as_one_job, attach, only_launches, tas
 from unbroken.cluster.flags.own_imports import may_import_unbroken
 from unbroken.cluster.flags.settings import LAUNCH, modules
 from unbroken.cluster.health.options import HealthOptions, health_options
+from unbroken.cluster.launcher.budget import Budget, budget_options
 from unbroken.cluster.launcher.signals import named
 from unbroken.cluster.leader.endpoint import Endpoint, endpoint_of, leaves_on_signal, own_endpoint
 from unbroken.cluster.slurm import PORTS, Step, fill_flags, undecided_step
@@ -43,7 +44,10 @@ from unbroken.worker.link import Ranked
 if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig
 
-_LAUNCH_FLAGS = ("preload", "survivors", "standby", "policy", "compensate", "shadows", "dashboard")
+_LAUNCH_FLAGS = (
+    *("preload", "survivors", "standby", "policy", "compensate", "shadows", "dashboard"),
+    *("price", "budget", "on_budget"),
+)
 
 
 class Command(Struct, frozen=True, kw_only=True):
@@ -78,6 +82,7 @@ class Command(Struct, frozen=True, kw_only=True):
     standby: str | int
     health: HealthOptions | None
     dashboard: tuple[str, int] | None
+    budget: Budget | None
     wants_json: bool
     log_dir: str | None
     attachment: Attachment | None
@@ -117,6 +122,7 @@ def _with_own_flags(made: ArgumentParser) -> ArgumentParser:
     )
     _add_attach_flags(made)
     _add_restart_flags(made)
+    _add_budget_flags(made)
     made.add_argument(
         "--dashboard",
         metavar="[HOST:]PORT",
@@ -183,6 +189,15 @@ def _add_attach_flags(made: ArgumentParser) -> None:
             "With --loops, also look for the loop in this installed package. The job prints this "
             "flag if it needs it. Repeatable."
         ),
+    )
+
+
+def _add_budget_flags(made: ArgumentParser) -> None:
+    helps = {setting.name: setting.help for setting in LAUNCH.settings}
+    made.add_argument("--price", metavar="AMOUNT", help=helps["price"])
+    made.add_argument("--budget", metavar="AMOUNT", help=helps["budget"])
+    made.add_argument(
+        "--on-budget", type=str.lower, choices=("alert", "stop"), help=helps["on_budget"]
     )
 
 
@@ -272,6 +287,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
             if wanted["standby"].value not in (settings["standby"].value, 0):
                 attachment = structs.replace(attachment, standby=str(wanted["standby"].value))
         policy, node_timeout = policy_options(settings), settings["node_timeout_s"]
+        budget = budget_options(settings)
         timeouts = Timeouts(node_timeout.value, is_given=node_timeout.origin != "default")
         step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
         _fill_rendezvous(args)
@@ -323,6 +339,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         standby=settings["standby"].value,
         health=health_options(settings),
         dashboard=settings["dashboard"].value,
+        budget=budget,
         wants_json=args.json,
         log_dir=log_dir,
         attachment=attachment,

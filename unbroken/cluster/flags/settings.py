@@ -23,6 +23,7 @@ from unbroken.core.options.settings import (
     whole,
 )
 from unbroken.core.restarts.restart_policy import OUTAGE_S
+from unbroken.planner.quantities import Money, to_money
 
 MAX_HOT_STANDBYS = 64
 
@@ -68,6 +69,13 @@ def _address(value: Any) -> tuple[str, int]:
     if not (port.isdecimal() and len(port) <= 5 and int(port) <= 65535):
         raise ValueError("give a port or HOST:PORT, such as 8470")
     return host.strip("[]") or "127.0.0.1", int(port)
+
+
+def _money(value: Any) -> Money:
+    money = to_money(str(value))
+    if not money.amount:
+        raise ValueError("give an amount above 0, such as 2.50 or '250k EUR'")
+    return money
 
 
 def _modules(value: Any) -> str:
@@ -165,6 +173,24 @@ LAUNCH = Table(
             default=None,
             help="Serve the dashboard and its /metrics on the node of rank 0.",
             check=_address,
+        ),
+        Setting(
+            name="price",
+            default=None,
+            help="The price of a GPU-hour for the budget, such as 2.50 or '2,30 EUR'.",
+            check=_money,
+        ),
+        Setting(
+            name="budget",
+            default=None,
+            help="Alert if all launches of the job will cost more, spares included, such as 250k.",
+            check=_money,
+        ),
+        Setting(
+            name="on_budget",
+            default="alert",
+            help='When the budget is spent, only "alert", or also commit and "stop".',
+            check=choice("alert", "stop"),
         ),
         *POLICY_SETTINGS,
         *HEALTH_SETTINGS,

@@ -102,7 +102,10 @@ class LeaderContact:
         """
         meeting, monitor = self._meeting, self._around.monitor
         if end_signal is not None and not meeting.node.signal:
-            meeting.publish(signal=int(end_signal), is_leaving=meeting.endpoint.leaves_on_signal)
+            is_leaving = (
+                meeting.endpoint.leaves_on_signal and not self._pool.links.launch.stop_cause
+            )
+            meeting.publish(signal=int(end_signal), is_leaving=is_leaving)
         if (
             not self._is_alone
             and meeting.node.index == 0

@@ -223,7 +223,9 @@ class Launcher:
     # While this node has no workers
 
     def _await_round(self) -> JobState | None:
-        job, node = self._leader.hear(), self.meeting.node
+        job = self._leader.hear()
+        self._stop.check_budget(self.meeting)
+        node = self.meeting.node
         if job is None:
             return self._idle.leave(job) or self._idle.give_up_on_leader()
         if node.id in job.rejected:
@@ -302,6 +304,7 @@ class Launcher:
         """Return False once the workers have ended or must be stopped."""
         pool = self._pool
         pool.links.poll()
+        self._stop.check_budget(self.meeting)
         pool.poll()
         if not pool.codes and not self._can_stay() and self._evidence.is_wedged(self._now()):
             for local in pool.living:

@@ -78,6 +78,11 @@ class SignalInbox:
         self._arrived = []
         return arrived
 
+    def post(self, sig: signal.Signals) -> None:
+        """Queue a signal that this process has decided on itself."""
+        self._arrived.append(sig)
+        os.write(self._wake, b"\0")
+
     def _arrive(self, number: int, frame: FrameType | None) -> None:
         self._arrived.append(signal.Signals(number))
         if self._interrupts:

@@ -5,10 +5,15 @@ from __future__ import annotations
 import math
 import signal
 
+from unbroken.cluster.launcher.budget import Usage
 from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
+from unbroken.cluster.leader.job_state import JobState
+from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.replacement import WorkerReplacer
 from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import stop_signals
+from unbroken.core.scheduler.scheduler_job import OVER_BUDGET
 from unbroken.diagnosis.ranks import name_ranks
 from unbroken.worker.link import Ask, tell
 
@@ -43,6 +48,36 @@ class StopRequest:
         if now_s >= self.kill_at_s or (self.end_signal is not None and self._replacer.is_stuck):
             self.kill_at_s = now_s + LOOK_INTERVAL_S
             self._pool.kill()
+
+    def check_budget(self, meeting: Meeting) -> None:
+        """Count the time since the last call, and stop as after SIGTERM if the budget is spent.
+
+        The leader counts and tells the other nodes. A launcher inside a command does that in place
+        of the command's own, and tells it when it has stopped.
+        """
+        links, budget = self._pool.links, self._around.budget
+        job = meeting.peek() or JobState()
+        if budget is not None:
+            is_leader = job.held_workers and job.leader.id in ("", meeting.node.id)
+            budget.look(self._usage(job) if is_leader and not links.state.command.sockets else None)
+            meeting.publish(budget="spent" if budget.must_stop else "open")
+        has_inner_stopped = any(one.is_over_budget for one in links.state.command.outcomes)
+        is_spent = meeting.node.budget == "spent" or job.is_over_budget or has_inner_stopped
+        if is_spent and not links.launch.stop_cause:
+            links.launch.stop_cause = OVER_BUDGET
+            if not has_inner_stopped:
+                self._around.say("the budget is spent, so the job stops")
+            self._around.inbox.post(signal.SIGTERM)
+
+    def _usage(self, job: JobState) -> Usage:
+        run = self._pool.links.run or (job.run and (job.run, MAIN_LINEAGE))
+        return Usage(
+            devices=job.held_workers,
+            spares=max(0, job.held_workers - job.world_size) if job.members else 0,
+            run=run[:2] if run else None,
+            is_command=self._pool.setup.is_command and not job.leader.id,
+            has_own_run=self._around.monitor.has_own_run,
+        )
 
     def recognise(self) -> None:
         """Treat a worker killed by a stop signal, before it had a step to finish, as a request to

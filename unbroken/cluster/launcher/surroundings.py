@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from unbroken.cluster.alerts.delivery import Destination
+from unbroken.cluster.launcher.budget import BudgetWatch
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
@@ -36,5 +37,6 @@ class Surroundings:
     say: Callable[[str], None]
     grace_s: float
     bulletin: Bulletin | None = None
+    budget: BudgetWatch | None = None
     events_to: Destination | None = None
     tester: Callable[[WorkerPool, Clock], NodeTester] | None = None

@@ -247,6 +247,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         fits: What its rank 0 has reported.
         standbys: Its part in each of the job's `standby_groups`, by number. It `wants_standbys` if
             it has room for one more.
+        budget: Whether it has one, and whether that is spent and the job must stop.
         beat: Changes for as long as the launcher lives.
     """
 
@@ -288,6 +289,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     fits: Fits | None = None
     standbys: dict[int, StandbyPart] = field(default_factory=dict)
     wants_standbys: bool = False
+    budget: Literal["none", "open", "spent"] = "none"
     beat: int = 0
 
     @property
@@ -415,6 +417,8 @@ class JobState(Struct, frozen=True, kw_only=True):
         keeps_groups: The job has had groups that wait for a failure, so its spares keep no single
             standbys.
         promotes: The number of the group that has become the workers of `round`, or 0.
+        held_workers: Those that all launchers could run, spares included, if there is a budget.
+        is_over_budget: All launchers must stop, as after a signal.
     """
 
     leader: Leader = field(default_factory=Leader)
@@ -450,6 +454,8 @@ class JobState(Struct, frozen=True, kw_only=True):
     last_standby_group: int = 0
     keeps_groups: bool = False
     promotes: int = 0
+    held_workers: int = 0
+    is_over_budget: bool = False
 
     @property
     def world_size(self) -> int:

@@ -114,6 +114,15 @@ class Membership:
         roster.cut_off = cut_off
         waiting = screen_newcomers(roster) if roster.job.phase != "ended" else []
 
+        if (budget := roster.own.state.budget) != "none":
+            roster.job = replace(
+                roster.job,
+                held_workers=sum(
+                    node.state.workers for node in (*roster.members.values(), *waiting)
+                ),
+                is_over_budget=roster.job.is_over_budget or budget == "spent",
+            )
+
         # Each phase may lead into the next, so that one call can take the job from a failure to its
         # next round.
         if roster.job.phase in ("running", "resizing"):

@@ -17,7 +17,10 @@ again keeps that.
 
 STOP_CAUSE_WAIT_S = 1.0
 """The last commit follows the question, and must not wait for a busy controller."""
+OVER_BUDGET = "budget"
+"""The one cause of a stop that comes from the launcher, and not from Slurm."""
 _STOP_CAUSES = {
+    OVER_BUDGET: "the budget was spent",
     "time_limit": "the job reached its time limit",
     "preemption": "the job was preempted",
     "cancelled": "the job was cancelled",
@@ -65,7 +68,7 @@ def with_stop_cause(facts: dict[str, str]) -> dict[str, str]:
 
     Call on one rank.
     """
-    if "restart" in facts or not slurm_stop.job_id():
+    if "restart" in facts or "cause" in facts or not slurm_stop.job_id():
         return facts
     answer: dict[str, str] = {}
 
