@@ -102,11 +102,11 @@ def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3
         return found
 
     def kill_worker():
-        num_lines, began_s = job.errors.count("after the failure"), time.monotonic()
+        told = re.compile(r"(\d+) s after the failure")
+        num_lines, began_s = len(told.findall(job.errors)), time.monotonic()
         os.kill(int(re.findall(r"pid (\d+)\n", job.output)[-1]), signal.SIGKILL)
-        job.wait_for(lambda: job.errors.count("after the failure") > num_lines, "it resumes")
-        told_s = int(re.findall(r"(\d+) s after the failure", job.errors)[-1])
-        assert told_s < time.monotonic() - began_s + 1, "it counts from an earlier failure"
+        job.wait_for(lambda: len(told.findall(job.errors)) > num_lines, "it resumes")
+        assert int(told.findall(job.errors)[-1]) < time.monotonic() - began_s + 1
 
     for number in range(1, 7):
         job.wait_for(lambda: len(quantised()) >= 3 * number, "more is archived")  # noqa: B023
