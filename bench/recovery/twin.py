@@ -3,10 +3,10 @@
     python -m bench.recovery.twin [--trials 3] [--half 130] [--kills 5]
 
 An unchanged loop with 6 MB of state runs under `--attach --loops` with default settings. Its steps
-are sleeps. Each half begins with 30 s and ends with 10 s without kills. The rest has `--kills` equal
-parts, and this process kills the worker at a random moment of each. A worker that has not made a
-step yet is killed after its first. The halves thus have equally many kills, and the comparison
-tests the model and not the luck of the draw.
+are sleeps. Each half begins with 30 s and ends with 10 s without kills. The rest has `--kills`
+equal parts, and this process kills the worker at a random moment of each. A worker that has not
+made a step yet is killed after its first. The halves thus have equally many kills, and the
+comparison tests the model and not the luck of the draw.
 
 The simulator sees a copy of the run folder as it was after the first half. The measured share is
 the difference between the reports of that copy and of the whole run. The report counts the metered

@@ -234,7 +234,7 @@ class Node:
             return inner.reason
         if not self._links.launch.stop_cause:
             return ""
-        return f"the budget is spent, and the job is not finished. {REMEDY}"
+        return f"the budget is spent, and the job is not finished ({REMEDY.lower()})"
 
     def _close_attached(self) -> str:
         """End the keeping of the job's files. Returns why an exit with 0 is no success, or ""."""
