@@ -50,6 +50,7 @@ class Unready:
 def odd_values():
     circle = []
     circle.append(circle)
+    name = os.fsdecode(b"\xff")
     return {
         "array": np.arange(3.0),
         "objects": np.array([None, len]),
@@ -63,7 +64,8 @@ def odd_values():
         "date": np.datetime64("2026-01-01"),
         "attributes": Attributes(),
         "unready": Unready(),
-        "surrogate": os.fsdecode(b"\xff"),
+        "surrogate": name,
+        "by_file": {name: [name]},
         "huge": 1 << 70,
         "level": Level.BELOW,
         "long_text": "a\n" * 1000,
@@ -217,16 +219,17 @@ def test_an_attached_loop_with_odd_values_in_its_history_resumes(directory, said
         directory.parent,
         f"""
         from {__name__} import odd_values
-        history = []
+        history, result = [], []
         for row in torch.randn({STEPS}, 4, 8):
             history.append(odd_values() | {{"loss": update(row)}})
-        result = [float(entry["loss"]) for entry in history]
+            result.append(odd_values()["by_file"])
         """,
     )
     assert script.attached(fail_after=CRASH_AFTER + 1, every=1) is None
     resumed = script.attached()
     assert script.num_updates == STEPS - CRASH_AFTER
     assert resumed == script.plain()
+    assert "history[0]['sparse'] cannot be saved" in said.text
     assert "turned off" not in said.text and "not protected" not in said.text
 
 
