@@ -615,7 +615,7 @@ def _told(found: Found) -> str:
 def require_valid_options() -> None:
     """Raise ValueError for a wrong variable or key, which a worker finds only after the set-up."""
     with contextlib.suppress(MissingExtra):  # the command may use another interpreter
-        gather(RUN, {}, read_file(find_file()))
+        configure(None, None, Options())
 
 
 def told_strange_variables() -> str:

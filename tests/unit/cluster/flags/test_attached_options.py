@@ -27,11 +27,17 @@ STARTED = 99
 
 
 class Row(NamedTuple):
-    """A value of one option. `alternative` is a part of the message, unless the option works."""
+    """A value of one option.
+
+    Attributes:
+        alternative: A part of the launcher's message, unless the option works.
+        needs: Another option that must be set too.
+    """
 
     value: str
     alternative: str = ""
     is_refused: bool = False
+    needs: str = ""
 
 
 OTHER_NODES = "--nnodes MIN:MAX --standby hot"
@@ -56,7 +62,7 @@ SETTINGS = {
     "copy_to": Row("file://{here}/copy"),
     "copy_every": Row("2 steps"),
     "copy_keep": Row("1"),
-    "archive": Row("off"),
+    "archive": Row("exact", needs="copy_to"),
     "collective_timeout": Row("1h"),
     "hang_timeout": Row("off"),
     "log_to": Row("jsonl:{here}/rows.jsonl"),
@@ -132,6 +138,11 @@ def launch(tmp_path, monkeypatch, runtime, capfd):
     return launch
 
 
+def set_variables(monkeypatch, here, *names):
+    for name in filter(None, names):
+        monkeypatch.setenv(f"UNBROKEN_{name.upper()}", SETTINGS[name].value.format(here=here))
+
+
 def own_flags():
     theirs = {action.dest for action in distributed().run.get_args_parser()._actions}
     return {action.dest for action in parser()._actions} - theirs
@@ -143,8 +154,11 @@ def test_each_option_has_a_row():
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-def test_a_setting_works_or_the_launcher_names_the_alternative_once(launch, tmp_path, name):
+def test_a_setting_works_or_the_launcher_names_the_alternative_once(
+    launch, tmp_path, monkeypatch, name
+):
     row = SETTINGS[name]
+    set_variables(monkeypatch, tmp_path, row.needs)
     value = row.value.format(here=tmp_path)
     section = "run" if name in RUN.names else "launch"
     (tmp_path / "other.toml").write_text(f"[{section}]\n{name} = {json.dumps(value)}")
@@ -182,6 +196,11 @@ def test_a_script_that_uses_run_gets_no_warning(launch, tmp_path):
 def test_a_wrong_value_is_refused_before_the_command(launch, name):
     code, (line,) = launch("--attach run -- sh train.py", **{f"UNBROKEN_{name.upper()}": "a://b"})
     assert code == 2 and f"UNBROKEN_{name.upper()} is" in line
+
+
+def test_an_option_that_lacks_another_is_refused_before_the_command(launch):
+    code, (line,) = launch("--attach run -- sh train.py", UNBROKEN_ARCHIVE="exact")
+    assert code == 2 and "set copy_to" in line
 
 
 @pytest.mark.parametrize(
@@ -228,9 +247,7 @@ def resume_trainer(run):
 @pytest.mark.parametrize("name", RUN.names)
 @pytest.mark.parametrize("resume", [resume_loop, resume_trainer])
 def test_a_job_with_a_run_option_stays_protected(directory, monkeypatch, capfd, resume, name):
-    monkeypatch.setenv(
-        f"UNBROKEN_{name.upper()}", SETTINGS[name].value.format(here=directory.parent)
-    )
+    set_variables(monkeypatch, directory.parent, name, SETTINGS[name].needs)
     resume(directory)
     said = capfd.readouterr().err
     assert "Resumed from step" in said and "WARNING" not in said
