@@ -31,7 +31,7 @@ class Row(NamedTuple):
 
     Attributes:
         alternative: A part of the launcher's message, unless the option works.
-        needs: Another option that must be set too.
+        needs: Other options that must be set too.
     """
 
     value: str
@@ -88,6 +88,9 @@ SETTINGS = {
     "on_signal": Row("leave"),
     "launch_record": Row("off"),
     "dashboard": Row("8470"),
+    "price": Row("2.50"),
+    "budget": Row("250k", needs="price"),
+    "on_budget": Row("stop", needs="price budget"),
     "policy": Row("async", OTHER_NODES, is_refused=True),
     "compensate": Row("reweight", OTHER_NODES, is_refused=True),
     "shadows": Row("1", OTHER_NODES, is_refused=True),
@@ -139,7 +142,7 @@ def launch(tmp_path, monkeypatch, runtime, capfd):
 
 
 def set_variables(monkeypatch, here, *names):
-    for name in filter(None, names):
+    for name in names:
         monkeypatch.setenv(f"UNBROKEN_{name.upper()}", SETTINGS[name].value.format(here=here))
 
 
@@ -158,13 +161,13 @@ def test_a_setting_works_or_the_launcher_names_the_alternative_once(
     launch, tmp_path, monkeypatch, name
 ):
     row = SETTINGS[name]
-    set_variables(monkeypatch, tmp_path, row.needs)
+    set_variables(monkeypatch, tmp_path, *row.needs.split())
     value = row.value.format(here=tmp_path)
     section = "run" if name in RUN.names else "launch"
     (tmp_path / "other.toml").write_text(f"[{section}]\n{name} = {json.dumps(value)}")
     ways = [("", {f"UNBROKEN_{name.upper()}": value}), ("", {"UNBROKEN_CONFIG": "other.toml"})]
     if name in own_flags():
-        ways.append(("--steer" if name == "steer" else f"--{name} {value}", {}))
+        ways.append(("--steer" if name == "steer" else f"--{name.replace('_', '-')} {value}", {}))
 
     for command in COMMANDS:
         for flag, variables in ways:
@@ -247,7 +250,7 @@ def resume_trainer(run):
 @pytest.mark.parametrize("name", RUN.names)
 @pytest.mark.parametrize("resume", [resume_loop, resume_trainer])
 def test_a_job_with_a_run_option_stays_protected(directory, monkeypatch, capfd, resume, name):
-    set_variables(monkeypatch, directory.parent, name, SETTINGS[name].needs)
+    set_variables(monkeypatch, directory.parent, name, *SETTINGS[name].needs.split())
     resume(directory)
     said = capfd.readouterr().err
     assert "Resumed from step" in said and "WARNING" not in said
