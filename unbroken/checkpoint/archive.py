@@ -176,7 +176,7 @@ class Archive(Maintenance):
             repository.tier, repository.lineage, repository.log.head, commits
         )
         archived = only_archived(repository.log)
-        times |= {key_of(one.commit): one.commit.time for one in archived}
+        times = {**times, **{key_of(one.commit): one.commit.time for one in archived}}
         places = {one.commit.step: one.url for one in archived}
         return [
             CheckpointInfo(

@@ -1,7 +1,11 @@
 """Another batch size or fewer samples, in the shapes that loops and data sets have."""
 
-import pytest
+import contextlib
 
+import pytest
+import torch
+
+import unbroken
 from tests.rigs.scripts_in_process import Script
 from unbroken.core.errors import Refused
 
@@ -75,6 +79,30 @@ def test_a_filter_removes_a_sample_without_consent(tmp_path, without):
     kept = "[row for row in range(48) if row not in without]"
     script = failed(tmp_path, data=f"torch.utils.data.Subset(rows, {kept}) if without else rows")
     assert 7 not in repaired(script, 4, 8, (7, *without))[60:]
+
+
+def test_follow_continues_with_more_samples_in_another_precision(tmp_path):
+    def train(num_rows, dtype, last=None):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1).to(dtype)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9)
+        loader = torch.utils.data.DataLoader(list(range(num_rows)), 4, shuffle=True)
+        run = unbroken.follow(tmp_path / "run", model=model, optimizer=optimizer, loader=loader)
+        with contextlib.closing(run):
+            for _ in run.epochs(1):
+                for batch in run.batches():
+                    model(batch.to(dtype)[:, None]).mean().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    run.step()
+                    print(*batch.tolist(), file=seen)
+                    if run.completed == last:
+                        return
+
+    with open(tmp_path / "seen", "w") as seen:
+        train(24, torch.float16, last=3)
+        train(28, torch.bfloat16)
+    assert sorted(map(int, (tmp_path / "seen").read_text().split())) == list(range(28))
 
 
 def test_a_removal_that_draws_the_split_anew_is_refused(tmp_path):
