@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.rigs.waiting import wait_until
+from unbroken.planner.formulas import DAY_S
 
 UNBROKEN = [sys.executable, "-m", "unbroken"]
 SCRIPT = Path(__file__).with_name("twin_job.py")
@@ -79,8 +80,10 @@ def hidden_overhead_s(report: dict[str, Any]) -> float:
 
 def compare(first_half: Path, run: Path) -> dict[str, Any]:
     first, whole = printed("report", first_half), printed("report", run)
-    twin = printed("simulate", "--from", first_half, "--days", 0.2)
     wall_s = whole["wall_s"] - first["wall_s"]
+    # Like the second half, the simulated job is already running.
+    length = ["--days", wall_s / DAY_S, "--set", "requeue_s=0", "--replications", 1000]
+    twin = printed("simulate", "--from", first_half, *length)
     measured = {name: (whole["lost_s"][name] - s) / wall_s for name, s in first["lost_s"].items()}
     measured["overhead"] = (hidden_overhead_s(whole) - hidden_overhead_s(first)) / wall_s
     forecast = {name: seconds / twin["wall_s"] for name, seconds in twin["lost_s"].items()}
@@ -95,6 +98,10 @@ def compare(first_half: Path, run: Path) -> dict[str, Any]:
 
     return {
         "forecast": summary(forecast),
+        "first_half": summary(
+            {name: s / first["wall_s"] for name, s in first["lost_s"].items()}
+            | {"overhead": hidden_overhead_s(first) / first["wall_s"]}
+        ),
         "second_half": summary(measured),
         "outages_s": [round(one["outage_s"], 1) for one in whole["incidents"]],
     }

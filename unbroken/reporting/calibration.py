@@ -79,8 +79,8 @@ def _healthy_inputs(ledger: Ledger, num_checkpoints: int) -> dict[str, float]:
     if ledger.snapshots:
         # The journal does not tell the two kinds of snapshot apart.
         measured["stall_s"] = measured["trailing_stall_s"] = lost_s["snapshot"] / ledger.snapshots
-    if num_checkpoints:
-        steps = max(1, round(work_s / num_checkpoints / step_s))
+    if num_checkpoints or ledger.snapshots:  # before its first checkpoint, the run is one interval
+        steps = max(1, round(work_s / max(1, num_checkpoints) / step_s))
         measured["interval_s"] = min(DAY_S, steps * step_s)
     if ledger.snapshots > num_checkpoints:
         measured["snapshot_s"] = min(DAY_S, work_s / ledger.snapshots)

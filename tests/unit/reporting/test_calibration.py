@@ -89,3 +89,17 @@ def test_a_run_without_snapshots_gives_no_intervals(tmp_path: Path) -> None:
     run.start()
     run.train(5)
     assert not {"interval_s", "snapshot_s"} & calibrate(run.repository).keys()
+
+
+def test_a_run_without_a_checkpoint_keeps_its_snapshot_interval(tmp_path: Path) -> None:
+    """Each restart begins the checkpoint interval anew, so frequent failures leave none."""
+    run = TimedRun(tmp_path, ranks=1)
+    run.start()
+    for _ in range(3):
+        for _ in range(2):
+            run.train(20)
+            run.snapshot(0.01)
+        run.train(9)
+        run.start(run.step - 9, after_s=1, killed=True)
+    twin = printed("simulate", "--from", tmp_path, "--days", 0.1, "--set", "operator_s=0")
+    assert twin["lost_s"]["recomputed"] / twin["failures"] == pytest.approx(10, abs=2)
