@@ -100,8 +100,9 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
             0 if blocks else math.ceil(scenario.write_s / scenario.step_s),
         )
     interval_s = max(1, steps) * scenario.step_s
-    # A snapshot waits for the slot that storage is still reading.
-    stall_s = max(stall_s, scenario.write_s - interval_s)
+    # A snapshot waits for the slot that storage is still reading. A run's own stalls include that.
+    if not scenario.has_measured_interval:
+        stall_s = max(stall_s, scenario.write_s - interval_s)
     restarts_from_memory = not blocks and name not in NEED_REPLICAS
     snapshot_s = (
         min(interval_s, _automatic_interval_s(scenario)) if restarts_from_memory else interval_s

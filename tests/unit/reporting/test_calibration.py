@@ -91,7 +91,8 @@ def test_a_run_without_snapshots_gives_no_intervals(tmp_path: Path) -> None:
     assert not {"interval_s", "snapshot_s"} & calibrate(run.repository).keys()
 
 
-def test_a_run_without_a_checkpoint_keeps_its_snapshot_interval(tmp_path: Path) -> None:
+@pytest.mark.parametrize("write_s", [0, 500])
+def test_a_run_without_a_checkpoint_keeps_its_snapshots(tmp_path: Path, write_s: float) -> None:
     """Each restart begins the checkpoint interval anew, so frequent failures leave none."""
     run = TimedRun(tmp_path, ranks=1)
     run.start()
@@ -101,5 +102,6 @@ def test_a_run_without_a_checkpoint_keeps_its_snapshot_interval(tmp_path: Path) 
             run.snapshot(0.01)
         run.train(9)
         run.start(run.step - 9, after_s=1, killed=True)
-    twin = printed("simulate", "--from", tmp_path, "--days", 0.1, "--set", "operator_s=0")
+    inputs = ["--set", "operator_s=0", "--set", f"write_s={write_s}"]
+    twin = printed("simulate", "--from", tmp_path, "--days", 0.1, *inputs)
     assert twin["lost_s"]["recomputed"] / twin["failures"] == pytest.approx(10, abs=2)
