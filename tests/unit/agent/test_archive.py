@@ -11,9 +11,10 @@ from torch import nn
 import unbroken
 from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
-from tests.rigs.tiny_run import flip
+from tests.rigs.tiny_run import end_agent, flip
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.core.ports import arm
 from unbroken.store.copies.archived import read_archived
 from unbroken.store.tiers.disk import DiskTier
 
@@ -113,6 +114,22 @@ def test_a_copy_that_does_not_read_back_is_replaced_before_the_milestone_leaves(
     training.train(6)
     assert 1 in training.archived()
     assert torch.equal(training.weight_at(1), training.trained(1))
+
+
+def test_a_milestone_is_saved_although_the_agent_has_just_gone(tmp_path):
+    training = Training(tmp_path, "exact")
+
+    def lose_agent(*_):
+        if (tmp_path / "weight-2").exists() and not (tmp_path / "weight-3").exists():
+            end_agent(training.run)
+
+    arm("step.applied", lose_agent)
+    try:
+        with pytest.warns(unbroken.SaveWarning):
+            training.train(4, bool, milestone_every=2)
+    finally:
+        arm("step.applied", None)
+    assert [one.step for one in unbroken.open(training.run).steps() if one.milestone] == [2, 4]
 
 
 def test_without_the_option_every_milestone_stays(tmp_path):

@@ -364,6 +364,8 @@ class Checkpointer:
                 self.persistence.drops_incomplete_snapshot()
                 self.persistence.await_outcome(self.patience_s(PERSIST_TIMEOUT_S))
             self._saves_with_new_agent()
+        elif self._context.config.is_milestone(step) and not action.replaces_agent:
+            self._saves_with_new_agent()  # the next step's flags would tell of its death too late
         self._schedule.set_due(action.is_next_due)
         self.is_stopping = action.stops
 
@@ -672,7 +674,7 @@ class Checkpointer:
             self.journal.note(event)
 
     def _saves_with_new_agent(self) -> bool:
-        """Save the final step again and return True, if any rank's agent has died."""
+        """Save this step again and return True, if any rank's agent has died."""
         self._link.poll()
         if not self.persistence.replaces_agent():
             return False
