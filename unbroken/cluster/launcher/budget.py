@@ -30,7 +30,9 @@ from unbroken.planner.quantities import Money
 from unbroken.reporting.budget import common_currency
 from unbroken.reporting.spending import FOLDER, REMEDY, Spending, decode_spending, journalled_hours
 from unbroken.reporting.status import Status, read_status
+from unbroken.reporting.timeline import outline_of
 from unbroken.store.logs.lease import read_lease
+from unbroken.store.logs.log import newest_generation
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -177,7 +179,7 @@ class BudgetWatch:
         )
         if self._has_read or not self._folder:
             self._tell()
-        if now_s >= self._save_at_s and not self._thread.is_alive():
+        if self._folder and now_s >= self._save_at_s and not self._thread.is_alive():
             self._save_at_s = now_s + SAVE_INTERVAL_S
             self._start_thread()
 
@@ -299,15 +301,16 @@ class BudgetWatch:
             return
         repository = self._repository[1]
         repository.refresh()
-        status = read_status(repository, read_lease(*run), unix_time(self._clock))
+        if (generation := newest_generation(repository.log.state)) is None:
+            return
+        attempt = outline_of(repository, generation)
+        status = read_status(repository, read_lease(*run), unix_time(self._clock), attempt=attempt)
         if usage.is_command:
             devices = status.ranks if usage.has_own_run else status.ranks // max(1, status.nodes)
             self._command_devices = max(self._command_devices, devices)
-        if status.state == "running" and status.generation is not None:
-            base_step = repository.log.state.generations[-1].base_step
-            if status.step - base_step >= MIN_STEPS:
-                self._pace = _Pace(run, status, self.spending.amount)
-                self._forecast_at_s = now_s + FORECAST_INTERVAL_S
+        if status.state == "running" and len(attempt.steps) >= MIN_STEPS:
+            self._pace = _Pace(run, status, self.spending.amount)
+            self._forecast_at_s = now_s + FORECAST_INTERVAL_S
 
 
 def _tier(folder: str) -> Tier:

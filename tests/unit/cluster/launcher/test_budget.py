@@ -77,6 +77,28 @@ def test_a_run_of_unknown_length_is_told_the_step_at_which_the_budget_ends(run):
     assert "step 1,000" in line and not launch.alerts
 
 
+def test_a_slow_first_step_raises_no_alarm_while_the_journal_lags(run):
+    launch = Launch(run, 8 * 500)
+    run.start(uptime_s=0)
+    run.now_s += 300
+    run.journal.sync()
+    run.renew_lease(last_applied=20)
+    for _ in range(2):
+        launch.watch.look(Usage(devices=8, run=(str(run.folder), "main")))
+        launch.watch.wait()
+    assert not launch.alerts
+
+
+def test_without_an_attachment_the_count_is_read_as_soon_as_the_run_is_open(run):
+    run.start(uptime_s=0)
+    run.train(20)
+    watch = BudgetWatch(Budget(price=PRICE, amount=100, stops=True), None, run, print, print)
+    for opened in (None, (str(run.folder), "main")):
+        watch.look(Usage(devices=8, run=opened))
+        watch.wait()
+        assert watch.must_stop == bool(opened)
+
+
 def test_a_relaunch_continues_the_count_and_needs_a_larger_budget(run):
     first = Launch(run, 200, stops=True)
     run.start(uptime_s=0)
