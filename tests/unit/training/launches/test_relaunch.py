@@ -36,10 +36,10 @@ ACTIONS = {"w": Action.WARN, "a": Action.BEGIN_ANEW, "r": Action.REFUSE}
 @pytest.mark.parametrize(
     ("progress", "of_trainers", "of_own_loops"),
     [
-        (Progress.UNTRAINED, "aaaaa", "aaaaa"),
-        (Progress.UNFINISHED, "wwwrr", "wwwww"),
-        (Progress.EXTENDED, "wwrrr", "wwwww"),
-        (Progress.FINISHED, "wrrrw", "wrrrw"),
+        (Progress.UNTRAINED, "aaaaaa", "aaaaaa"),
+        (Progress.UNFINISHED, "wwwrrr", "wwwwwr"),
+        (Progress.EXTENDED, "wwrrrr", "wwwwwr"),
+        (Progress.FINISHED, "wrrrwr", "wrrrwr"),
     ],
 )
 def test_the_rule_for_each_kind_of_difference(progress, of_trainers, of_own_loops):
@@ -51,7 +51,7 @@ def test_the_rule_for_each_kind_of_difference(progress, of_trainers, of_own_loop
             allowed = Start(may_refuse=may_refuse, allowed=EVERYTHING)
             assert decide(progress, found, allowed) is Action.WARN
             for reason in (StartReason.RESTART, StartReason.REQUEUE):
-                is_stopped = kind is Kind.SPLIT and letter == "r"
+                is_stopped = kind >= Kind.SPLIT and letter == "r"
                 action = decide(progress, found, Start(reason=reason, may_refuse=may_refuse))
                 assert action is (Action.REFUSE if is_stopped else Action.WARN)
 

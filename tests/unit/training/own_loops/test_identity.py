@@ -10,6 +10,7 @@ import torch
 from torch.utils.data import Dataset, Subset, TensorDataset
 
 from unbroken.core.ports import SystemClock
+from unbroken.data.split import SplitChange
 from unbroken.state.flatten import flatten
 from unbroken.training.own_loops.identity import data as rows
 from unbroken.training.own_loops.identity import job
@@ -219,5 +220,22 @@ def test_a_restart_compares_all_rows_of_small_data(monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
     edited = [row | {"label": 5} if number == 7 else row for number, row in enumerate(tokens())]
     alone = SimpleNamespace(rank=0, share=lambda value, kind: [value])
-    assert not check(tokens()).compare(stored, 3, alone)
-    assert check(edited).compare(stored, 3, alone)
+    assert not check(tokens()).compare(stored, 3, SplitChange({}, {}), alone)
+    assert check(edited).compare(stored, 3, SplitChange({}, {}), alone)
+
+
+def test_a_filter_of_a_table_amends_it_and_a_split_after_that_is_another_one():
+    import datasets
+
+    def sketcher(data):
+        return job.data.DataSketcher(data, SystemClock())
+
+    def split(data):
+        return data.train_test_split(0.3, seed=0)["train"]
+
+    table = datasets.Dataset.from_dict({"text": [f"row {number}" for number in range(200)]})
+    without = table.filter(lambda row: row["text"] != "row 28")
+    assert sketcher(without).judge_other_length(sketcher(table).sketch) == "amended"
+    assert sketcher(split(without)).judge_other_length(sketcher(split(table)).sketch) == "resplit"
+    later = split(table).select(range(1, 140))
+    assert sketcher(later).judge_other_length(sketcher(split(table)).sketch) == "amended"
