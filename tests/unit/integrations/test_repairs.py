@@ -51,6 +51,8 @@ def launch(folder, driver, arguments="", *, is_plain=False, **variables):
             exec(code, vars(module))
         finally:
             del sys.modules["script"]
+            for left_open in list(session._open_sessions.values()):  # as the process's exit would
+                left_open.close()
     return folder
 
 

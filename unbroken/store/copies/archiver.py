@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from unbroken.core.errors import Damaged, Fenced
 from unbroken.core.journal.records import CommitEntry, Writer
-from unbroken.core.ports import Clock, SystemNonces, failpoint
+from unbroken.core.ports import Clock, SystemNonces
 from unbroken.store.commits.quantise import Quantiser, Rules, choose
 from unbroken.store.copies.archived import Archived, add_archived, read_archived
 from unbroken.store.copies.copying import Carrier, fault_of_pack
@@ -98,7 +98,6 @@ class Archiver:
                 raise Damaged(f"step {commit.step}", f"does not read back from {self._url}")
         add_archived(self._source.tier, self._source.lineage, self._entry(commit))
         self._listed[key_of(commit)] = self._entry(commit)
-        failpoint("archive.listed")
 
     def _is_sound(self, commit: CommitEntry, pause: Callable[[], None]) -> bool:
         """Read the milestone back. Packs that it shares with an earlier one are read once."""

@@ -370,9 +370,9 @@ class SpikeWatch:
 
 def _storable(value: float | None) -> float | None:
     """Leave NaN to its own rule."""
-    if value is None or math.isnan(value):
-        return None
-    return value if -MAX_VALUE < value < MAX_VALUE else math.copysign(MAX_VALUE, value)
+    if value is None or -MAX_VALUE < value < MAX_VALUE:
+        return value
+    return None if math.isnan(value) else math.copysign(MAX_VALUE, value)
 
 
 def _outlier(losses: list[float]) -> int | None:

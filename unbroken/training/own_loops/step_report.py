@@ -289,7 +289,7 @@ def on_device(losses: Sequence[Any], device: torch.device) -> torch.Tensor | Non
     """
     for loss in losses:
         is_narrow = isinstance(loss, torch.Tensor) and loss.dtype in _NARROW
-        if not (is_narrow and loss.device == device and loss.numel() == 1):
+        if not (is_narrow and loss.device == device and (not loss.ndim or loss.numel() == 1)):
             return None
     scalars = [loss.reshape(()) if loss.ndim else loss for loss in losses]
     return torch.stack(scalars).float() if losses else None

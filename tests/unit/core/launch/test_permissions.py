@@ -11,7 +11,7 @@ from unbroken.core.launch.permissions import Permission, check_permissions
     [
         ("stop", "stop"),
         ("Continue", "continue"),
-        ("code, data", "data,code"),
+        ("edits, data", "data,edits"),
         ("stop,lost", "lost"),
     ],
 )
@@ -19,7 +19,7 @@ def test_words_are_combined(given, usual):
     assert check_permissions(given) == usual
 
 
-@pytest.mark.parametrize("given", ["yes", "code,", True])
+@pytest.mark.parametrize("given", ["yes", "data,", True])
 def test_an_unknown_word_gets_the_list(given):
     with pytest.raises(ValueError, match=r"continue.*settings, data"):
         check_permissions(given)

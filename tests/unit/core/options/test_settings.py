@@ -197,7 +197,7 @@ def test_a_removed_working_directory_has_no_file(
         (
             "[run]\nqqqqqq = 3\n",
             "unbroken.toml:2: [run] has no 'qqqqqq': known are allow_lossy, anomalies, "
-            "batch_scaling, collective_timeout,",
+            "archive, batch_scaling, collective_timeout,",
         ),
         ("run.keep_ = 3\n", "unbroken.toml: [run] has no 'keep_': did you mean 'keep'?"),
         ("keep = 3\n", "unbroken.toml:1: 'keep' is not known here: did you mean 'keep' in [run]?"),
