@@ -115,7 +115,7 @@ monitoring: ## Install Chromium and Prometheus (needs root and apt) for the long
 	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then apt-get update -qq && apt-get install -y -qq --no-install-recommends $(MONITORING); \
 	else echo "The dashboard's tests need these packages: $(MONITORING)"; fi
 
-demo: $(BASE) ## Train a small GPT through seven faults, and certify the result. Under 3 minutes on 2 cores.
+demo: $(BASE) ## Attach to a small GPT's script, inject seven faults, and compare with the plain command. About 3 minutes on 2 cores.
 	rm -rf $(DEMO_DIR)
 	$(BIN)/unbroken demo --dir $(DEMO_DIR) $(DEMO_ARGS)
 

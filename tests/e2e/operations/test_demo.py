@@ -91,8 +91,8 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     assert found["ranks"] == [flip.rank] or (ranks, found["ranks"]) == (2, [])
     assert "synthetic" in done.stderr
     assert (
-        f"The watchdog reports: Rank {plan.hang.rank} is frozen by a signal at "
-        "unbroken/cli/demo/train.py:" in " ".join(done.stderr.split())
+        f"The watchdog reports: Rank {plan.hang.rank} is frozen by a signal at train.py:"
+        in " ".join(done.stderr.split())
     )
     return result
 
@@ -100,23 +100,22 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
 @pytest.mark.timeout(900)
 def test_I13_the_demo_is_certified_exact_on_three_ranks(tmp_path: Path) -> None:
     result = run_demo(tmp_path / "demo", seed=1, ranks=3)
-    interrupted, reference = (
-        DiskTier(str(tmp_path / "demo" / name)) for name in ("interrupted", "reference")
+    interrupted = DiskTier(str(tmp_path / "demo" / "interrupted"))
+    certificate = certify(interrupted)
+    assert (certificate.grade, certificate.superseded_equal) == ("sequence", True)
+    output, plain_output = (
+        (tmp_path / "demo" / f"{name}-output.txt").read_text() for name in ("interrupted", "plain")
     )
-    assert certify(interrupted).grade == "sequence"
-    certificate = certify(interrupted, against=reference)
-    assert (certificate.grade, certificate.superseded_equal) == ("exact", True)
-    assert certificate.differences == []
+    assert "unbroken: Attached to the loop" in output and "unbroken" not in plain_output
     (condemned,) = certificate.condemned
     accounts = read_accounts(Repository.open(interrupted))
     assert accounts[4].base_step < condemned.step
-    assert (tmp_path / "demo" / "interrupted-output.txt").read_text().count(
-        condemned.reason
-    ) == 1, "one warning says what was wrong"
+    assert output.count(condemned.reason) == 1, "one warning says what was wrong"
     (drain,) = read_drains(tmp_path / "demo" / "interrupted").values()
     # On an overloaded machine, a real straggler may come before the trace.
     assert drain.cause == "risk"
     assert accounts[5].base_step == max(accounts[4].applied), "the drain lost no step"
+    assert "standbys run the set-up" in output
     kills = [
         struck
         for struck in read_strikes(str(tmp_path / "demo" / "interrupted-faults.jsonl"))

@@ -68,6 +68,10 @@ _MOVING = (
 
 _ROUNDED = "the kernels are nondeterministic, so repeated steps were compared up to rounding"
 
+OWN_ORDER = (
+    "the loader keeps its own order, so it is not verified that each sample was used exactly once"
+)
+
 NO_STEPS = (
     "this folder has no certificate, because it holds only checkpoints and no record of steps. "
     "`unbroken verify` checks its bytes, and `unbroken diff` compares a checkpoint with another "
@@ -550,10 +554,7 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
             if attempt.end > attempt.base and scaling.lr_factor(attempt.generation.world_size) != 1
         ]
     if history.samples_as_ordered is None and "units" in options:
-        found.append(
-            "the loader keeps its own order, so it is not verified that each sample was used "
-            "exactly once"
-        )
+        found.append(OWN_ORDER)
     if options.get("grade") == "order-only":
         found.append(
             "the order of samples is kept, but their augmentation is not keyed: equal bits are "

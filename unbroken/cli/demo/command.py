@@ -29,12 +29,16 @@ def command(
     ] = 0,
     ranks: Annotated[int, typer.Option(min=2, max=4, metavar="N", help="Training processes.")] = 3,
     policy: Annotated[
-        str, typer.Option(metavar="NAME", help="The recovery policy: barrier, async or shadow.")
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="The recovery policy: barrier, async or shadow. The last two use a loop with Run.",
+        ),
     ] = "barrier",
     as_json: JsonOption = False,
 ) -> None:
-    """Train a small GPT through seven kinds of fault, and certify that the result has the same bits
-    as without them.
+    """Attach to a small GPT's script, train through seven kinds of fault, and certify that the
+    result has the plain command's bits.
     """
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:  # only the demo's child processes import it

@@ -49,6 +49,7 @@ class Job(ExitStack):
     """The launchers of one run folder. Leaving the context kills whatever is left of them.
 
     Attributes:
+        script: The end of a launcher's command. It runs in the folder above the run folder.
         output: The file with the output of all launchers and workers. It and `fault_log` are next
             to the run folder.
         nodes: The live launchers by name.
@@ -57,14 +58,14 @@ class Job(ExitStack):
 
     owner = "the demo"
 
-    def __init__(self, directory: Path, script_args: Sequence[str], tell: Tell) -> None:
+    def __init__(self, directory: Path, script: Sequence[str], tell: Tell) -> None:
         super().__init__()
         self.directory = directory
-        self.fault_log = directory.with_name(f"{directory.name}-faults.jsonl")
+        self.script = script
+        self.fault_log = directory.absolute().with_name(f"{directory.name}-faults.jsonl")
         self.output = directory.with_name(f"{directory.name}-output.txt")
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.step = 0
-        self._script = ["-m", "unbroken.cli.demo.train", str(directory), *script_args]
         self._tell = tell
         self._clock = SystemClock()
         self._read_bytes = 0
@@ -95,8 +96,9 @@ class Job(ExitStack):
         variables = {f"UNBROKEN_{name.upper()}": str(value) for name, value in given.items()}
         self.spawn(
             node,
-            ["-m", "unbroken", "run", *flags, *self._script],
+            ["-m", "unbroken", "run", *flags, *self.script],
             variables | {"CUDA_VISIBLE_DEVICES": devices},
+            cwd=self.directory.parent,
         )
 
     def spawn(

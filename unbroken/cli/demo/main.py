@@ -1,23 +1,26 @@
-"""The demo's sequence: train under faults, repeat the run without them, and certify that both
-agree.
+"""The demo's sequence: train an attached job under faults beside its plain command, and certify
+that both agree.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
 from msgspec import Struct
 
 from unbroken.checkpoint.certificate.certify import Certificate, certify
 from unbroken.checkpoint.certificate.history import read_history
+from unbroken.cli.demo.comparison import compare, mean_losses, read_rows
 from unbroken.cli.demo.exporter import serving
 from unbroken.cli.demo.job import Job
 from unbroken.cli.demo.narrator import Tell, Told
-from unbroken.cli.demo.plan import INTERVAL_STEPS, plan_faults
+from unbroken.cli.demo.plain import PACKAGE, start_plain, write_script
+from unbroken.cli.demo.plan import plan_faults
 from unbroken.cli.demo.report import PRICE, Pages, claims, render
 from unbroken.cli.demo.scenario import Scenario
 from unbroken.cli.demo.story import (
+    Curve,
     FaultCost,
     Recovery,
     Spread,
@@ -32,8 +35,6 @@ from unbroken.core.readable.amounts import counted
 from unbroken.planner.quantities import Money
 from unbroken.reporting.budget import Cost, cost_of
 from unbroken.reporting.ledger import read_ledger
-from unbroken.store.repository import Repository
-from unbroken.store.tiers.disk import DiskTier
 from unbroken.web.view import History
 
 
@@ -71,7 +72,7 @@ def run_demo(directory: str, seed: int, ranks: int, tell: Tell) -> DemoResult:
     """Run the demo, which takes about two minutes on two cores.
 
     Args:
-        directory: An empty or missing folder for both runs and report.html.
+        directory: An empty or missing folder for the script, the run, the output and report.html.
         seed: The seed of the data, the model and the faults.
         ranks: The number of nodes, each with one rank.
         tell: Receives the lines to show.
@@ -85,7 +86,7 @@ def run_demo(directory: str, seed: int, ranks: int, tell: Tell) -> DemoResult:
     """
     root, plan = require_empty(directory), plan_faults(seed, ranks)
     root.mkdir(parents=True, exist_ok=True)
-    script_args = ["--seed", str(seed), "--lose-at-most", f"{INTERVAL_STEPS} steps"]
+    script = [*write_script(root), "--seed", str(seed)]
     tell(
         Told(
             "act",
@@ -93,14 +94,21 @@ def run_demo(directory: str, seed: int, ranks: int, tell: Tell) -> DemoResult:
             "go wrong.",
         )
     )
+    words = " ".join(script)
+    tell(Told("note", f"Its script, {root / PACKAGE / 'train.py'}, does not import unbroken."))
+    tell(Told("note", f"With faults:    unbroken run --attach interrupted --loops ... {words}"))
+    tell(Told("note", f"Without faults: torchrun ... {words}"))
     with (
         serving() as exporter,
-        Job(root / "interrupted", [*script_args, "--steps", "0"], tell) as job,
+        Job(root / "plain", script, lambda told: None) as plain,
+        Job(root / "interrupted", script, tell) as job,
     ):
+        start_plain(plain, ranks)
         scenario = Scenario(job, plan, exporter, tell)
         steps = scenario.play()
-    train_reference(root / "reference", script_args, steps, tell)
-    return _prove(root, seed, scenario, tell)
+        tell(Told("act", f"The certificate, against the same {steps} steps of the plain command"))
+        plain.until(f"step {steps}", lambda: plain.step >= steps)
+    return _prove(job, plain, seed, scenario, tell)
 
 
 def require_empty(directory: str) -> Path:
@@ -111,14 +119,6 @@ def require_empty(directory: str) -> Path:
     if root.exists() and any(root.iterdir()):
         raise ValueError(f"{directory} is not empty: choose a new folder for the demo")
     return root
-
-
-def train_reference(directory: Path, script_args: Sequence[str], steps: int, tell: Tell) -> None:
-    """Train the run that the certificate compares with."""
-    tell(Told("act", f"The certificate, against the same {steps} steps on one node without faults"))
-    with Job(directory, [*script_args, "--steps", str(steps)], tell) as job:
-        job.start("node0", ["--nproc-per-node", "2"], settings={"health": "false"})
-        job.finish()
 
 
 def claim_lines(certificate: Certificate, own: Mapping[str, bool]) -> list[Told]:
@@ -138,16 +138,16 @@ def claim_lines(certificate: Certificate, own: Mapping[str, bool]) -> list[Told]
     ]
 
 
-def _prove(root: Path, seed: int, scenario: Scenario, tell: Tell) -> DemoResult:
-    interrupted, reference = (
-        Repository.open(DiskTier(str(root / name))) for name in ("interrupted", "reference")
-    )
-    certificate = certify(interrupted.tier, against=reference.tier)
+def _prove(job: Job, plain: Job, seed: int, scenario: Scenario, tell: Tell) -> DemoResult:
+    interrupted = job.repository()
+    rows, plain_rows = (read_rows(one.output.read_text(errors="replace")) for one in (job, plain))
+    certificate = compare(certify(interrupted.tier), rows, plain_rows)
+    steps = certificate.steps
     ledger, accounts = read_ledger(interrupted), read_accounts(interrupted)
     cost = cost_of(ledger, PRICE)
     pages = Pages(
         seed=seed,
-        reference=curves(read_history(reference, None)),
+        reference=[Curve(first_step=1, losses=mean_losses(plain_rows, steps), survives_to=steps)],
         attempts=curves(read_history(interrupted, None)),
         episodes=scenario.episodes,
         faults=costs(scenario.episodes, ledger),
@@ -157,14 +157,14 @@ def _prove(root: Path, seed: int, scenario: Scenario, tell: Tell) -> DemoResult:
         certificate=certificate,
         history=History(ledger=ledger, cost=cost),
     )
-    report = root / "report.html"
+    report = job.directory.with_name("report.html")
     report.write_text(render(pages), encoding="utf-8")
     for told in claim_lines(certificate, {}):
         tell(told)
     tell(Told("act", "The cost"))
     for fault in pages.faults:
-        steps = counted(fault.steps_redone, "step")
-        tell(Told("note", f"{fault.title:25}{fault.lost_s:5.1f} s lost, {steps} repeated"))
+        redone = counted(fault.steps_redone, "step")
+        tell(Told("note", f"{fault.title:25}{fault.lost_s:5.1f} s lost, {redone} repeated"))
     spent, lost = Money(cost.spent, cost.currency), Money(sum(cost.lost.values()), cost.currency)
     productive = f"{ledger.productive_s:.0f} of {ledger.wall_s:.0f} s were productive"
     tell(

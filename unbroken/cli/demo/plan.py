@@ -9,7 +9,7 @@ from msgspec import Struct
 from unbroken.core.launch.faults import Fault
 
 INTERVAL_STEPS = 5
-"""Steps between snapshots."""
+"""Steps between checkpoints."""
 
 MOMENTS = {
     "step.forward": "the forward pass",

@@ -1,5 +1,5 @@
-"""The demo of the async and shadow policies: ranks are killed inside collectives, the others keep
-training, and the bits are the same.
+"""The demo of `Run`'s async and shadow policies: ranks are killed inside collectives, the others
+keep training, and the bits are the same.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.certify import certify
 from unbroken.cli.demo.job import Job
-from unbroken.cli.demo.main import claim_lines, require_empty, train_reference
+from unbroken.cli.demo.main import claim_lines, require_empty
 from unbroken.cli.demo.narrator import Tell, Told
 from unbroken.cli.demo.plan import MOMENTS
 from unbroken.core.errors import GaveUp
@@ -68,15 +68,14 @@ def run_policy_demo(
         Fault(at=at, step=dice.choice(steps), rank=dice.randrange(ranks), generation=i)
         for i, (at, steps) in enumerate(_KILLS)
     ]
-    script_args = ["--steps", str(TOTAL_STEPS), "--seed", str(seed), "--lose-at-most", "10 min"]
     tell(
         Told(
             "act",
-            f"A small GPT trains on {ranks} ranks with --policy {policy}. Ranks are killed, and "
-            "the others keep training.",
+            f"A small GPT trains on {ranks} ranks with --policy {policy}, which needs a loop that "
+            "uses Run. Ranks are killed, and the others keep training.",
         )
     )
-    with Job(root / "interrupted", script_args, tell) as job:
+    with _job(root / "interrupted", seed, tell) as job:
         job.start("node0", ["--policy", policy, "--nproc-per-node", str(ranks)], faults)
         for number in range(len(faults)):
             for struck in _await_kill(job, number):
@@ -88,10 +87,18 @@ def run_policy_demo(
                     )
                 )
         job.finish()
-    train_reference(root / "reference", script_args, TOTAL_STEPS, tell)
+    tell(Told("act", f"The certificate, against the same {TOTAL_STEPS} steps without faults"))
+    with _job(root / "reference", seed, tell) as reference:
+        reference.start("node0", ["--nproc-per-node", "2"], settings={"health": "false"})
+        reference.finish()
     victims = [struck.pid for struck in job.strikes()]
     restarts = count_restarts(job.output.read_text(errors="replace"), ranks, victims)
     return _prove(root, policy, len(victims), restarts, tell)
+
+
+def _job(directory: Path, seed: int, tell: Tell) -> Job:
+    options = ["--steps", str(TOTAL_STEPS), "--seed", str(seed), "--lose-at-most", "10 min"]
+    return Job(directory, ["-m", "unbroken.cli.demo.train", directory.name, *options], tell)
 
 
 def _await_kill(job: Job, number: int) -> list[Struck]:

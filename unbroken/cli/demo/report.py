@@ -66,8 +66,9 @@ def render(pages: Pages) -> str:
     )
     intro = (
         f"A small GPT trained for {certificate.steps} steps on {certificate.world_sizes[0]} "
-        "nodes, which were simulated on one machine. The reference is the same script on one node "
-        f"with 2 ranks, without faults. Costs assume {PRICE} per node-hour."
+        "nodes, which were simulated on one machine. Its script is plain PyTorch, and was attached "
+        "with --loops. The reference is the same script under torchrun, without unbroken and "
+        f"without faults. Costs assume {PRICE} per node-hour."
     )
     return document(
         f"unbroken: demo, seed {pages.seed}",
@@ -83,8 +84,8 @@ def render(pages: Pages) -> str:
             losses(pages.reference, pages.attempts, pages.episodes),
             legend(
                 [
-                    ("reference", "reference"),
-                    ("kept", "under faults"),
+                    ("reference", "plain torchrun"),
+                    ("kept", "attached, under faults"),
                     ("discarded", "computed twice"),
                 ]
             ),
@@ -92,8 +93,8 @@ def render(pages: Pages) -> str:
         _faults(pages),
         _section(
             "Certificate",
-            "To repeat it, run “unbroken certify interrupted --against reference” in the folder "
-            "of this page.",
+            "It adds a comparison of interrupted-output.txt with plain-output.txt to the result of "
+            "“unbroken certify interrupted”. All are in the folder of this page.",
             _certificate(certificate),
         ),
         tag("div", "wide", time_section(pages.history)),

@@ -185,8 +185,8 @@ class Scenario:
         self._mark(after.base_step, began_s)
         self._say(
             "good",
-            f"The health monitor drains {drain.node}, and {self._spare} takes over after step "
-            f"{after.base_step}.",
+            f"The health monitor drains {drain.node}. New workers run their set-up while the job "
+            f"trains on, and it moves to {self._spare} after step {after.base_step}.",
         )
 
     def _flip_bit(self) -> None:
@@ -254,8 +254,8 @@ class Scenario:
     def _start(self, name: str, index: int, faults: Sequence[Fault], *, migrate: bool) -> None:
         size = self._plan.ranks
         flags = (
-            f"--nnodes {size}:{size} --node-rank {index} --master-addr 127.0.0.1 --master-port "
-            f"{self._port} --rdzv-conf on_signal=stop"
+            f"--attach {self._job.directory.name} --loops --nnodes {size}:{size} --node-rank "
+            f"{index} --master-addr 127.0.0.1 --master-port {self._port} --rdzv-conf on_signal=stop"
         )
         health = {
             "node": name,
@@ -266,6 +266,7 @@ class Scenario:
         settings = {f"health_{key}": str(value) for key, value in health.items()} | {
             "failure_domain": name,
             "hang_timeout": HANG_TIMEOUT,
+            "lose_at_most": f"{INTERVAL_STEPS} steps",
         }
         self._job.start(
             name, flags.split(), faults, settings, devices="0,1" if index == 0 and migrate else ""

@@ -1,4 +1,4 @@
-"""Trains a small GPT on the standard library's sources.
+"""Train a small GPT under `Run`, for the demo of its recovery policies.
 
 Nothing in it knows about faults: kill it at any moment, it ends in the same bits.
 
