@@ -14,6 +14,7 @@ from tests.rigs.commands import run_command
 from tests.rigs.noisy_loaders import Failure, Loading
 from tests.rigs.recorded import RecordedJob
 from tests.rigs.tiny_run import end_agent, train
+from unbroken.core.errors import Refused
 from unbroken.integrations import named_checkpoints
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.store.heads import locate
@@ -138,7 +139,9 @@ def test_the_copy_continues_on_the_branch_after_the_folder_is_lost(
     launch()
     expected = launch(2, max_grad_norm=0.01)
     end_agent(directory / "branches/from-2")
-    assert launch(run=tmp_path / "elsewhere") == expected
+    assert launch(run=tmp_path / "elsewhere", max_grad_norm=0.01) == expected
+    with pytest.raises(Refused, match=r"max_grad_norm=1.0 \(was 0.01\)"):
+        launch(run=tmp_path / "elsewhere")
     assert newest(tmp_path / "elsewhere") == 13
 
 
