@@ -40,3 +40,13 @@ def test_every_result_is_cited_and_every_recipe_names_a_benchmark():
     recipes = (CHECKOUT / "bench/recipes.mk").read_text()
     for name, module in re.findall(r"\t\$\(call record,(\w+)(?:,(\w+))?", recipes):
         assert module_of(module or name).count(".") == 2
+
+
+def test_each_further_figure_names_the_version_that_was_measured():
+    figures = (CHECKOUT / "bench/README.md").read_text().partition("## Further figures")[2]
+    rows_and_paragraphs = re.split(r"\n\n|\n(?=\|)", figures)
+    cited = [part for part in rows_and_paragraphs if "](results/" in part]
+    assert cited
+    assert [
+        part for part in cited if not re.search(r"(\[results\sof|\|)\s\d+\.\d+\.\d+", part)
+    ] == []
