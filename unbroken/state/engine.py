@@ -8,7 +8,7 @@ loaded after the weights and the optimizer.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -33,10 +33,12 @@ class Engine(ABC):
         divides_model: The ranks hold different parts of the model, and the engine says which of
             them are replicas.
         ranks_per_batch: How many ranks compute each batch together.
+        optimizers: The torch optimizers inside it that the loop's objects do not include.
     """
 
     divides_model = False
     ranks_per_batch = 1
+    optimizers: Sequence[torch.optim.Optimizer] = ()
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:

@@ -4,6 +4,7 @@
 
 import ast
 import os
+import re
 import shutil
 
 import pytest
@@ -17,9 +18,11 @@ from tests.stacks.comparison import STEP_S, strike, weights
 
 pytestmark = pytest.mark.long
 
+SCRIPT = LOOPS / "on_megatron_core.py"
 
-def start(folder, ranks, *arguments, attach=None):
-    command = ["torchrun", "--standalone", "--nproc-per-node", ranks, LOOPS / "on_megatron_core.py"]
+
+def start(folder, ranks, *arguments, attach=None, script=SCRIPT):
+    command = ["torchrun", "--standalone", "--nproc-per-node", ranks, script]
     env = {
         "SABOTAGE_CUDA_ON_CPU": "1",
         "SABOTAGE_UPDATES": "1",
@@ -80,3 +83,35 @@ def test_a_job_without_snapshots_says_so(tmp_path, flags, optimizer, warning):
     job = start(tmp_path, 1, 1, 1, optimizer, attach=flags).finish()
     assert job.errors.count(warning) == 1 and results(job)
     assert flags or "unbroken run --loops" in job.errors
+
+
+RESIZABLE = {
+    "iter(endless(loader))": "iter(loader)",
+    "torch.randint(32, (22, LENGTH + 1), generator=data)": "torch.randint(32, (128, LENGTH + 1))",
+    "shuffle=True, generator=data": "sampler=torch.utils.data.DistributedSampler(texts)",
+    "    trainer = Trainer(config, kind)\n": """    trainer = Trainer(config, kind)
+    for wrapper in trainer.optimizer.chained_optimizers:
+        @wrapper.optimizer.register_step_post_hook
+        def print_rate(inner, *_):
+            print(f"rate {trainer.iteration} {inner.param_groups[0]['lr']}\\n", end="", flush=True)
+""",
+}
+"""Edits that give the script a standard sampler, and print the rate that each update uses."""
+
+
+def test_batch_scaling_reaches_the_optimizer_inside_megatrons(tmp_path, monkeypatch):
+    script = SCRIPT.read_text()
+    for old, new in RESIZABLE.items():
+        assert old in script
+        script = script.replace(old, new)
+    (tmp_path / "train.py").write_text(script)
+    monkeypatch.setenv("UNBROKEN_BATCH_SCALING", "linear")
+    options = {"attach": ["--loops"], "script": tmp_path / "train.py"}
+    first = start(tmp_path, 1, 1, 1, "constant", **options)
+    first.wait_for(lambda: "rate 1 " in first.output, "its second step")
+    first.process.terminate()
+    first.finish()
+    second = start(tmp_path, 2, 1, 1, "constant", **options).finish()
+    rates = {int(step): float(lr) for step, lr in re.findall(r"rate (\d+) (\S+)\n", second.output)}
+    assert rates and 0 not in rates
+    assert rates == pytest.approx({step: 2 * 0.01 * 0.9**step for step in rates})

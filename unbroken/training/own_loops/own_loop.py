@@ -191,7 +191,9 @@ class OwnLoop:
             is_state_guessed=self._data.is_state_guessed,
         )
         self._hooks.callback(self.checks.close)
-        optimizers = {unwrapped(one) for one in self.state.parts.optimizers.values()}
+        parts = self.state.parts
+        optimizers = {unwrapped(one) for one in parts.optimizers.values()}
+        optimizers.update(*(engine.optimizers for engine in parts.engines.values()))
         for hook in scale_learning_rates(optimizers, session.context.settings.lr_factor):
             self._scaling.callback(hook.remove)
         self.reports = StepQueue(session, self.state, self.checks)
