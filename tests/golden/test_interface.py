@@ -33,6 +33,8 @@ from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.journal import events as journal_events
+from unbroken.core.launch.permissions import Permission
+from unbroken.core.options.settings import OTHER_VARIABLES
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money
 from unbroken.training.config import RUN
@@ -151,6 +153,22 @@ def test_event_names(pinned):
             if isinstance(kind, journal_events.EventType)
         ),
     )
+
+
+def test_documented_variables_that_are_no_options(pinned):
+    documented = set(
+        re.findall(r"UNBROKEN_\w+", "".join(map(Path.read_text, ROOT.glob("docs/*.md"))))
+    )
+    pinned.check("variables", OTHER_VARIABLES & documented)
+
+
+def test_the_words_of_if_changed(pinned):
+    pinned.check("choices", (one.value for one in Permission), "if_changed: ")
+
+
+def test_routes(pinned, folders):
+    watcher = Watcher(str(folders / "run"), Options(), SystemClock())
+    pinned.check("routes", (one.path for one in make_app(watcher, None, SystemClock()).routes))
 
 
 def test_options(pinned):
@@ -357,6 +375,8 @@ def fields(kind, path=""):
 PRINTED_RECORDS = {
     "check": "unbroken.training.check.CheckResult",
     "demo": "unbroken.cli.demo.main.DemoResult",
+    "demo --policy": "unbroken.cli.demo.policies.PolicyDemoResult",
+    "leave": "unbroken.cli.leave.OwnCheckpoint",
     "doctor": "unbroken.health.doctor.examine.Report",
     "health evaluate": "unbroken.health.learning.scoring.Score",
     "materialize": "unbroken.training.run_loop.materialize.Materialized",

@@ -17,11 +17,12 @@ from rich.console import Console
 from rich.text import Text
 
 from unbroken.cli.other_trainings import describe_other_trainings
-from unbroken.core.errors import MissingExtra, UnbrokenError, encodable
+from unbroken.core.errors import MissingExtra, UnbrokenError
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import start_own_line, terminal_safe
 from unbroken.core.options.intervals import to_seconds
+from unbroken.core.readable.error_text import encodable
 
 
 def mention_other_trainings(context: typer.Context, reference: str | None) -> str | None:

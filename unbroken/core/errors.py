@@ -32,11 +32,8 @@ bug in unbroken.
 
 from __future__ import annotations
 
-import re
-
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS
-
-_OWN_CLASS = re.compile(r"^(exit code \d+: )?unbroken(\.\w+)+: ")
+from unbroken.core.readable import error_text
 
 
 class UnbrokenError(Exception):
@@ -217,16 +214,6 @@ class CheckpointWarning(UserWarning):
     """A problem with stored checkpoints that did not stop the call."""
 
 
-def without_class(printed: str) -> str:
-    """Return the text of one of our errors as Python has printed it. Other texts stay whole."""
-    return _OWN_CLASS.sub("", printed)
-
-
-def encodable(text: str) -> str:
-    """Escape the surrogates of a file name that the locale cannot read. JSON has no such text."""
-    return text.encode(errors="backslashreplace").decode()
-
-
 def describe(error: BaseException) -> str:
     """Format an error and its cause, truncated to fit a message."""
     cause = error.__cause__
@@ -235,7 +222,7 @@ def describe(error: BaseException) -> str:
     kind = StoreError if may_pass else type(error)
     text = f"{kind.__name__}: {error}"[:MAX_DESCRIPTION_CHARS]
     known = cause is None or str(cause)[:MAX_DESCRIPTION_CHARS] in text
-    return encodable(
+    return error_text.encodable(
         text
         if known
         else f"{text} (caused by {type(cause).__name__}: {str(cause)[:MAX_DESCRIPTION_CHARS]})"

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.errors import without_class
 from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.readable.error_text import without_class
 from unbroken.core.restarts.failures import HANGS, OUTAGES, CauseKind, Failure, Timeout, describe
 from unbroken.diagnosis.error_rules import (
     LOADER_FAULT,

@@ -17,10 +17,11 @@ from datetime import datetime, timezone
 from types import TracebackType
 from typing import Any, NoReturn
 
-from unbroken.core.errors import SaveFailed, StepLost, UnbrokenError, encodable, without_class
+from unbroken.core.errors import SaveFailed, StepLost, UnbrokenError
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.log import print_refusal
 from unbroken.core.ports import environment
+from unbroken.core.readable.error_text import encodable, without_class
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES
 from unbroken.diagnosis.batch import describe_batch
 from unbroken.worker import stages

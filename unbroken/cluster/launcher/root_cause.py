@@ -13,10 +13,10 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.launcher.progress import Progress
-from unbroken.core.errors import without_class
 from unbroken.core.host.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.ports import Clock
+from unbroken.core.readable.error_text import without_class
 from unbroken.core.restarts.failures import (
     FINAL_EXIT_CODES,
     HANGS,
