@@ -90,6 +90,12 @@ class FoundParts:
             for optimizer in optimizers.values()
             for member in members(optimizer).values()
         }
+        # Fabric steps an engine's optimizer itself, so that `global_steps` stays 0.
+        self._members |= {
+            id(layer)
+            for engine in self.engines
+            for layer in layers_of(engine.optimizer, "optimizer")
+        }
         self._free = [path for path in known.places if id(known.objects[path]) not in self._trained]
         unopened = (
             (path, value) for path, value in known.of_type(object) if path not in known.holders
@@ -113,7 +119,10 @@ class FoundParts:
         return [*self.optimizers.values(), *inner]
 
     def engine_steps(self) -> int:
-        """Return the steps of the engines, which `is_update` does not count."""
+        """Return the steps that the engines have counted.
+
+        They include those after an overflow, in which no optimizer steps.
+        """
         count = 0 if self.megatron is None else self.megatron.global_steps
         for engine in self.engines:
             count += int(engine.global_steps)
