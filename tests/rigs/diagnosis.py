@@ -15,6 +15,8 @@ from tests.rigs.ports import reserve_port
 
 SCRIPT = SCRIPTS / "diagnosis_job.py"
 CALM_STEPS = 3
+ATTACHED = {"trainer": [], "loops": ["--loops"], "not found": []}
+"""The stacks that run with `--attach`, and their other flags."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +40,9 @@ class Job:
             "UNBROKEN_HANG_TIMEOUT": "2s",
             "UNBROKEN_LOSE_AT_MOST": "1 steps",
         }
-        attach = ["--attach", folder / "run"] if self.stack == "trainer" else []
+        attach = []
+        if self.stack in ATTACHED:
+            attach = ["--attach", folder / "run", *ATTACHED[self.stack]]
         meeting = f"--nnodes {self.nodes} --master-addr 127.0.0.1 --master-port {reserve_port()}"
         launchers = []
         try:

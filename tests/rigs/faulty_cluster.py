@@ -33,6 +33,7 @@ class FaultyCluster(contextlib.ExitStack):
     """`size` is the value of --nnodes.
 
     With `attach`, each node runs `unbroken run --attach` before an unchanged torchrun command.
+    `loops` adds `--loops`.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class FaultyCluster(contextlib.ExitStack):
         workers=2,
         devices="0,1,2",
         attach=False,
+        loops=False,
         env=None,
         run="run",
     ):
@@ -52,6 +54,7 @@ class FaultyCluster(contextlib.ExitStack):
         self.folder, self.nodes, self.faults = folder, {}, []
         self.run = folder / run
         self._script, self._size, self._attach = [str(word) for word in script], size, attach
+        self._own_flags = ["--attach", str(self.run), *["--loops"] * loops]
         self._flags = ["--nnodes", size, "--nproc-per-node", str(workers)]
         if size != "1":
             self._flags += (
@@ -76,7 +79,7 @@ class FaultyCluster(contextlib.ExitStack):
         args, command = [*self._flags, *self._script], None
         if self._attach:
             args, command = (
-                ["--attach", str(self.run), "--", "torchrun", *args],
+                [*self._own_flags, "--", "torchrun", *args],
                 [sys.executable, "-m", "unbroken", "run"],
             )
         node = self.nodes[name] = Node(self.folder / f"{name}-{self._count}", args, env, command)

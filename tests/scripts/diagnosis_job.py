@@ -1,8 +1,8 @@
 """A small job that suffers the faults that FOLDER/plan.json lists. See `tests.rigs.diagnosis`.
 
 Each start of the job has one fault, a few steps in. The rank that has it writes the line at which
-it happens to FOLDER/struck/NUMBER. With the stack "trainer" the script knows nothing of unbroken,
-and needs `--attach`.
+it happens to FOLDER/struck/NUMBER. With the stacks "trainer", "loops" and "not found" the script
+knows nothing of unbroken, and needs `--attach`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import os
 import signal
 import sys
 import time
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ PLAN = json.loads((FOLDER / "plan.json").read_text())
 NUMBER = len(os.listdir(os.open(FOLDER / "struck", os.O_RDONLY)))
 FOREVER_S = 1e6
 BATCH = 2
+DDP_TIMEOUT = timedelta(seconds=15)
 
 
 def steps_done() -> int:
@@ -123,6 +125,23 @@ def follow(device: torch.device) -> None:
     dist.destroy_process_group()
 
 
+def plain_loop() -> None:
+    """Only DDP's group has a short timeout, because a start may be slow."""
+    dist.init_process_group("gloo")
+    model: Any = Model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    dist.barrier()
+    group = dist.new_group(timeout=DDP_TIMEOUT)
+    model = nn.parallel.DistributedDataParallel(model, process_group=group)
+    for batch in DataLoader(Samples(), BATCH, sampler=DistributedSampler(Samples())):
+        optimizer.zero_grad()
+        loss = model(batch["x"])["loss"]
+        loss.backward()
+        optimizer.step()
+        log()
+    dist.destroy_process_group()
+
+
 def use_trainer() -> None:
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
@@ -154,5 +173,7 @@ if __name__ == "__main__":
     torch.manual_seed(0)
     if PLAN["stack"] == "trainer":
         use_trainer()
+    elif PLAN["stack"] in ("loops", "not found"):
+        plain_loop()
     else:
         follow(torch.device("cpu"))

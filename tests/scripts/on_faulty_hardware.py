@@ -1,6 +1,6 @@
 """A DDP loop on `faulty_hardware`: FOLDER STEPS [BUG].
 
-Under `unbroken run` it follows a run in FOLDER.
+Under `unbroken run` it follows a run in FOLDER. With UNCHANGED=1 it never imports unbroken.
 
 A bug belongs to one sample, or to one step on all ranks.
 """
@@ -15,8 +15,11 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-import unbroken
 from tests.rigs.faulty_hardware import cuda, log_step, touch
+
+FOLLOWS = "UNBROKEN_LAUNCH_FILE" in os.environ and "UNCHANGED" not in os.environ
+if FOLLOWS:
+    import unbroken
 
 folder, steps, bug = Path(sys.argv[1]), int(sys.argv[2]), "".join(sys.argv[3:])
 touch("start")
@@ -68,7 +71,7 @@ loader = torch.utils.data.DataLoader(
 )
 scaler = torch.amp.GradScaler("cpu", enabled="SCALER" in os.environ)
 batches, run = loader, None
-if "UNBROKEN_LAUNCH_FILE" in os.environ:
+if FOLLOWS:
     parts = {"model": model, "optimizer": optimizer, "loader": loader} | (
         {"scaler": scaler} if scaler.is_enabled() else {}
     )

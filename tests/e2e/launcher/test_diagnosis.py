@@ -31,6 +31,7 @@ pytestmark = pytest.mark.long
             [("backward", 3), ("extra collective", 2), ("frozen", 0), ("exception", 3)],
         ),
         diagnosis.Job("trainer", 3, 1, [("loader", 2), ("logging", 1), ("missing collective", 0)]),
+        diagnosis.Job("loops", 3, 1, [("exception", 1)]),
     ],
     ids=lambda job: job.stack,
 )
@@ -39,6 +40,14 @@ def test_I20_the_rank_and_line_are_named_and_no_device_is_evicted(tmp_path, job)
     assert (outcome["exit_code"], outcome["evicted"]) == (0, []), outcome
     assert job.misnamed(tmp_path, outcome["failures"]) == []
     assert unbroken.open(tmp_path / "run").certify().certified
+
+
+def test_a_script_whose_loop_is_not_found_has_its_error_and_its_hang_named(tmp_path):
+    job = diagnosis.Job("not found", 3, 1, [("exception", 1), ("forward", 2)])
+    outcome = job.run(tmp_path)
+    assert (outcome["exit_code"], outcome["evicted"]) == (0, []), outcome
+    assert job.misnamed(tmp_path, outcome["failures"]) == []
+    assert "this loop has no trainer to attach to" in (tmp_path / "err0").read_text()
 
 
 def shown_everywhere(job, folder):

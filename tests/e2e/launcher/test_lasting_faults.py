@@ -19,6 +19,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 STEPS = 40
 ENV = {"UNBROKEN_SKIP_BAD_STEPS": "5", "PAUSE_S": "0.1"}
 UNKNOWN = {"where": "device", "how": "raise", "text": "backend returned status 719"}
+ECC = cuda("uncorrectable ECC error encountered")
+NOT_FOUND = "this loop has no trainer to attach to"
 
 
 @pytest.fixture(scope="module")
@@ -27,12 +29,29 @@ def expected(tmp_path_factory):
     return plain_weights(folder, [LOOP, folder, STEPS], 3)
 
 
+@pytest.fixture
+def can_mount():
+    """A `skipif` would try a mount whenever this file is imported."""
+    if reason := powerloss.missing():
+        pytest.skip(reason)
+
+
 def job(folder, steps=STEPS, bug="", **shape):
     return FaultyCluster(
         folder,
         [LOOP, folder, steps, bug],
         **{"workers": 3, "devices": "0,1,2,3", "env": ENV} | shape,
     )
+
+
+def unchanged_job(folder, steps=STEPS, *, loops, pause_s=0.1, **shape):
+    """An attached job with default settings. Without `loops`, its loop is not found."""
+    env = {"UNCHANGED": "1", "PAUSE_S": str(pause_s)}
+    return job(folder, steps, attach=True, loops=loops, env=env, **shape)
+
+
+def steps_of_rank_0(cluster):
+    return [step.number for step in cluster.steps if step.rank == 0]
 
 
 def ask(command, folder):
@@ -102,13 +121,40 @@ def test_an_attached_lightning_job_outlives_a_broken_device_and_an_outage(tmp_pa
     assert "without the warm fork server" not in cluster.output
 
 
+def test_a_script_whose_loop_is_not_found_outlives_a_broken_device_and_an_outage(
+    tmp_path, expected
+):
+    with unchanged_job(tmp_path, loops=False) as cluster:
+        cluster.start_all("a")
+        cluster.until(lambda: cluster.step >= 5, "five steps")
+        cluster.add_fault(device="1", where="device", how="raise", text=ECC)
+        cluster.until(lambda: cluster.seats[1].device == "3", "a step on the spare")
+        cluster.add_fault(node="a", where="data", how="ESTALE")
+        cluster.until(lambda: cluster.board.waiting, "a wait")
+        assert cluster.board.waiting.subject == "storage"
+        cluster.repair("a")
+        assert cluster.finish() == 0 and NOT_FOUND in cluster.output
+    assert cluster.weights() == expected
+    assert [seat.device for seat in cluster.seats] == ["0", "3", "2"]
+
+
+@pytest.mark.parametrize("loops", [True, False], ids=["found", "not found"])
+def test_the_broken_node_of_an_unchanged_loop_is_replaced(tmp_path, expected, loops):
+    with unchanged_job(tmp_path, loops=loops, size="3:3", workers=1, devices="0") as cluster:
+        cluster.start_all("abcd")
+        cluster.until(lambda: cluster.step >= 25, "the first snapshot")
+        cluster.add_fault(node="b", where="device", how="raise", text=ECC)
+        assert cluster.finish() == 0
+    assert (cluster.weights(), [seat.node for seat in cluster.seats]) == (expected, ["a", "d", "c"])
+    assert (NOT_FOUND in cluster.output) != loops
+    assert steps_of_rank_0(cluster).count(1) == (1 if loops else 2)
+
+
 def test_a_broken_node_0_is_replaced_and_the_report_has_the_cause(tmp_path, expected):
     with job(tmp_path, size="3:3", workers=1, devices="0") as cluster:
         cluster.start_all("abcd")
         cluster.until(lambda: cluster.step >= 5, "five steps")
-        cluster.add_fault(
-            node="a", where="device", how="abort", text=cuda("uncorrectable ECC error encountered")
-        )
+        cluster.add_fault(node="a", where="device", how="abort", text=ECC)
         assert cluster.finish() == 0
     assert (cluster.weights(), [seat.node for seat in cluster.seats]) == (expected, ["d", "b", "c"])
     (incident,) = ask("report", tmp_path)["incidents"]
@@ -165,7 +211,7 @@ def test_status_says_what_the_job_waits_for_before_and_after_its_run_exists(tmp_
     assert ask("report", tmp_path)["lost_s"]["outage"] > 0
 
 
-@pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing())
+@pytest.mark.usefixtures("can_mount")
 @pytest.mark.parametrize(("code", "size"), [("EIO", "1"), ("ESTALE", "1"), ("ENOTCONN", "3")])
 def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(
     tmp_path, expected, code, size
@@ -189,7 +235,7 @@ def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(
         )["certified"]
 
 
-@pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing())
+@pytest.mark.usefixtures("can_mount")
 def test_a_hang_on_a_hard_mount_is_an_outage(tmp_path, expected):
     (export := tmp_path / "server").mkdir()
     env = ENV | {"DATA": str(tmp_path / "mount" / "rows"), "UNBROKEN_HANG_TIMEOUT": "5s"}
@@ -229,8 +275,30 @@ def test_a_slow_device_is_replaced_without_repeating_a_step(tmp_path):
         cluster.until(
             lambda: [seat.device for seat in cluster.seats] == ["0", "2"], "steps on the spare"
         )
-        numbers = [step.number for step in cluster.steps if step.rank == 0]
+        numbers = steps_of_rank_0(cluster)
         assert numbers == list(range(1, len(numbers) + 1))
+        cluster.until(lambda: cluster.board.excluded, "the board")
+        assert "times as long as its peers" in cluster.board.excluded[0].reason
+
+
+@pytest.mark.parametrize(
+    ("nodes", "shape", "slow", "after"),
+    [
+        ("a", {"workers": 2, "devices": "0,1,2"}, {"device": "1"}, ["a0", "a2"]),
+        ("abc", {"size": "2:2", "workers": 1, "devices": "0"}, {"node": "b"}, ["a0", "c0"]),
+    ],
+    ids=["device", "node"],
+)
+def test_the_slow_part_of_an_unchanged_loop_is_replaced(tmp_path, nodes, shape, slow, after):
+    with unchanged_job(tmp_path, 5000, loops=True, pause_s=0.02, **shape) as cluster:
+        cluster.add_fault(where="device", how="slow", **slow)
+        cluster.start_all(nodes)
+        cluster.until(
+            lambda: [seat.node + seat.device for seat in cluster.seats] == after,
+            "steps on the spare",
+        )
+        numbers = steps_of_rank_0(cluster)
+        assert numbers == list(range(1, len(numbers) + 1)), "no step was repeated"
         cluster.until(lambda: cluster.board.excluded, "the board")
         assert "times as long as its peers" in cluster.board.excluded[0].reason
 
@@ -241,9 +309,7 @@ def test_an_attached_job_lists_its_evicted_first_node_and_trains_on_while_that_i
     with job(tmp_path, 5000, size="2:2", workers=1, devices="0", attach=True) as cluster:
         cluster.start_all("abc")
         cluster.until(lambda: cluster.step >= 5, "five steps")
-        cluster.add_fault(
-            node="a", where="device", how="raise", text=cuda("uncorrectable ECC error encountered")
-        )
+        cluster.add_fault(node="a", where="device", how="raise", text=ECC)
         cluster.until(
             lambda: [seat.node for seat in cluster.seats] == ["c", "b"], "steps on the spare"
         )

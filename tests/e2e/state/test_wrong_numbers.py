@@ -10,6 +10,7 @@ import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.faulty_cluster import Step
 from tests.rigs.forked_ranks import engine
+from tests.rigs.rescues import results
 from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -57,6 +58,20 @@ def test_the_data_is_kept_and_the_work_of_the_device_is_not(tmp_path, stack, fla
     assert (flip.step, flip.outcome) == (32, "hardware")
     assert [(one.step, one.ranks) for one in ledger.corruptions] == [(32, ()), (50, (1,))]
     assert unbroken.open(folder / "run").certify().certified
+
+
+def test_a_flipped_weight_of_one_replica_is_named_and_undone_with_default_settings(tmp_path):
+    command = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3"]
+    command += [UNMODIFIED / "loops/gpt_loop.py", "result"]
+    flip = {"at": "step.applied", "step": 5, "rank": 1, "generation": 0}
+    flip |= {"action": "flip", "target": "weights"}
+    env = {"UNBROKEN_LOSE_AT_MOST": None, "UNBROKEN_FAULTS": json.dumps([flip])}
+    plain = Job(tmp_path / "plain", command).finish()
+    job = Job(tmp_path / "job", command, attach=["--loops"], env=env).finish()
+    assert results(job.folder) == results(plain.folder) != []
+    certificate = unbroken.open(job.run).certify()
+    assert [(one.kind, one.ranks) for one in certificate.corruptions] == [("state", (1,))]
+    assert certificate.certified
 
 
 def test_a_device_that_keeps_causing_spikes_gives_way_to_the_spare(tmp_path):
