@@ -14,6 +14,9 @@ from unbroken.core.host.os import pidfd
 TIMEOUT_S = 60.0
 """Only a failing test waits this long, so it is generous enough for a saturated machine."""
 
+HOLD_S = 5 * TIMEOUT_S
+"""A test may start a whole node while it holds a process at a `Gate`."""
+
 
 def wait_until(condition, what, timeout_s=TIMEOUT_S, *, every_s=0.005):
     """Return the first true value of `condition`, or fail with `what` did not happen."""
@@ -72,7 +75,7 @@ class Gate:
 
     def hold(self):
         (self._folder / "gate.reached").touch()
-        wait_until((self._folder / "gate.released").exists, "the test releases the gate")
+        wait_until((self._folder / "gate.released").exists, "the test releases the gate", HOLD_S)
 
     def is_reached(self):
         return (self._folder / "gate.reached").exists()

@@ -61,3 +61,4 @@ def test_it_uses_each_sample_once_and_ends_with_the_plain_commands_loss(tmp_path
     )
     certificate = unbroken.open(job.run).certify()
     assert (certificate.world_sizes, certificate.problems) == ([nodes, nodes - 1, nodes], [])
+    assert certificate.grade == "inexact"
