@@ -7,9 +7,10 @@ The unchanged Trainer script tokenizes 8 MB of text and loads SmolLM2-135M, whic
 state under ZeRO 3 on two CPU ranks. Each step also sleeps for 2 s. A random rank is killed at a
 random moment of a step. The job is *stopped* from then until its next step begins.
 
-On a small machine, standbys get the CPUs only while the steps sleep. Only the arm "hot" waits for
-that, and its time lost runs until the next standbys are ready. It ends with one more kill while
-they start. The other arms pause the job until then, to save time.
+On a small machine, standbys get the CPUs only while the steps sleep. The arm "hot" waits for that,
+and ends with one more kill while they start. Its time lost, and that of "default", runs until the
+job is ready for the next kill and has its usual speed. The other arms pause the job until then, to
+save time.
 
 The plain command runs last. Every step of every arm with its model must have its weights. A restore
 is compared with one thread for each rank that copies its bytes into touched memory and hashes them.
@@ -249,23 +250,27 @@ def kill_while_training(job: FineTuning, kills: int, draw: random.Random) -> dic
         usual_s.append(following.time_s - ready.time_s)
         if number:
             spans.append((attempts_of(job.steps())[-2][-1], ready))
-        job.kill(draw.randrange(RANKS), time.time() + draw.random() * usual_s[-1])
-    job.wait_for_standbys("")
-    job.kill(draw.randrange(RANKS), time.time() + draw.random() * usual_s[-1])
+        if number < kills or job.arm.standbys:
+            job.kill(draw.randrange(RANKS), time.time() + draw.random() * usual_s[-1])
     step_s = mean(usual_s)
     lost_s = [
         ready.time_s - last.time_s - (ready.number - last.number) * step_s for last, ready in spans
     ]
-    return {
+    found = {
         "step_s": round(step_s, 2),
         "lost_s": [round(seconds, 1) for seconds in lost_s],
         "mean_lost_s": round(mean(lost_s), 1),
-        "stopped_while_standbys_start_s": round(job.began_s()[-1] - job.killed_s[-1], 2),
     }
+    if job.arm.standbys:
+        job.wait_for_standbys("")
+        job.kill(draw.randrange(RANKS), time.time() + draw.random() * usual_s[-1])
+        found["stopped_while_standbys_start_s"] = round(job.began_s()[-1] - job.killed_s[-1], 2)
+    return found
 
 
 def measure(job: FineTuning, name: str, kills: int, draw: random.Random) -> dict[str, Any]:
-    more = (kill_while_training if name == "hot" else kill_after_pauses)(job, kills, draw)
+    kill = kill_while_training if name in ("hot", "default") else kill_after_pauses
+    more = kill(job, kills, draw)
     first_s, *later_s = job.began_s()
     stopped_s = [
         began_s - killed_s for killed_s, began_s in zip(job.killed_s, later_s, strict=True)
