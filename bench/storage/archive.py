@@ -13,12 +13,12 @@ is that of the steps between the first and the 20th milestone.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import os
-import signal
 import statistics
+import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ import unbroken
 from tests.rigs.attached import Job
 from tests.rigs.s3_server import s3_server, weed
 from tests.rigs.tiny_run import end_agent
+from unbroken.store.copies.archived import read_archived
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
@@ -51,10 +52,10 @@ for epoch in range(1000):
 """
 
 
-def num_quantised(url: str) -> int:
-    with contextlib.suppress(unbroken.UnbrokenError):
-        return sum(one.kind == "quantised" for one in unbroken.open(url).steps())
-    return 0
+def num_quantised(run: Path) -> int:
+    """Read the folder's list, because polling the server would slow the copies down."""
+    listed = read_archived(tier_at(str(run)), "main").values()
+    return sum(one.commit.kind == "quantised" for one in listed)
 
 
 def train(url: str, archive: str) -> float:
@@ -65,12 +66,19 @@ def train(url: str, archive: str) -> float:
         env = {f"UNBROKEN_{name}": value for name, value in options.items()}
         env |= {"UNBROKEN_LOSE_AT_MOST": None, "OMP_NUM_THREADS": "1"}
         job = Job(folder, ["python", "train.py"], attach=["--loops"], env=env)
-        job.wait_for(lambda: job.output.count("\n") > NUM * EVERY, "it has trained")
-        if archive != "off":
-            job.wait_for(lambda: num_quantised(url) >= NUM, "the milestones are quantised")
-        os.kill(job.process.pid, signal.SIGTERM)
-        times_s = job.finish().output.split()
-        end_agent(job.run)
+
+        def is_done() -> bool:
+            time.sleep(1)
+            if archive == "off":
+                return job.output.count("\n") > NUM * EVERY
+            return num_quantised(job.run) >= NUM
+
+        try:
+            job.wait_for(is_done, "it has its milestones")
+        finally:
+            job.process.terminate()
+            times_s = job.finish().output.split()
+            end_agent(job.run)
     return (NUM - 1) * EVERY / (float(times_s[NUM * EVERY - 1]) - float(times_s[EVERY - 1]))
 
 
@@ -103,6 +111,7 @@ def main() -> None:
             archived = train(url := server.place(), "int7")
             rates = {"steps_per_s": archived, "throughput_ratio": archived / copied}
             trials.append(rates | space_and_error(url) | {"load": os.getloadavg()[0]})
+            print(trials[-1], file=sys.stderr, flush=True)
     medians = {name: statistics.median(one[name] for one in trials) for name in trials[0]}
     print(json.dumps({"median": medians, "trials": trials}, indent=1))
 
