@@ -114,7 +114,7 @@ class FoundParts:
     def torch_optimizers(self) -> list[Optimizer]:
         """The optimizers, and those inside the engines."""
         if self.megatron is not None:
-            return self.megatron.engine.optimizers
+            return list(self.megatron.engine.optimizers)
         inner = (_innermost(engine.optimizer) for engine in self.engines)
         return [*self.optimizers.values(), *inner]
 
