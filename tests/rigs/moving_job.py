@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import shlex
+import signal
 import statistics
 import sys
 import threading
@@ -116,6 +118,10 @@ class MovingJob:
 
         self.until(has_spare, "a spare")
 
+    def kill_worker(self, name: str) -> None:
+        pids = re.findall(r"^PID (\d+) ", self.nodes[name].stderr, re.MULTILINE)
+        os.kill(int(pids[-1]), signal.SIGKILL)
+
     def drain(self, name: str, *flags: str) -> None:
         result = CliRunner().invoke(app, ["drain", str(self.run), name, "--wait=0", *flags])
         assert "still has its ranks" in result.output or not result.exit_code, result.output
@@ -159,14 +165,22 @@ class MovingJob:
         return max((float(text.split()[1]), steps_in(text)) for text in workers if text[:2] == "0 ")
 
 
-def plain_bits(folder: Path, stack: str, num_steps: int) -> dict[tuple[int, int], str]:
+def plain_bits(
+    folder: Path, stack: str, num_steps: int, *arguments: str
+) -> dict[tuple[int, int], str]:
     """Return the digests of the plain command on three ranks, by step and rank."""
-    script = [SCRIPT, stack, folder / "plain", f"--steps={num_steps}"]
+    script = [SCRIPT, stack, folder / "plain", f"--steps={num_steps}", *arguments]
     (folder / "plain").mkdir()
     with Cluster(folder / "plain", script, workers=3, torchrun=True, loopback=True) as cluster:
         node = cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", nodes=1)
         assert node.wait() == 0
         return {(step.number, step.rank): step.bits for step in steps_in(node.stderr)}
+
+
+def assert_plain_bits(job: MovingJob, folder: Path, stack: str, *arguments: str) -> None:
+    steps = steps_in(job.said)
+    plain = plain_bits(folder, stack, max(step.number for step in steps), *arguments)
+    assert [step for step in steps if step.bits != plain[step.number, step.rank]] == []
 
 
 @contextlib.contextmanager

@@ -166,6 +166,8 @@ class Follower(NodeAgent):
         for cut in self._held - cuts:
             self._table.release(cut)
         self._held = {cut for cut in cuts if cut in self._held or self._table.hold(cut)}
+        in_transit = (cut for cut in cuts if SnapshotId.of(cut) == self._directive.in_transit)
+        self._table.mark_in_transit(next(in_transit, None))
         self._table.sweep(self._held, self._world_size)
 
     def _report(self) -> None:

@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from unbroken.agent.cluster_table import LOCAL
 from unbroken.agent.hang import Stall
 from unbroken.agent.hang_judge import HangJudge
@@ -24,6 +26,7 @@ from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.ports import Clock
 from unbroken.core.protocol import messages as m
 from unbroken.health.network.routes import RecentRoutes, Routes
+from unbroken.snapshot.slot_table import SnapshotId
 
 if TYPE_CHECKING:
     from unbroken.agent.network import CoordinatorSocket
@@ -232,25 +235,23 @@ class Followers:
         registry = self._registry
         known = self._inventories.by_agent
         now_s = self._clock.monotonic()
-        hold, phase = registry.table.to_hold, registry.phase
-        cancelled = registry.table.memory.gate.cancelled
-        keep = registry.local.order
-        alarm, generation = judge.alarm, registry.generation
-        state = (hold, cancelled, keep, phase, registry.has_unstored, generation, alarm)
+        in_transit = registry.in_transit
+        directive = Directive(
+            hold=registry.table.to_hold,
+            in_transit=None if in_transit is None else SnapshotId.of(in_transit),
+            cancelled=registry.table.memory.gate.cancelled,
+            keep_local=registry.local.order,
+            alarm=judge.alarm,
+            phase=registry.phase,
+            has_unstored=registry.has_unstored,
+        )
+        state = (directive, registry.generation)
         receivers: Iterable[str] = self._newcomers
         if state != self._published or now_s - self._published_s >= self.heartbeat_s:
             self._published = state
             self._published_s = now_s
             receivers = known
-        directive = Directive(
-            hold=hold,
-            cancelled=cancelled,
-            keep_local=keep,
-            alarm=alarm,
-            phase=phase,
-            has_unstored=registry.has_unstored,
-            facts=registry.facts() | judge.facts(),
-        )
+        directive = replace(directive, facts=registry.facts() | judge.facts())
         for agent in receivers:
             self._send(agent, directive)
         self._newcomers.clear()

@@ -88,11 +88,13 @@ class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
     """The coordinator's state, sent when it changes and as a heartbeat.
 
     `hold` names the snapshots to protect, and `cancelled` one that must not be written any further.
-    `alarm` is for the watchdogs. `phase` and `facts` answer the workers' `Status`.
+    `in_transit` is the one that is held only for its peer copies. `alarm` is for the watchdogs.
+    `phase` and `facts` answer the workers' `Status`.
     `has_unstored` is set while the newest snapshot would be lost without the nodes' memory.
     """
 
     hold: frozenset[SnapshotId] = frozenset()
+    in_transit: SnapshotId | None = None
     cancelled: SnapshotId | None = None
     keep_local: KeepLocal | None = None
     alarm: Alarm | None = None

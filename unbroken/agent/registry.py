@@ -90,6 +90,8 @@ class SnapshotRegistry:
         """The next start needs the slots' memory, so their snapshots are dropped once the newest is
         durable.
         """
+        self.in_transit: MemoryCut | None = None
+        """The cut that is held for its peer copies, while newer ones share the last slot."""
         self.has_workers: Callable[[], bool] = bool
         self._tell = tell
         self._folder = folder
@@ -402,17 +404,19 @@ class SnapshotRegistry:
             self.table.memory.gate.cancelled = SnapshotId.of(self._draining)
 
     def copy_orders(self, routes: Callable[[], Routes]) -> list[tuple[str, CopyPart]]:
-        """Return the new orders for peer copies of the newest cut, each with its agent.
+        """Return the new orders for peer copies, each with its agent.
 
         `routes` name the nodes that should hold none, and those at risk.
         """
         rate = self._folder.rules.peer_bytes_per_s
-        if self._newest is None or not rate:
+        # Until all nodes hold the cut in transit, a rank may still overwrite it.
+        cut = self._newest if self.in_transit is None else self._held.get(_stamp(self.in_transit))
+        if cut is None or not rate:
             return []
-        orders = self.table.copy_orders(self._newest, rate, routes)
+        orders = self.table.copy_orders(cut, rate, routes)
         if not orders:
             return []
-        oldest = self._oldest_needed_copy(self._newest.point)
+        oldest = self._oldest_needed_copy(cut.point)
         return [(agent, structs.replace(order, keeps_from=oldest)) for agent, order in orders]
 
     def _oldest_needed_copy(self, newest: StepPoint) -> StepPoint:
@@ -560,17 +564,21 @@ class SnapshotRegistry:
             if (
                 not is_owed
                 and cut is not cuts[-1]
-                and self._may_be_overwritten(cut, writing if has_one_slot_left else ())
+                and self._may_be_overwritten(cut, cuts[0], writing if has_one_slot_left else ())
             ):
                 usable.append(cut)
-            elif stamp in self._held or self.table.hold(cut):
+            elif self._hold_everywhere(cut):
                 wanted[stamp] = cut
                 newest_found = newest_found or stamp in self._fates or not self._needs_copies(cut)
         self._newest = max([*usable, *wanted.values()], key=_stamp, default=None)
         self._only_for_disks = None if local is None or _stamp(local) in wanted else local
-        if local is not None and (_stamp(local) in self._held or self.table.hold(local)):
+        if local is not None and self._hold_everywhere(local):
             wanted[_stamp(local)] = local
             self._order_local_write(local)
+        self.in_transit = self._choose_in_transit(usable, num_held=len(owed.union(writing, wanted)))
+        if self.in_transit is not None and self._hold_everywhere(self.in_transit):
+            wanted[_stamp(self.in_transit)] = self.in_transit
+        self.table.mark_in_transit(self.in_transit)
         for stamp, cut in self._held.items():
             if stamp not in wanted:
                 self.table.release(cut)
@@ -580,6 +588,20 @@ class SnapshotRegistry:
         self._journals = {
             number: journal for number, journal in self._journals.items() if number in needed
         }
+
+    def _hold_everywhere(self, cut: MemoryCut) -> bool:
+        """Ask all nodes to hold a cut, and return True once they do."""
+        return _stamp(cut) in self._held or self.table.hold(cut)
+
+    def _choose_in_transit(self, unheld: Sequence[MemoryCut], num_held: int) -> MemoryCut | None:
+        """Return the cut to hold for its peer copies, if that leaves a slot for a checkpoint.
+
+        It stays the same until they are finished, or newer ones could overtake every copy.
+        """
+        uncopied = list(filter(self._needs_copies, unheld))
+        if not uncopied or num_held + 1 >= self.table.num_slots:
+            return None
+        return self.in_transit if self.in_transit in uncopied else uncopied[0]
 
     def _is_for_disks(self, cut: MemoryCut) -> bool:
         """The local disks get a snapshot together with its peer copies."""
@@ -593,7 +615,9 @@ class SnapshotRegistry:
             self._prompt_sync.request(journal)  # a start uses only a step that the journal has
             self.local.begin(journal.generation.nonce)
 
-    def _may_be_overwritten(self, cut: MemoryCut, writing: Sequence[Stamp]) -> bool:
+    def _may_be_overwritten(
+        self, cut: MemoryCut, newest: MemoryCut, writing: Sequence[Stamp]
+    ) -> bool:
         """Return True for a memory-only cut that must stay unheld, because older cuts may occupy
         the ranks' other slots. `writing` has those that are being written, if one slot is left.
 
@@ -603,9 +627,10 @@ class SnapshotRegistry:
         stamp = _stamp(cut)
         if self._folder.rules.persists_all or stamp in self._announced or stamp in self._fates:
             return False
-        # The restart needs it, and an unheld slot that was lent for a rescue would be closed.
+        # The restart needs the newest, and an unheld slot that was lent for a rescue would be
+        # closed. The rescue needs the slot of one that was in transit.
         if self._has_lost_rank:
-            return False
+            return cut is not newest and self._needs_copies(cut)
         if writing:
             return min(writing) < stamp
         return self._needs_copies(cut)

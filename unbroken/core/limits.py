@@ -64,7 +64,7 @@ NUM_SLOTS = 2
 """Memory slots per rank. One is written while the other stays READY (I4)."""
 
 MAX_SLOTS = 3
-"""If the host has room, a third keeps a complete memory snapshot while a checkpoint is written."""
+"""If the host has room, a third lets memory snapshots go on during a write or a peer copy."""
 
 MILESTONE_WAIT_S = 30.0
 """How long a rank with no free slot keeps a milestone's slot while the agent does not respond."""

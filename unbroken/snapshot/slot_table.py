@@ -264,6 +264,12 @@ class SlotTable:
             if source.slot in self._entries:
                 self._entries[source.slot].slot.release()
 
+    def mark_in_transit(self, cut: MemoryCut | None) -> None:
+        """Tell the ranks which held cut is being copied to peers, so that they need not wait."""
+        marked = () if cut is None else [source.slot for source in cut.slots]
+        for number, entry in self._entries.items():
+            entry.slot.is_in_transit = number in marked
+
     def drop(self, cut: MemoryCut) -> None:
         """Free the slots of a bad cut."""
         for slot in self._named(cut.slots):

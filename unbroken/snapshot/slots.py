@@ -1,7 +1,7 @@
 """A slot: one rank's part of a snapshot, in a mapped file that outlives the rank.
 
     0      header: magic, format, state, hold, milestone, generation, step, rank, world size,
-           lengths, index digest, frozen slot ids, early
+           lengths, index digest, frozen slot ids, early, in transit
     4096   index: JSON of a `SlotIndex`, followed by the `Hashes` of each piece
     ...    data, starting at a multiple of 4096
 
@@ -59,6 +59,7 @@ _DEPENDS_ON_WORD = 33
 _ON_DISK_WORD = 34
 _AGENT_CPU_WORD = 35
 _EARLY_WORD = 36
+_IN_TRANSIT_WORD = 37
 _HASHES = struct.Struct("16s16s")
 _FACTS = struct.Struct("<QQQQQQQ32s")
 _FACTS_OFFSET = 32
@@ -193,6 +194,15 @@ class Slot:
     def held(self) -> bool:
         """True while the agent needs the contents."""
         return self._words[_HOLD_WORD] != 0
+
+    @property
+    def is_in_transit(self) -> bool:
+        """True while the agent holds the contents for their peer copy. Only the agent sets it."""
+        return self.held and self._words[_IN_TRANSIT_WORD] != 0
+
+    @is_in_transit.setter
+    def is_in_transit(self, value: bool) -> None:
+        self._words[_IN_TRANSIT_WORD] = value
 
     @property
     def step(self) -> int:

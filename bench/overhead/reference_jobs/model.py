@@ -59,7 +59,7 @@ class Snapshot(NamedTuple):
         python_s: In the background, with the GIL.
         device_s: Its kernels take this from the training.
         capture_s: From the boundary until it can be resumed from.
-        peer_s: From then until another node has a copy. The next snapshot waits for that.
+        peer_s: From then until another node has a copy. Meanwhile, newer snapshots share one slot.
     """
 
     stall_s: float
@@ -108,8 +108,8 @@ def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
         has_replicas=budget.has_replicas,
         on_accelerator=True,
     )
-    newest = copying = 0
-    ready_s = slot_free_s = began_s = lost = 0.0
+    newest = copying = in_transit = 0
+    ready_s = copied_s = began_s = lost = 0.0
     is_due = False
     taken: list[Snapshot] = []
 
@@ -136,8 +136,9 @@ def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
         if is_due:
             snapshot = kinds[is_recorded]
             taken.append(snapshot)
-            newest, copying, ready_s = copying, step, clock.now_s + snapshot.capture_s
-            slot_free_s = ready_s + snapshot.peer_s
+            if clock.now_s >= copied_s:  # the peers have gone on to the last snapshot
+                in_transit, copied_s = copying, max(copied_s, ready_s) + snapshot.peer_s
+            newest, copying, ready_s = in_transit, step, clock.now_s + snapshot.capture_s
             pass_time(snapshot.stall_s)
             schedule.took(step, snapshot.stall_s, trails=is_recorded)
             backward_s += snapshot.device_s + GIL_SHARE * snapshot.python_s
@@ -148,7 +149,7 @@ def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
             schedule.add_hidden(wait_s + seen_s, 0.0)
         pass_time(backward_s, is_rescued=is_recorded and budget.has_replicas)
         pass_time(UPDATE_SHARE * job.step_s + REPORT_S * (not budget.are_steps_short))
-        is_due = clock.now_s >= slot_free_s and schedule.can_afford(trails=is_recorded)
+        is_due = clock.now_s >= ready_s and schedule.can_afford(trails=is_recorded)
 
     total_s, num_steps = clock.now_s - began_s, NUM_STEPS - WARM_STEPS
     return {

@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.cluster.test_nodes import starts
 from tests.rigs.journals import events
-from tests.rigs.moving_job import moving_job, plain_bits, steps_in
+from tests.rigs.moving_job import assert_plain_bits, moving_job
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -33,12 +33,6 @@ def world_sizes(job):
 
 def assert_prepared(move):
     assert move.is_hidden and not move.repeated_steps, move
-
-
-def assert_plain_bits(job, folder, stack):
-    steps = steps_in(job.said)
-    plain = plain_bits(folder, stack, max(step.number for step in steps))
-    assert [step for step in steps if step.bits != plain[step.number, step.rank]] == []
 
 
 @pytest.mark.parametrize(("stack", "below"), [("loop", "shell"), ("trainer", "torchrun")])

@@ -23,6 +23,7 @@ parser.add_argument("output_dir")
 parser.add_argument("--set-up", type=float, default=0)
 parser.add_argument("--step", type=float, default=0)
 parser.add_argument("--steps", type=int, default=3000)
+parser.add_argument("--width", type=int, default=60)
 parser.add_argument("--device", default="cpu")
 given = parser.parse_args()
 
@@ -31,7 +32,7 @@ class Model(torch.nn.Module):
     def __init__(self):
         super().__init__()
         self.layers = torch.nn.Sequential(
-            torch.nn.Linear(16, 60), torch.nn.GELU(), torch.nn.Linear(60, 1)
+            torch.nn.Linear(16, given.width), torch.nn.GELU(), torch.nn.Linear(given.width, 1)
         )
         if given.device != "cpu":  # more than a standby may allocate there
             self.frozen = torch.nn.Parameter(torch.ones(10 << 20), requires_grad=False)
@@ -59,6 +60,7 @@ def load():
     torch.manual_seed(0)
     data = [{"x": x, "labels": x[:1].sin()} for x in torch.randn(18000, 16)]
     model = Model()
+    say("PID", os.getpid())
     say("LOADED")
     return model, data
 

@@ -186,6 +186,63 @@ def test_I15_a_memory_snapshot_replaces_the_older_one_only_once_it_is_copied(
                 os.kill(agent.pid, signal.SIGKILL)
 
 
+@pytest.fixture
+def copying(tmp_path, monkeypatch, request):
+    """A job with three slots and a checkpoint of step 1, whose peer copies take so many seconds."""
+    with run_folder(tmp_path, monkeypatch) as directory:
+        job = ThreeNodes(directory, 3)
+        job.start(rules=m.Rules(peer_bytes_per_s=SHARD_BYTES / request.param, persists_all=False))
+        for rank in job.ranks:
+            rank.need_slots(num=3)
+        job.train(1)
+        job.save()
+        yield job
+        for agent in job.agents[1:]:
+            os.kill(agent.pid, signal.SIGKILL)
+
+
+def wait_for_holds(job, steps, in_transit=()):
+    def has_them(rank):
+        held = {slot.step: slot.is_in_transit for slot in rank.slots if slot.held}
+        return held == {step: step in in_transit for step in steps}
+
+    wait_until(lambda: all(map(has_them, job.ranks)), f"all nodes hold {steps}")
+
+
+@pytest.mark.parametrize("copying", [1000], indirect=True)
+@pytest.mark.parametrize("then", ["checkpoint", "kill"])
+def test_I15_newer_snapshots_share_the_third_slot_during_a_peer_copy(copying, then):
+    remember(copying)
+    wait_for_holds(copying, [1, 2], in_transit=[2])
+    assert remember(copying) == remember(copying)
+    wait_for_holds(copying, [1, 2], in_transit=[2])
+    if then == "checkpoint":
+        copying.train(1)
+        copying.save()
+        wait_for_holds(copying, [5])
+    else:
+        copying.ranks.pop().vanish()
+        wait_until(
+            lambda: not any(s.held for one in copying.ranks for s in one.slots if s.step == 2),
+            "a rescue has a slot",
+        )
+        copying.vanish()
+        wait_until(lambda: not status(copying.directory).facts["members"], "all ranks have left")
+        plan = copying.start()
+        assert (plan.source, plan.step) == ("memory", 4)
+
+
+@pytest.mark.parametrize("copying", [3], indirect=True)
+def test_I15_a_peer_copy_is_finished_and_followed_by_that_of_the_newest_snapshot(copying):
+    remember(copying)
+    wait_for_holds(copying, [1, 2], in_transit=[2])
+    remember(copying)
+    remember(copying)
+    wait_for_holds(copying, [2, 4], in_transit=[4])
+    wait_for_holds(copying, [4])
+    assert is_copied(copying)
+
+
 def end_node(job, node, ending):
     if ending == "dismissal":
         job.ranks[node].ask(m.Dismiss(keeper_pid=os.getpid(), is_final=True), m.Dismiss)

@@ -321,11 +321,12 @@ class SlotPool:
 
     def _newest_gives_way(self) -> bool:
         """Return True for a memory-only snapshot that is incomplete, or that the agent does not
-        hold because it is in the last slot.
+        hold because it is in the last slot: the others are being written or copied to a peer.
         """
         if self._newest is None or not self._newest.memory_only:
             return False
         is_in_last_slot = sum(map(self._is_being_written, self._slots)) >= len(self._slots) - 1
+        is_in_last_slot |= any(slot.is_in_transit for slot in self._slots)
         return is_in_last_slot or self._newest.step == self._incomplete_step
 
     def _is_newest_on_its_way(self) -> bool:
