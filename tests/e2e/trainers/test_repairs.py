@@ -47,3 +47,21 @@ def test_a_bad_sample_is_removed_and_the_workers_are_turned_off(tmp_path, driver
     assert before and len(updates) == 12
     assert set(rows_of(updates[6:])) == set(range(69))
     assert num_repeated(updates[:6]) < 12, "only the last batch is filled up"
+
+
+@pytest.mark.parametrize("driver", ["trainer", "lightning", "loop"])
+def test_smaller_micro_batches_in_a_shell_script_continue_its_run(tmp_path, driver):
+    folder = Folder(tmp_path, 48)
+
+    def launch_script(arguments):
+        (tmp_path / "job.sh").write_text(f"set -e\npython train.py {driver} {arguments}\n")
+        attach = ["--max-restarts", "0", *["--loops"] * (driver in LOOPS)]
+        return Job(tmp_path, ["bash", "job.sh"], attach=attach, env={"UNBROKEN_LOSE_AT_MOST": None})
+
+    folder.run_out_of_memory_after(5)
+    assert "smaller micro-batches" in launch_script("--batch 4 --accumulate 1").finish(5).errors
+    folder.give_memory()
+    launch_script("--batch 2 --accumulate 2").finish()
+    updates = folder.updates()
+    assert rows_of(updates[:12]) == rows_of(updates[12:]) == list(range(48))
+    assert len(updates) == 24 and not (tmp_path / "run-2").exists()

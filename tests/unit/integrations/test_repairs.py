@@ -97,6 +97,21 @@ def test_a_smaller_global_batch_uses_each_row_once(tmp_path, driver):
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("after", [PER_EPOCH, PER_EPOCH + 3])
+@pytest.mark.parametrize(
+    ("arguments", "batch", "num_added"),
+    [("--batch 2 --accumulate 2", 4, 0), ("--batch 2", 2, 0), ("", 4, 8)],
+    ids=["micro_batch", "global_batch", "added_rows"],
+)
+def test_a_repair_after_the_first_epoch(tmp_path, driver, after, arguments, batch, num_added):
+    folder = failed(tmp_path, driver, after=after)
+    folder.add(range(NUM_ROWS, NUM_ROWS + num_added))
+    updates = launch(folder, driver, arguments).updates()
+    assert rows_of(updates[PER_EPOCH:]) == list(range(NUM_ROWS + num_added))
+    assert set(map(len, updates[after:])) == {batch}
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
 def test_added_rows_join_the_rest_of_the_epoch(tmp_path, driver):
     folder = failed(tmp_path, driver)
     folder.add(range(NUM_ROWS, NUM_ROWS + 8))
