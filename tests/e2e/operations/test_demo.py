@@ -49,7 +49,8 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     assert result["losses_equal"] and result["state_root_equal"] and result["samples_exactly_once"]
     assert result["kills"] == 3
     assert result["steps_lost_total"] > 0
-    assert result["world_sizes"] == [ranks] * 9
+    # The flip costs a rollback and then a restart, and the broken GPU two restarts.
+    assert result["world_sizes"] == [ranks] * (1 + len(result["faults"]) + 2)
     assert result["problems"] == []
     assert Path(result["report"]).read_text().startswith("<!doctype html>")
     for spread in (result["capture_s"], result["stall_s"]):

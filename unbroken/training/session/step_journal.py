@@ -45,7 +45,7 @@ MIN_OVERHEAD_S = 10.0
 """A shorter time says little about our share of it."""
 
 NOT_CHECKED = (
-    "No step was lost, so none could be compared with its first attempt. `unbroken check` tests "
+    "No step could be compared with an earlier attempt. `unbroken check` tests "
     "whether this script resumes exactly."
 )
 

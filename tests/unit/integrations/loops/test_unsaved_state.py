@@ -99,7 +99,7 @@ def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail
     if name or fail_after == 8:
         assert "WARNING" in said and script.certificate().grade == "inexact"
     else:
-        assert "No step was lost, so none could be compared" in said
+        assert "No step could be compared" in said
 
 
 def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
