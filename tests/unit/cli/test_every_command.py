@@ -165,11 +165,13 @@ for step in range(4):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("flags", ["", "--attach run --loops -- python"], ids=["plain", "attached"])
+@pytest.mark.parametrize(
+    "flags", [[], ["--attach", "run", "--loops", "--", sys.executable]], ids=["plain", "attached"]
+)
 def test_a_job_reports_its_error_in_an_ascii_locale(tmp_path, flags):
     (tmp_path / "train.py").write_text(FAILING, encoding="utf-8")
     (tmp_path / "data" / "é").mkdir(parents=True)
-    words = ["run", "--max-restarts", "0", "--log-dir", "logs", *flags.split(), "train.py"]
+    words = ["run", "--max-restarts", "0", "--log-dir", "logs", *flags, "train.py"]
     code, printed = in_ascii_locale("-m", "unbroken", *words, cwd=tmp_path)
     assert code == 5 and printed.count("Traceback") == 1, printed
     assert re.search(r"failed at .*\.py:7.*OSError: \\u6837", printed), printed
