@@ -21,6 +21,9 @@ MOMENTS = {
 }
 """The failpoints at which the demo kills a worker."""
 
+BEFORE_UPDATE = "step.forward"
+"""An attached loop's other failpoints come once DDP has let the other ranks begin their update."""
+
 
 class Plan(Struct, frozen=True, kw_only=True):
     """The faults of one demo. Each node has one rank.
@@ -48,15 +51,14 @@ def plan_faults(seed: int, ranks: int) -> Plan:
     if ranks not in (2, 3, 4):
         raise ValueError(f"the demo runs with 2, 3 or 4 ranks, not {ranks}")
     dice = random.Random(f"unbroken demo {seed} {ranks}")
-    at = dice.choice(("step.forward", "step.backward", "step.reduce"))
     step = dice.choice((3, 4)) * INTERVAL_STEPS + dice.choice((3, 4))
     victims = dice.sample(range(1, ranks), ranks - 1)
     return Plan(
         seed=seed,
         ranks=ranks,
-        kill=Fault(at=at, step=step, rank=dice.randrange(ranks), generation=0),
+        kill=Fault(at=BEFORE_UPDATE, step=step, rank=dice.randrange(ranks), generation=0),
         hang=Fault(
-            at="step.forward",
+            at=BEFORE_UPDATE,
             step=step + 2 * INTERVAL_STEPS,
             rank=dice.randrange(ranks),
             generation=1,

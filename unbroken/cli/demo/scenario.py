@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from unbroken.cli.demo.exporter import Exporter
 from unbroken.cli.demo.job import Job, free_port
 from unbroken.cli.demo.narrator import Kind, Tell, Told
-from unbroken.cli.demo.plan import INTERVAL_STEPS, MOMENTS, Plan
+from unbroken.cli.demo.plan import BEFORE_UPDATE, INTERVAL_STEPS, MOMENTS, Plan
 from unbroken.cli.demo.story import (
     NODE,
     POWER,
@@ -64,7 +64,7 @@ class Scenario:
         Returns its last step, or raises GaveUp if it does not recover.
         """
         halt = Fault(
-            at="step.backward",
+            at=BEFORE_UPDATE,
             step=0,
             rank=self._plan.lost_rank,
             action="stop",
@@ -130,7 +130,7 @@ class Scenario:
         struck, kills = self._cut_power(NODE, [lost], rank)
         self._say(
             "strike",
-            f"All {kills} processes of {lost} are killed in the backward pass of step "
+            f"All {kills} processes of {lost} are killed in {MOMENTS[BEFORE_UPDATE]} of step "
             f"{struck.step}, and its memory is lost.",
         )
         self._say(
@@ -151,7 +151,7 @@ class Scenario:
         )
         noticed_s = self._clock.monotonic()
         broken = Fault(
-            at="step.forward",
+            at=BEFORE_UPDATE,
             step=0,
             rank=0,
             action="raise",

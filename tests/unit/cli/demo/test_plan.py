@@ -25,7 +25,7 @@ def test_any_seed_strikes_long_after_a_snapshot_and_hits_existing_ranks(ranks):
             and 0 < plan.failing_rank < ranks
         )
         assert [flip.rank for flip in plan.flips] == list(range(ranks))
-    assert {plan.kill.at for plan in plans} == {"step.forward", "step.backward", "step.reduce"}
+    assert {plan.kill.at for plan in plans} == {"step.forward"}, "it comes before the update"
     assert plan_faults(7, ranks) == plans[7]
 
 
