@@ -1,8 +1,14 @@
-"""Do what a printed refusal advises."""
+"""Find a printed refusal, and do what it advises."""
 
 import os
 import re
 from unittest import mock
+
+
+def only_refusal(errors):
+    """Return the line of the refusal, which must be printed once."""
+    (line,) = re.findall(r"^unbroken: ERROR: .*", errors, re.MULTILINE)
+    return line
 
 
 def variables_in(refusal):

@@ -213,7 +213,8 @@ def test_nodes_with_different_run_folders_get_one_error_that_names_the_node(tmp_
         ]
         assert [node.wait() for node in nodes] == [4, 4]
     for node in nodes:
-        assert words in node.stderr.splitlines()[-1] and "node 1 (" in node.stderr.splitlines()[-1]
+        (line,) = (line for line in node.stderr.splitlines() if words in line)
+        assert "node 1 (" in line
     assert not (tmp_path / "run").exists() and not (tmp_path / "other").exists()
 
 

@@ -10,6 +10,7 @@ from tests.rigs.deployed import ENV, LOOP, steps_in
 from tests.rigs.file_server import shared_folder
 from tests.rigs.hosts import TIMEOUT_S
 from tests.rigs.nodes import Cluster
+from tests.rigs.refusals import only_refusal
 from tests.rigs.waiting import wait_until
 from unbroken.store.logs.lease import read_lease
 
@@ -72,4 +73,4 @@ def test_a_run_folder_that_the_user_may_not_write_to_stops_the_job_at_once(tmp_p
         node = cluster.launch(0, command.split())
         assert node.wait() == 4
     assert "started again" not in node.stderr
-    assert f"{tmp_path}/run" in node.stderr.splitlines()[-1]
+    assert f"{tmp_path}/run" in only_refusal(node.stderr)

@@ -212,7 +212,8 @@ finally:
         {"0": 4},
     ), said
     assert "untouched True" in said
-    assert said.count("stored float32[3, 4], live float32[5, 4]") == 1
+    text = "".join(line for line in said.splitlines() if not line.startswith('{"exit_code"'))
+    assert text.count("stored float32[3, 4], live float32[5, 4]") == 1
     assert "LayoutMismatch" in outcome["reason"]
 
 
