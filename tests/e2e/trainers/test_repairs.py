@@ -36,9 +36,10 @@ def test_smaller_micro_batches_with_recomputation_end_like_the_plain_command(tmp
 @pytest.mark.parametrize("driver", ["trainer", "lightning", "loop"])
 def test_a_bad_sample_is_removed_and_the_workers_are_turned_off(tmp_path, driver):
     folder = Folder(tmp_path / "job", 72)
-    folder.file_of(69).write_text("truncated")
+    bad = 70 if driver == "lightning" else 69  # not in the first step, which has another remedy
+    folder.file_of(bad).write_text("truncated")
     errors = launch(folder, driver, "--workers 1").finish(5).errors
-    assert "sample 69" in errors and "remove that sample" in errors
+    assert f"sample {bad}" in errors and "remove that sample" in errors
     before = len(folder.updates(RANKS))
     for row in (69, 70, 71):
         folder.file_of(row).unlink()
