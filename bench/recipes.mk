@@ -115,5 +115,8 @@ bench-store: $(STAMP) ## Saving and loading beside safetensors; then what histor
 	$(call record,load,verified_loads)
 	$(call record,history,history_size --width 192 --depth 4 --warm 150)
 
+bench-archive: $(STAMP) servers ## Space, error and throughput of an attached job that quantises its milestones in S3. 6 minutes on an idle machine.
+	$(call record,archive)
+
 bench-predict: $(STAMP) ## Score failure prediction on the Calchas data in DATA=DIR.
 	$(BIN)/python -m bench.scale.predict "$(or $(DATA),$(error Set DATA to the directory of the Calchas data))"
