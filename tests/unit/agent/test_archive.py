@@ -141,9 +141,10 @@ def test_without_the_option_every_milestone_stays(tmp_path):
 
 def test_old_milestones_are_quantised_in_the_copy_and_the_newest_stays_exact(tmp_path):
     training = Training(tmp_path, "int7")
-    training.train(8, training.has_quantised)
+    # The end may leave three exact milestones, and the files of an interrupted quantisation.
+    training.train(12, training.has_quantised)
     there = unbroken.open(training.copy)
-    assert [one.kind for one in there.steps()][:5] == 5 * ["quantised"]
+    assert [one.kind for one in there.steps()][:9] == 9 * ["quantised"]
     assert there.steps()[-1].kind == "full" and there.verify().ok
     assert there.stored_bytes() < 0.6 * sum(one.size_bytes for one in there.steps())
 
