@@ -25,7 +25,11 @@ import psutil
 from setproctitle import setproctitle
 
 import unbroken
-from unbroken.core.host.os import adopt_orphans
+
+try:
+    from unbroken.core.host.os import adopt_orphans
+except ModuleNotFoundError:  # the checkout of a release up to 0.4.0
+    from unbroken.core.os import adopt_orphans
 
 
 def serve(listener):
