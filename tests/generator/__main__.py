@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.generator.catalogue import complete
 from tests.generator.oracle import Verdict
 from tests.generator.program import Program
-from tests.generator.release import ReleaseRunner, install, is_regression
+from tests.generator.release import ReleaseRunner, UpgradeRunner, install, is_regression
 from tests.generator.runner import Runner
 from tests.generator.shrinking import shrink
 from tests.rigs.paths import ROOT
@@ -33,6 +33,7 @@ def parse():
     add("--python", default=sys.executable, help="the interpreter of another checkout's venv")
     add("--keep", type=Path, default=BUILD, help="for programs that are not equal")
     add("--release", metavar="REVISION", help="also run those programs with this git revision")
+    add("--upgrade", metavar="REVISION", help="run each first launch with this git revision")
     add("--with", dest="wanted", action="append", default=[], metavar="HABIT[,HABIT]")
     add("--only", action="store_true", help="add only default habits to those of --with")
     add("--cold", action="store_true", help="import torch in every process")
@@ -45,6 +46,7 @@ def parse():
     try:
         programs = [Program.from_seed(seed, wanted) for seed in chosen]
         args.release_python = args.release and install(args.release, BUILD / "releases")
+        args.first_python = args.upgrade and install(args.upgrade, BUILD / "releases")
     except ValueError as error:
         parser.error(str(error))
     if args.only:
@@ -106,6 +108,10 @@ def main():
         return 0
     with contextlib.ExitStack() as stack:
         runner = stack.enter_context(Runner(args.keep, args.python, BUILD / "plain", args.cold))
+        if args.upgrade:
+            runner = stack.enter_context(
+                UpgradeRunner(args.keep, args.first_python, runner, args.cold)
+            )
         if args.shrink is not None:
             print_shrunk(runner, programs[0])
             return 0

@@ -15,6 +15,8 @@ from tests.generator.formats import lines
 REFUSED = 4
 SECRET = "madeupmailphrase"
 TOKEN = "made-up-token"
+OLD_REFUSAL = r"unbroken\.core\.errors\.(?:Refused|LayoutMismatch): "
+"""Up to 0.4.0, a refusal is printed as an exception."""
 _VARYING = re.compile(r"[0-9a-f]{32}|\d{8}-\d{6}")
 
 
@@ -141,7 +143,7 @@ def _messages(got):
 
 
 def messages_in(text):
-    return re.findall(r"^unbroken: (.*)", text, re.MULTILINE)
+    return re.findall(rf"^(?:unbroken: |{OLD_REFUSAL})(.*)", text, re.MULTILINE)
 
 
 def _rule(path, rules):

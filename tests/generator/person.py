@@ -10,7 +10,7 @@ import re
 import signal
 from typing import NamedTuple
 
-from tests.generator.oracle import REFUSED, Verdict, messages_in, read_files
+from tests.generator.oracle import OLD_REFUSAL, REFUSED, Verdict, messages_in, read_files
 from tests.generator.program import Fault
 from tests.generator.trial import STOPPING_MARK_S, Hang, Trial
 from tests.rigs.terminal import Terminal
@@ -104,7 +104,7 @@ def warnings_in(text):
 
 
 def refusals_in(text):
-    return re.findall(r"unbroken: ERROR: .*\n(?:  .*\n)*", text)
+    return re.findall(rf"(?:unbroken: ERROR: |{OLD_REFUSAL}).*\n(?:  .*\n)*", text)
 
 
 class PersonTrial(Trial):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.generator.oracle import Verdict
 from tests.generator.runner import Runner
+from tests.generator.trial import Trial
 from tests.rigs.paths import ROOT
 
 
@@ -52,12 +53,43 @@ class ReleaseRunner(Runner):
     def __init__(self, keep, python, checkout, is_cold=False):
         super().__init__(keep, python, is_cold=is_cold)
         self.plain = checkout.plain
+        self._checkout = checkout
 
     def check_if_needed(self, result):
         """Return the release's result for the same program, or None if it cannot be better."""
         if result.verdict in (Verdict.EQUAL, Verdict.INVALID):
             return None
         return self.check(result.program)
+
+
+class UpgradeRunner(ReleaseRunner):
+    """Only a program's first launch has the release. The checkout resumes its run."""
+
+    def _attach(self, program, folder):
+        return UpgradeTrial(self, self._checkout, program, folder)
+
+
+class UpgradeTrial(Trial):
+    def __init__(self, release, checkout, program, folder):
+        self._checkout = checkout
+        super().__init__(release, program, folder, is_attached=True)
+
+    def run(self, plain=None, plain_marks=()):
+        outcome = super().run(plain, plain_marks)
+        # The files cannot show this, because a start from step 0 makes the same ones.
+        repeated = self.marks.count(["step", 0]) - plain_marks.count(["step", 0])
+        if plain and repeated > 0 and {fault.kind for fault in self._program.faults} == {"stop"}:
+            outcome.problems.append(f"{repeated} steps were repeated after a stop")
+        return outcome
+
+    def _relaunch(self):
+        old, new = (
+            str(one.programs(self._program, True)) for one in (self._runner, self._checkout)
+        )
+        for installed in self._folder.glob("bin/*"):  # its first line names the interpreter
+            installed.write_text(installed.read_text().replace(old, new))
+        self._runner = self._checkout
+        super()._relaunch()
 
 
 def is_regression(before, now):

@@ -102,7 +102,7 @@ class Runner(contextlib.ExitStack):
         plain, marks = self.plain(program, folder / "plain")
         if plain.code != program.values["exit_code"]:
             return Result(program, Verdict.INVALID, plain.output.splitlines()[-4:], [])
-        with Trial(self, program, folder / "attached", is_attached=True) as trial:
+        with self._attach(program, folder / "attached") as trial:
             got = trial.run(plain, marks)
             verdict, reasons = judge(plain, got, program.merged("compare"))
             if verdict is Verdict.STOPPED:
@@ -117,6 +117,9 @@ class Runner(contextlib.ExitStack):
             (folder / "expected" / path).parent.mkdir(parents=True, exist_ok=True)
             (folder / "expected" / path).write_bytes(data)
         return result
+
+    def _attach(self, program, folder):
+        return Trial(self, program, folder, is_attached=True)
 
     def _follow_remedy(self, trial, program, reasons, folder):
         """A refusal counts only if the job finishes once a person has done what it says."""

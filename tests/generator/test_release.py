@@ -7,10 +7,11 @@ import pytest
 
 from tests.generator import __main__ as command
 from tests.generator.catalogue import complete
-from tests.generator.oracle import Verdict
+from tests.generator.oracle import REFUSED, Outcome, Verdict, judge
+from tests.generator.person import judge_launch
 from tests.generator.program import Program
 from tests.generator.release import ReleaseRunner, install
-from tests.generator.runner import HERE, Result, Runner
+from tests.generator.runner import HERE, Result, Runner, after_remedy
 
 PROBE = """
 import ctypes, importlib.util, os, runpy
@@ -52,6 +53,17 @@ def test_a_seed_that_only_the_release_gets_right_is_named_and_fails_the_command(
     named = "[7]" if is_named else "[]"
     assert f"Right in v1, and wrong now: {named}" in capsys.readouterr().out
     assert asked == ([Runner] if before is None else [Runner, ReleaseRunner])
+
+
+@pytest.mark.parametrize("start", ["unbroken: ERROR: ", "unbroken.core.errors.Refused: "])
+def test_the_remedy_of_a_refusal_is_read_in_each_releases_form(start):
+    said = f"{start}--lr differs. Set UNBROKEN_IF_CHANGED=continue\nunbroken: rank 0 has ended\n"
+
+    verdict, (reason,) = judge(Outcome(), Outcome(REFUSED, output=said, was_interrupted=True), {})
+
+    assert verdict is Verdict.STOPPED
+    assert after_remedy(Program.from_seed(7), reason)[1] == {"UNBROKEN_IF_CHANGED": "continue"}
+    assert judge_launch(REFUSED, said, ["--lr"], ({}, {}, {}), has_trained=False)[0] is verdict
 
 
 @pytest.mark.long
