@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import pytest
 import typer.testing
 from hypothesis import HealthCheck, settings
@@ -65,6 +66,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # Typer would build all commands again for each call, which takes longer than most of them run.
     typer.main.get_command = typer.testing._get_command = functools.cache(typer.main.get_command)
+    # In the oldest msgspec that we support, it is no ValueError. A handler must not rely on that.
+    msgspec.DecodeError.__bases__ = (msgspec.MsgspecError,)
     # Keep child processes from inheriting the signals that `nohup` and `&` ignore: exec resets a
     # handler, but not SIG_IGN.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):

@@ -175,7 +175,7 @@ def errors_as_exit_codes(as_json: bool) -> Iterator[None]:
         problem = "is not UTF-8" if is_utf8 else "is not readable in this locale: set PYTHONUTF8=1"
         text = f"an argument, a path or an environment variable {problem}"
         raise typer.Exit(fail(type(error).__name__, text, 2, as_json=as_json)) from error
-    except (ValueError, MissingExtra) as error:
+    except (ValueError, msgspec.DecodeError, MissingExtra) as error:
         raise _fail(error, 2, as_json) from error
     except ModuleNotFoundError as error:
         if error.name != "torch":

@@ -42,7 +42,7 @@ def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None
             found = os.fstat(fd)
             is_valid = 0 < found.st_size <= MAX_FILE_BYTES and found.st_mtime >= since_s
             return msgspec.json.decode(os.read(fd, found.st_size), type=kind) if is_valid else None
-    except (OSError, ValueError, RecursionError):
+    except (OSError, ValueError, msgspec.DecodeError, RecursionError):
         return None
 
 

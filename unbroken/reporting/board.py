@@ -43,7 +43,7 @@ def read_board(tier: Tier, now_s: float) -> Board:
         return current(
             msgspec.json.decode(TierRegister(tier, BOARD).read().value, type=Board), now_s
         )
-    except (StoreError, OSError, ValueError, RecursionError):
+    except (StoreError, OSError, ValueError, msgspec.DecodeError, RecursionError):
         return Board()
 
 

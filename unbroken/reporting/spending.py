@@ -70,7 +70,7 @@ class Spending(Struct, frozen=True, kw_only=True):
 
 def decode_spending(value: bytes) -> Spending | None:
     """Return None for a record that is missing or damaged."""
-    with contextlib.suppress(ValueError, RecursionError):
+    with contextlib.suppress(ValueError, msgspec.DecodeError, RecursionError):
         return msgspec.json.decode(value, type=Spending)
     return None
 

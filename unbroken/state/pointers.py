@@ -90,7 +90,11 @@ def _parsed(kind: str, text: str) -> Any:
         case "bytes":
             return bytes.fromhex(text)
         case "tuple":
-            return tuple(_key(name) for name in msgspec.json.decode(text, type=list[str]))
+            try:
+                names = msgspec.json.decode(text, type=list[str])
+            except msgspec.DecodeError as error:
+                raise ValueError(str(error)) from None
+            return tuple(_key(name) for name in names)
         case _:
             raise ValueError(kind)
 

@@ -78,7 +78,7 @@ def read_heads(directory: str, copy_to: str | None = None) -> Heads | None:
         return None
     try:
         return msgspec.json.decode(stored.value, type=Heads) if stored.version else None
-    except ValueError as error:
+    except (ValueError, msgspec.DecodeError) as error:
         raise Damaged(
             f"{directory}/{paths.HEADS}",
             f"does not say on which branch the run continues ({error})",

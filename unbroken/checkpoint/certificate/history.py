@@ -376,7 +376,7 @@ class _Reader:
         try:
             found = msgspec.convert(record.facts | {"step": record.step}, Approximation)
             samples = self._expected.samples(found.step, found.units) if self._expected else []
-        except ValueError as error:
+        except (ValueError, msgspec.DecodeError) as error:
             self._problem(
                 f"{self._path} line {number}: not a valid record of an approximated step: {error}"
             )

@@ -73,7 +73,9 @@ class SharedImports:
     def _in_background(self, job: JobState, work: Callable[[Tier], None]) -> None:
         def attempt() -> None:
             # The next turn tries again.
-            with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError, zlib.error):
+            with contextlib.suppress(
+                UnbrokenError, OSError, ValueError, msgspec.DecodeError, ImportError, zlib.error
+            ):
                 work(tier_at(job.run, retry_s=0, timeout_s=STORAGE_TIMEOUT_S))
 
         self._due_s = self._now() + INTERVAL_S

@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from urllib.parse import SplitResult, urlsplit
 
+import msgspec
+
 from unbroken.core.host.os import kill_group, memory_file, wait_any
 from unbroken.health.formats import dcgm
 from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample
@@ -77,7 +79,7 @@ def read_tool(command: Sequence[str], parse: Callable[[str], Sample], timeout_s:
     code, output = run(command, timeout_s)
     try:
         return parse(output)
-    except ValueError as error:
+    except (ValueError, msgspec.DecodeError) as error:
         raise ValueError(
             f"exit code {code}, {error}: {output.strip()[:MAX_MESSAGE_CHARS]}"
         ) from None

@@ -11,6 +11,8 @@ import textwrap
 from collections.abc import Callable
 from typing import NamedTuple
 
+import msgspec
+
 from unbroken.health.formats import (
     amd_smi,
     dcgm,
@@ -196,7 +198,7 @@ def parse(text: str) -> Sample:
 def _parse_part(form: Format, text: str) -> Sample:
     try:
         sample = form.parse(text)
-    except (ValueError, RecursionError) as error:
+    except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise ValueError(
             f"truncated or invalid {form.name} output: {error}. Save the complete output again."
         ) from None

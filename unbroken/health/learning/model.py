@@ -71,7 +71,7 @@ class Model(msgspec.Struct, dict=True):
                 model.features
             ):
                 raise ValueError("its trees are damaged")
-        except (ValueError, lightgbm.basic.LightGBMError) as error:
+        except (ValueError, msgspec.DecodeError, lightgbm.basic.LightGBMError) as error:
             raise ValueError(
                 f"{path} is not a usable model: {error}. Create one with `unbroken health train`."
             ) from None
