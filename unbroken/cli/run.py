@@ -139,5 +139,6 @@ def _summary(outcome: Outcome) -> str:
             opened(outcome.directory) as repository,
         ):
             ledger = read_ledger(repository, since_s=unix_time(SystemClock()) - outcome.seconds)
-            return f"{ledger.summary()}; see `unbroken report {outcome.directory}`"
+            if ledger.incidents:  # it lacks a failure before the run was opened
+                return f"{ledger.summary()}; see `unbroken report {outcome.directory}`"
     return f"{restarts}; see `unbroken report {outcome.directory}`"
