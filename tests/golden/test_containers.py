@@ -39,15 +39,28 @@ class OwnAttributes(dict):
         self.__dict__ = self
 
 
+class Ordered(dict):
+    def __init__(self):
+        super().__init__(shift=torch.ones(3))
+        self.order = []
+        self.scale = torch.ones(2)
+
+    def __setitem__(self, key, value):
+        super().__setitem__(key, value)
+        self.order[:] = sorted(self)
+
+
 def set_up():
     state = SimpleNamespace(scores=Mirrored(), weights=torch.zeros(1), task=None, notes=None)
     state.scores["best"] = 9.0
+    state.board = SimpleNamespace(ranked=Ordered())
     state.progress = rich.progress.Progress(disable=True)
     return state
 
 
 def train(state):
     state.scores["best"] = 0.5
+    state.board.ranked["best"] = 1
     state.notes = OwnAttributes()
     state.task = state.progress.add_task("epoch", total=5, completed=2)
 
@@ -85,6 +98,13 @@ def test_a_dict_and_the_attributes_that_mirror_it_are_restored(name, restored):
         assert vars(state.notes) is state.notes
         state.progress.advance(state.task)
         assert [(one.description, one.completed) for one in state.progress.tasks] == [("epoch", 3)]
+
+
+@pytest.mark.parametrize("restored", [restored_by_loop, restored_by_trainer])
+@pytest.mark.parametrize("name", ["nested, by 0.4.0", "nested, by 0.5.0"])
+def test_a_list_that_a_dicts_methods_maintain_is_restored(name, restored):
+    state = restored(json.loads(GOLDEN.read_text())[name])
+    assert state.board.ranked.order == ["best", "shift"]
 
 
 if __name__ == "__main__":

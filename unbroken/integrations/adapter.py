@@ -608,7 +608,7 @@ class Adapter:
     def save(self, *, milestone: bool = False) -> None:
         """Take a snapshot at the end of the step that has just ended, even if none is due.
 
-        A milestone is never pruned.
+        A milestone is kept for good, in the run folder or in its archive.
         """
         self.own_loop.save(milestone=milestone)
 

@@ -98,7 +98,7 @@ class Runs:
         """Return the names of those that the run's program has read, or None without a record."""
         if number not in self._read:
             launches = read_launches(self.directory_of(number))
-            inputs = {name for launch in launches for name in launch.inputs}
+            inputs = {name for one in launches if one.has_all_variables for name in one.inputs}
             names = {name.removeprefix(VARIABLE) for name in inputs if name.startswith(VARIABLE)}
             self._read[number] = names if inputs else None
         return self._read[number]

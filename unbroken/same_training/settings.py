@@ -34,6 +34,7 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
         step: The step from which it has trained.
         is_accepted: `if_changed` allowed its changes, so the run is its own without a new step.
         arguments, inputs: See `inputs.py`.
+        has_all_variables: `inputs` names every variable that was read. 0.4.0 has left some out.
         hyperparameters: The settings that a restore leaves to the script.
         restored: The script's values of those that a restore replaces.
         seed: That of torch's generator.
@@ -47,6 +48,7 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_accepted: bool = False
     arguments: dict[str, str] = {}
     inputs: dict[str, str] = {}
+    has_all_variables: bool = False
     hyperparameters: dict[str, str] = {}
     restored: dict[str, str] = {}
     seed: int | None = None
@@ -67,6 +69,7 @@ def own_command() -> LaunchSettings:
             record.process.arguments if record is not None and has_arguments else sys.argv[1:]
         ),
         inputs={} if record is None else record.call(inputs_by_name, record, is_output) or {},
+        has_all_variables=True,
     )
 
 

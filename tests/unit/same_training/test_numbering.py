@@ -45,7 +45,7 @@ class Sweep:
         run.mkdir(exist_ok=True)
         (run / "run.json").touch()
         inputs = dict.fromkeys(["the file train.py", *(f"the variable {x}" for x in reads)], "")
-        add_launch(str(run), [], LaunchSettings(inputs=inputs))
+        add_launch(str(run), [], LaunchSettings(inputs=inputs, has_all_variables=True))
         opened = RunOpened(answer.number, 0, False, False, True, str(self.folder), placeholder=pid)
         self.launcher.answer(pid, opened)
         if finishes:
@@ -205,6 +205,15 @@ def test_the_stored_notes_stay_readable(sweep):
     sweep.prepare("2")
     assert sweep.train("--lr 2 --name 2020-01-02", SEED="1") == 2 and not sweep.is_guess
     assert sweep.train("--lr 1", SEED="1") == 1 and not sweep.is_guess
+
+
+@pytest.mark.parametrize(("golden", "number"), [("../launch_settings", 2), ("settings", 1)])
+def test_only_a_complete_record_shows_that_a_variable_is_not_read(sweep, golden, number):
+    """0.4.0 has left out names such as `DATA_DIR`."""
+    sweep.train("")
+    shutil.copy(GOLDEN / f"{golden}.jsonl", sweep.folder / "run/.launch/settings.jsonl")
+    sweep.launch("edited.sh")
+    assert sweep.train("", DATA_DIR="other") == number
 
 
 def test_a_second_launch_is_refused_until_the_first_has_ended(sweep, tmp_path, monkeypatch):

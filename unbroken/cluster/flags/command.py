@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import uuid
-from argparse import ArgumentParser, Namespace
+from argparse import SUPPRESS, ArgumentParser, Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NoReturn, cast
@@ -219,6 +219,8 @@ def _add_restart_flags(made: ArgumentParser) -> None:
             "the server off. Default: torch, and the installed libraries that the script imports."
         ),
     )
+    # Beside --price, argparse would refuse this abbreviation, even among the script's arguments.
+    made.add_argument("--pr", dest="preload", help=SUPPRESS)
     made.add_argument(
         "--survivors",
         default=None,

@@ -58,7 +58,7 @@ class ObjectGraph:
         with_state: The generators, input files and buffers, whose state is not in entries.
         lost: The paths of the objects that may be changing and cannot be saved.
         unexplored: The paths at which a limit has stopped the walk.
-        container_attributes: The paths of the holders that are the `__dict__` of a container.
+        container_attributes: The paths of each container's `__dict__`, and of what only it holds.
     """
 
     def __init__(self) -> None:
@@ -138,6 +138,7 @@ class ObjectGraph:
 
         Call after all other walks, so that it renames nothing that a stored run refers to.
         """
+        before = set(self.objects)
         while found := [
             (path, vars(value))
             for path, (value, _) in self.holders.items()
@@ -146,8 +147,8 @@ class ObjectGraph:
             for path, attributes in found:
                 self._tried.add(name := f"{path}.__dict__")
                 self.add(name, attributes, path)
-                self.container_attributes |= {name} & self.objects.keys()
             self.walk()
+        self.container_attributes |= self.objects.keys() - before
 
     def _may_have_attributes(self, value: Any) -> bool:
         cls: Any = type(value)

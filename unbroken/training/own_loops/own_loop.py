@@ -571,7 +571,7 @@ class OwnLoop:
     def save(self, *, milestone: bool = False) -> None:
         """Take a snapshot at the coming boundary, even if none is due.
 
-        A milestone is never pruned.
+        A milestone is kept for good, in the run folder or in its archive.
         """
         if (self._is_recorded or self._uneven.steps) and not self.session.is_closed:
             if not self.joins.is_inside:

@@ -28,6 +28,10 @@ def test_defaults() -> None:
     assert (made.options.max_restarts, made.options.same_start) == (100, 3)
 
 
+def test_price_does_not_make_a_released_abbreviation_ambiguous() -> None:
+    assert parse(["--pr", "json", "toy.py", "--pr", "1"], "scratch").preload == ("json",)
+
+
 def test_flag_before_variable_before_file(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (place / "unbroken.toml").write_text(
         '[launch]\npreload = ""\nmax_restarts = 0\ngrace_s = 1.5\n'

@@ -192,10 +192,15 @@ def fold(left_out):
     return Subset(tokens(), [index for index in range(200) if index // 40 != left_out])
 
 
+def masked(left_out):
+    return Subset(tokens(), (torch.arange(200) // 40 != left_out).nonzero())
+
+
 BETWEEN_THE_SAMPLES = [
     (TensorDataset(wide()), TensorDataset(wide((7, 11))), "edited"),
     (wide().tolist(), wide((7, 11)).tolist(), "edited"),
     (fold(3), fold(4), "resplit"),
+    (masked(3), masked(4), "resplit"),
 ]
 
 

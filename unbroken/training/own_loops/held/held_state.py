@@ -488,10 +488,12 @@ class HeldState:
         if not self._is_resharded:
             counters = self._counters.differing(record.counters)
             missing += [path for path in counters if not self._variables.leaves(path)]
+            unsaved = set() if record.has_container_attributes else graph.container_attributes
             missing += [
                 name
                 for name, digest in record.digests.items()
                 if self._digests.get(name, digest) != digest
+                and unsaved.isdisjoint(self._objects[name])
             ]
         # A start-up hook may have derived a constant from the model, which has been trained since.
         constants = (

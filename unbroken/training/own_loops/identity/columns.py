@@ -105,7 +105,8 @@ def indices_of(data: Any, count: int, depth: int = 0) -> Iterator[np.ndarray[Any
 
 
 def _as_integers(indices: Any) -> np.ndarray[Any, Any]:
-    return np.asarray(indices.cpu() if isinstance(indices, torch.Tensor) else indices, np.int64)
+    on_host = indices.cpu() if isinstance(indices, torch.Tensor) else indices
+    return np.asarray(on_host, np.int64).reshape(-1)  # `nonzero()` gives a column
 
 
 def _children(data: Any, *, is_outermost: bool) -> list[tuple[Any, Any]]:
