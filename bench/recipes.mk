@@ -17,7 +17,7 @@ campaign-links: $(ENGINES) hosts ## 20 cuts of up to two minutes in an attached 
 
 SEEDS ?= 1000:1300
 campaign-programs: $(STAMP) ## Generated programs with faults, against their plain commands. SEEDS=1000:1300 selects, and RELEASE=REVISION compares with that revision.
-	$(BIN)/python -m tests.generator --seeds $(SEEDS) --jobs $(WORKERS) $(if $(RELEASE),--release $(RELEASE))
+	$(BIN)/python -m tests.generator --seeds $(SEEDS) --jobs $(WORKERS) $(if $(RELEASE),--release $(RELEASE)) --json bench/results/programs.json
 
 campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
 	$(call record,corruption)

@@ -3,12 +3,14 @@
 import argparse
 import contextlib
 import itertools
+import json
 import os
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
+from bench.record import current_commit
 from tests.generator.catalogue import complete
 from tests.generator.oracle import Verdict
 from tests.generator.program import Program
@@ -34,6 +36,7 @@ def parse():
     add("--keep", type=Path, default=BUILD, help="for programs that are not equal")
     add("--release", metavar="REVISION", help="also run those programs with this git revision")
     add("--upgrade", metavar="REVISION", help="run each first launch with this git revision")
+    add("--json", type=Path, metavar="FILE", help="also write the summary there")
     add("--with", dest="wanted", action="append", default=[], metavar="HABIT[,HABIT]")
     add("--only", action="store_true", help="add only default habits to those of --with")
     add("--cold", action="store_true", help="import torch in every process")
@@ -86,18 +89,46 @@ def print_shrunk(runner, program):
         print(shrink(program, lambda one: verdict_of(one) is verdict).listing())
 
 
-def print_summary(results):
-    print()
-    for verdict in Verdict:
-        found = sorted(one.program.seed for one in results if one.verdict is verdict)
-        listed = "" if verdict is Verdict.EQUAL else ",".join(map(str, found))
-        print(f"{len(found):4} {len(found) / len(results):6.1%} {verdict.value} {listed}")
-    print("A fault missed:", sorted(one.program.seed for one in results if one.has_missed))
+def seeds_by_verdict(results):
+    found = {
+        verdict.value: sorted(one.program.seed for one in results if one.verdict is verdict)
+        for verdict in Verdict
+    }
+    return {verdict: chosen for verdict, chosen in found.items() if chosen}
+
+
+def summarise(pairs):
+    """Return the seeds by their outcome, and how many programs were of each kind."""
+    results = [result for result, _ in pairs]
     habits = [habit for one in results for habit in one.program.habits]
-    for slot in ("loop", "parent", "history"):
-        print(f"{slot}:", dict(Counter(habit.name for habit in habits if habit.slot == slot)))
-    print("ranks:", dict(Counter(one.program.values["ranks"] for one in results)))
-    print(f"CPU: {sum(os.times()[:4]):.0f} s for {len(results)} programs")
+    return {
+        "verdicts": seeds_by_verdict(results),
+        "verdicts_of_release": seeds_by_verdict([before for _, before in pairs if before]),
+        "regressions": sorted(
+            result.program.seed
+            for result, before in pairs
+            if before and is_regression(before.verdict, result.verdict)
+        ),
+        "missed_faults": sorted(one.program.seed for one in results if one.has_missed),
+        "kinds": {
+            **{
+                slot: dict(Counter(habit.name for habit in habits if habit.slot == slot))
+                for slot in ("loop", "parent", "history")
+            },
+            "ranks": dict(Counter(one.program.values["ranks"] for one in results)),
+        },
+    }
+
+
+def print_summary(summary, count):
+    print()
+    for verdict, found in summary["verdicts"].items():
+        listed = "" if verdict == Verdict.EQUAL.value else ",".join(map(str, found))
+        print(f"{len(found):4} {len(found) / count:6.1%} {verdict} {listed}")
+    print("A fault missed:", summary["missed_faults"])
+    for kind, counts in summary["kinds"].items():
+        print(f"{kind}:", counts)
+    print(f"CPU: {sum(os.times()[:4]):.0f} s for {count} programs")
 
 
 def main():
@@ -106,6 +137,7 @@ def main():
         for one in programs:
             print(f"{one.seed} {','.join(one.names)}" if args.list else one.listing())
         return 0
+    commit = args.json and current_commit()
     with contextlib.ExitStack() as stack:
         runner = stack.enter_context(Runner(args.keep, args.python, BUILD / "plain", args.cold))
         if args.upgrade:
@@ -119,17 +151,15 @@ def main():
             ReleaseRunner(args.keep / "release", args.release_python, runner, args.cold)
         )
         pairs = list(run_campaign(runner, release, programs, args.jobs))
-    results = [result for result, _ in pairs]
-    print_summary(results)
+    summary = summarise(pairs)
+    print_summary(summary, len(pairs))
     print(f"The programs that are not equal are in {args.keep}")
-    regressions = sorted(
-        result.program.seed
-        for result, before in pairs
-        if before and is_regression(before.verdict, result.verdict)
-    )
     if args.release:
-        print(f"Right in {args.release}, and wrong now: {regressions}")
-    return int(bool(regressions) or any(one.verdict.is_failure for one in results))
+        print(f"Right in {args.release}, and wrong now: {summary['regressions']}")
+    if args.json:
+        written = {"commit": commit, "release": args.release, **summary}
+        args.json.write_text(json.dumps(written, indent=1) + "\n")
+    return int(bool(summary["regressions"]) or any(one.verdict.is_failure for one, _ in pairs))
 
 
 if __name__ == "__main__":

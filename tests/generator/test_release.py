@@ -1,5 +1,6 @@
 """An earlier revision runs beside the checkout."""
 
+import json
 import os
 import sys
 
@@ -47,12 +48,19 @@ def test_a_seed_that_only_the_release_gets_right_is_named_and_fails_the_command(
     monkeypatch.setattr(Runner, "check", check)
     monkeypatch.setattr(command, "install", lambda *_: sys.executable)
     monkeypatch.setattr(command, "BUILD", tmp_path)
-    monkeypatch.setattr(sys, "argv", ["generator", "--seeds", "7", "--release", "v1"])
+    monkeypatch.setattr(command, "current_commit", lambda: "0123abcd")
+    arguments = ["--seeds", "7", "--release", "v1", "--json", str(tmp_path / "result.json")]
+    monkeypatch.setattr(sys, "argv", ["generator", *arguments])
 
     assert command.main() == exit_code
     named = "[7]" if is_named else "[]"
     assert f"Right in v1, and wrong now: {named}" in capsys.readouterr().out
     assert asked == ([Runner] if before is None else [Runner, ReleaseRunner])
+    written = json.loads((tmp_path / "result.json").read_text())
+    assert (written["commit"], written["release"]) == ("0123abcd", "v1")
+    assert written["verdicts"] == {now.value: [7]}
+    assert written["verdicts_of_release"] == ({} if before is None else {before.value: [7]})
+    assert written["regressions"] == [7] * is_named
 
 
 @pytest.mark.parametrize("start", ["unbroken: ERROR: ", "unbroken.core.errors.Refused: "])
