@@ -81,6 +81,13 @@ def test_I29_nor_does_one_who_edits_a_sweep_and_exports_variables_in_it(runner, 
 
 
 @pytest.mark.long
+def test_I29_nor_does_one_whose_program_spawns_its_trainings(runner):
+    """The person edits a variable that only the loop reads, and then the rate."""
+    program = Program(complete(["person", "spawn_members", "in_variables"]), 11057)
+    assert_unharmed(runner.check(program))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     "names",
     [

@@ -21,6 +21,7 @@ from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.worker.record.command import LIBRARIES, without_addresses, without_launch
 from unbroken.worker.record.entries import Input, Polled
 from unbroken.worker.record.launch_record import LaunchRecord, short_digest
+from unbroken.worker.record.reads import Reads
 
 DIGEST = "#"
 """Begins a value that is stored only as a digest."""
@@ -82,13 +83,16 @@ def inputs_by_name(record: LaunchRecord, is_output: Callable[[str], bool]) -> di
         is_library = is_installed and (entry.path.endswith(".py") or not entry.is_held)
         return not (is_library or entry.path in awaited or is_output(entry.path))
 
-    held = list(filter(counts, record.inputs.held()))
+    reads = record.reads()
+    arguments = record.process.arguments
+    held = list(filter(counts, reads.held))
     inputs = {}
     for entry in held:
         path = os.path.relpath(entry.path)
         inputs[f"the file {entry.path if path.startswith('..') else path}"] = DIGEST + entry.version
-    inputs |= _data_files(filter(counts, record.inputs.data()), record.process.arguments)
-    return inputs | _variables(record, [*_installed_program(), *(entry.path for entry in held)])
+    inputs |= _data_files(filter(counts, reads.data), arguments)
+    files = [*_installed_program(), *(entry.path for entry in held)]
+    return inputs | _variables(reads, arguments, files)
 
 
 def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str, str]:
@@ -104,12 +108,12 @@ def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str,
     return {name: DIGEST + short_digest(" ".join(sorted(found))) for name, found in by_name.items()}
 
 
-def _variables(record: LaunchRecord, files: Sequence[str]) -> dict[str, str]:
+def _variables(reads: Reads, arguments: Sequence[str], files: Sequence[str]) -> dict[str, str]:
     """Return the variables that the program's `files` read, or that a library has read for them.
 
     The source shows those that only the loop is going to read.
     """
-    texts = [os.fsencode(" ".join(record.process.arguments))]
+    texts = [os.fsencode(" ".join(arguments))]
     names: set[str] = set()
     for path in set(files):
         with contextlib.suppress(OSError):
@@ -119,15 +123,15 @@ def _variables(record: LaunchRecord, files: Sequence[str]) -> dict[str, str]:
     # A settings file may name one, as in `${oc.env:SEED}`.
     mentioned = {word.decode() for text in texts for word in re.findall(rb"\w{2,}", text)}
     own = set(map(os.path.abspath, files))
-    for name, readers in record.variables.readers.copy().items():
-        if name in mentioned or not own.isdisjoint(map(os.path.abspath, readers.copy())):
+    for name, readers in reads.readers.items():
+        if name in mentioned or not own.isdisjoint(map(os.path.abspath, readers)):
             names.add(name)
     found = {}
     for name in sorted(name for name in names if not _OF_THE_PLATFORM.search(name)):
         value = os.environb.get(os.fsencode(name), b"")
         stored = _stored(name, os.fsdecode(value))
         # A text that the program has set itself may be new at each start.
-        if value == record.variables.given.get(os.fsencode(name), b"") or DIGEST not in stored:
+        if name not in reads.assigned or DIGEST not in stored:
             found[VARIABLE + name] = stored
     return found
 

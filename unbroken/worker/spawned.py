@@ -1,11 +1,12 @@
 """Support a script that starts its own ranks with `multiprocessing`, as
 `torch.multiprocessing.spawn` does.
 
-The launcher sees one worker, and kills its descendants with it. Two things would still go wrong:
+The launcher sees one worker, and kills its descendants with it. Three things would still go wrong:
 
 - The ranks inherit TORCHELASTIC_USE_AGENT_STORE, so none of them would open the port that the
   script has chosen.
 - A stop signal would end the parent, and with it the ranks, before they have saved their step.
+- A rank would not know the settings that its parent has read, and so miss an edit of them.
 """
 
 from __future__ import annotations
@@ -27,8 +28,11 @@ from unbroken.core.host.os import HANG_EXIT_CODE
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.ports import environment, stop_signals, temporary_environment
+from unbroken.core.restarts.failures import FINAL_EXIT_CODES
 from unbroken.worker import recording
 from unbroken.worker.exits import report_error, report_exit, uncatchable
+from unbroken.worker.record.current import launch_record
+from unbroken.worker.record.reads import Reads
 from unbroken.worker.restarting import exit_without_unwinding
 
 _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
@@ -55,6 +59,9 @@ def support_spawned_ranks() -> None:
         if target is not None and (is_rank or not process.daemon):
             process._target = _Child(target, launchers_port, is_rank)
         if is_rank:
+            record = launch_record()
+            reads = record and record.call(record.reads)
+            process._target.parent_reads = (reads or Reads()).packed()
             process._target.num_spawns = num_spawns[process._args[1]]
             num_spawns[process._args[1]] += 1
         start(process)
@@ -78,6 +85,7 @@ class _Child:
     launchers_port: str
     is_rank: bool = False
     num_spawns: int = 0
+    parent_reads: bytes = b""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         for number in stop_signals():  # a forked child has inherited its parent's handlers
@@ -91,6 +99,8 @@ class _Child:
             )
         if self.is_rank:
             recording.begin(sys.argv, spawned_rank=args[1], num_spawns=self.num_spawns)
+            if (record := launch_record()) is not None:
+                record.parent_reads = Reads.unpacked(self.parent_reads)
         return self.target(*args, **kwargs)
 
     def _create_store(
@@ -115,6 +125,8 @@ def _fail_with_ranks(spawn: Any) -> None:
             is_request = os.path.isfile(environment("TORCHELASTIC_ERROR_FILE"))
             if error.exit_code > 0 and error.exit_code != HANG_EXIT_CODE and not is_request:
                 raise
+            if error.exit_code in FINAL_EXIT_CODES:  # the rank has given its reason
+                exit_without_unwinding(report_exit(error.exit_code))
             report_error(error)
             exit_without_unwinding(report_exit(1))
 

@@ -150,3 +150,25 @@ def test_the_trainings_of_a_pool_keep_their_runs_in_another_order(tmp_path, runt
     assert job.errors.count("Resumed from step") == 2
     refused = launch(tmp_path, f"--pool {method}", NOISE="2").finish(4)
     assert "the variable NOISE has changed" in refused.errors
+
+
+def launch_child(folder, child, added="", settings="width: 1", **env):
+    (folder / "train.py").write_text((UNMODIFIED / "tuned.py").read_text() + added)
+    (folder / "settings.yaml").write_text(settings)
+    (folder / "model-1.txt").unlink(missing_ok=True)
+    command = ["python", "train.py", "--child", child, "--settings", "settings.yaml"]
+    return Job(folder, command, attach=["--loops"], env=env)
+
+
+@pytest.mark.warm
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("child", ["spawn", "fork"])
+def test_a_spawned_rank_is_judged_by_what_its_parent_has_read(tmp_path, runtime, child):
+    trained = models(launch_child(tmp_path, child).finish().folder)
+    assert models(launch_child(tmp_path, child, "# a comment\n").finish().folder) == trained != {}
+
+    refused = launch_child(tmp_path, child, "print('evaluated')\n", "width: 2", NOISE="2").finish(4)
+    for name in ("the file train.py", "the file settings.yaml", "the variable NOISE"):
+        assert refused.errors.count(name) == 1
+    assert refused.outcome["restarts"] == 0 and "Traceback" not in refused.errors
+    assert not models(tmp_path)

@@ -57,14 +57,25 @@ def train(seed, args):
         torch.distributed.destroy_process_group()
 
 
+def worker(_, args):
+    train(args.seed, args)
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--lr", type=float, default=0.01)
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--pool", choices=["fork", "spawn"])
+    parser.add_argument("--child", choices=["fork", "spawn"])
+    parser.add_argument("--settings", type=Path, help="a file that only the parent reads")
     args = parser.parse_args()
-    if args.pool:
+    args.notes = args.settings and args.settings.read_text()
+    if args.child:
+        os.environ["STARTED"] = time.ctime()
+        print("Started", os.environ["STARTED"])
+        torch.multiprocessing.start_processes(worker, (args,), start_method=args.child)
+    elif args.pool:
         with multiprocessing.get_context(args.pool).Pool(2) as pool:
             pool.starmap(train, [(1, args), (2, args)], chunksize=1)
     else:

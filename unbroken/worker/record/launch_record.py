@@ -26,6 +26,7 @@ from unbroken.worker.attached_link import Answer, Request
 from unbroken.worker.record.entries import Closed, Line, Opened, Placed, Started, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
+from unbroken.worker.record.reads import Reads
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
 from unbroken.worker.record.variables import VariableReads
@@ -102,6 +103,7 @@ class LaunchRecord:
         differs: This launch has other arguments or files than the one before.
         is_changed: It differs, or this restart has taken edits. With "continue" it is assumed.
         is_other_training: The run has begun anew with other settings, or on a branch.
+        parent_reads: In a spawned rank, the `reads` of the process that has started it.
     """
 
     def __init__(self, process: Process) -> None:
@@ -117,6 +119,7 @@ class LaunchRecord:
         self._inside = threading.local()
         self._directory = ""
         self.is_other_training = False
+        self.parent_reads = Reads()
         self._opened: list[str] = []
 
         now_s = unix_time(SystemClock())
@@ -160,6 +163,12 @@ class LaunchRecord:
     @property
     def moment(self) -> Moment:
         return self.phase, self.completed()
+
+    def reads(self) -> Reads:
+        """Include the parent's, which passes its settings to a rank as arguments."""
+        readers = self.variables.readers.copy()
+        own = Reads(self.inputs.held(), self.inputs.data(), readers, self.variables.assigned())
+        return self.parent_reads | own
 
     def _load(self) -> None:
         process = self.process

@@ -16,13 +16,12 @@ class VariableReads(ExitStack):
 
     Attributes:
         readers: For each name, the files of the code that has looked it up.
-        given: The environment at the start. The program may set variables itself.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.readers: dict[str, set[str]] = {}
-        self.given = dict(os.environb)
+        self._given = dict(os.environb)
         environ: Any = os.environ
         encode, decode = environ.encodekey, environ.decodekey
         listed: dict[str, str] = {}
@@ -41,6 +40,11 @@ class VariableReads(ExitStack):
             return key
 
         self.enter_context(Patch(environ, encodekey=encodekey, decodekey=decodekey))
+
+    def assigned(self) -> set[str]:
+        """Return the variables that the program has changed itself."""
+        given, now = self._given, dict(os.environb)
+        return {os.fsdecode(key) for key in given | now if given.get(key, b"") != now.get(key, b"")}
 
 
 def _outside_os(frame: FrameType) -> str:
