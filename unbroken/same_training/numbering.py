@@ -231,6 +231,9 @@ class Numbering:
         used = self._taken | self._of_tasks()
         free = {number: note for number, note in self._notes().items() if number not in used}
         equal = [number for number, note in free.items() if note.words == program.words.all]
+        # In a parallel sweep, a run's own program may still be in its set-up.
+        running = {one.words for pid, one in self.programs.items() if one.words and is_alive(pid)}
+        free = {number: note for number, note in free.items() if note.words not in running}
         if equal or not free:
             return min(equal, default=self._unused())
         if not all(note.words for note in free.values()):  # version 0.2.0 went by order

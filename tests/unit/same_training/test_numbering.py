@@ -81,6 +81,17 @@ def test_a_relaunch_finds_each_run_although_the_script_skips_or_reorders(sweep, 
     assert ("run-2 was not opened. The program" in skipped) == ("2" not in order)
 
 
+@pytest.mark.parametrize("command", ["job.sh", "edited.sh"])
+def test_a_new_training_leaves_a_run_to_its_program_that_is_still_starting(sweep, command):
+    sweep.train("--seed 1", finishes=False)
+    sweep.launch(command)
+    slower = os.getpid()
+    sweep.launcher.answer(slower, Starting(["train.py", "--seed", "1"], {}))
+
+    assert sweep.train("--seed 2") == 2
+    assert sweep.launcher.answer(slower, Training(None, True, True, placeholder=slower)).number == 1
+
+
 def test_equal_commands_get_their_runs_in_order(sweep):
     for _ in range(2):
         assert [sweep.train(""), sweep.train("")] == [1, 2]
