@@ -137,6 +137,10 @@ class Channel:
             ConnectionError: The peer has disconnected.
             Damaged: The packet is not a valid message.
         """
+        # If another thread's send sets a timeout during a poll, CPython repeats that poll until a
+        # message comes, and handles no signal. So a poll never reads an empty socket.
+        if timeout_s <= 0 and self.fileno() >= 0 and not self.wait(0):
+            raise TimeoutError("no message")
         self._socket.settimeout(max(0.0, timeout_s))
         try:
             try:

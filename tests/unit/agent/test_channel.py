@@ -287,3 +287,11 @@ def test_the_agent_gets_our_package_and_nothing_of_a_rank(monkeypatch: pytest.Mo
     )
     assert env["UNBROKEN_X"] == "kept"
     assert env["PYTHONPATH"].endswith(":/somewhere")
+
+
+def test_a_poll_reads_no_empty_socket_which_a_send_could_turn_into_a_busy_wait(monkeypatch):
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        monkeypatch.setattr(Channel, "_receive_packet", lambda _: pytest.fail("it has read"))
+        with pytest.raises(TimeoutError):
+            Channel(ours).receive(0.0)
