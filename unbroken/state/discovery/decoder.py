@@ -92,8 +92,8 @@ class Decoder:
                     raise Missing(is_harmless=is_harmless)
                 return live
             case ["clock", name]:
-                now = CLOCKS[name]()
-                return live if type(live) is type(now) and live and live <= now else now
+                # The set-up's own reading is too old for `Timers`, and would be saved as a number.
+                return CLOCKS[name]()
             case ["task", progress, arguments]:
                 return self._task(self.graph.objects.get(progress), arguments, live)
             case ["new", number, *content]:

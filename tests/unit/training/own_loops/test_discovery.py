@@ -11,6 +11,7 @@ import random
 import threading
 import time
 import weakref
+from datetime import datetime
 from types import SimpleNamespace
 
 import pytest
@@ -172,6 +173,21 @@ def test_a_timer_does_not_come_back_stale(clock):
     snapshot, restarted = process.snapshot(), clock()
     callback = Process(build, snapshot).holder
     assert min(callback.last, callback.first) >= restarted and callback.best == 0.25
+
+
+@pytest.mark.parametrize("clock", [time.time, time.time_ns, time.monotonic, datetime.now])
+@pytest.mark.parametrize("is_read_again", [True, False])
+def test_a_timer_and_its_flag_stay_with_the_process_at_each_restart(clock, is_read_again):
+    build = callback_with(last=clock, has_begun=bool)
+    process = Process(build)
+    process.holder.last = clock()
+    for _ in range(3):
+        process.holder.has_begun = True
+        snapshot, restarted = process.snapshot(), clock()
+        process = Process(build, snapshot)
+        assert process.holder.last >= restarted and not process.holder.has_begun
+        if is_read_again:
+            process.holder.last = clock()
 
 
 def test_what_describes_a_handle_or_the_launch_is_named_and_the_best_loss_is_restored(capfd):
