@@ -54,6 +54,7 @@ def train(seed, args):
         Path(f"model-{seed}.txt").write_text(str([one.tolist() for one in model.parameters()]))
     if "RANK" in os.environ:
         torch.distributed.barrier()
+        del net  # if DDP outlives the group, it may wait for Gloo's threads while they need the GIL
         torch.distributed.destroy_process_group()
 
 
