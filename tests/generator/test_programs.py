@@ -107,6 +107,7 @@ def test_I29_nor_does_one_whose_program_spawns_its_trainings(runner):
         "engine,torchrun_3,kill_twice,saves_each_epoch",
         "steps_in_backward,kill_twice,appends_jsonl",
         "numbered_by_accelerate,kill_twice",
+        "parallel_by_variable,relaunch,unseeded_draw",
     ],
 )
 def test_programs_that_were_once_harmed(runner, names):

@@ -41,11 +41,13 @@ class Choice(NamedTuple):
     Attributes:
         is_guess: The script has given it other words than that run has. The rule checks the guess.
         remark: Why it is not the run that a person might expect, or "".
+        repeats_set_up: The program has run its set-up with the launch record of another run.
     """
 
     number: int
     is_guess: bool = False
     remark: str = ""
+    repeats_set_up: bool = False
 
 
 @dataclass
@@ -55,6 +57,8 @@ class Program:
     Attributes:
         description: Empty for the command itself.
         choices: The runs of its trainings, in order. They outlive its restarts.
+        foreseen: The existing runs that it has got when it looked ahead to its first training.
+        records: See `Numbering.index_of_record`.
         num_ended: How many of them have ended since its last start.
         trainer: The process that has begun the training in progress, or 0.
         tasks: The words of its children's trainings since its last start, by number.
@@ -62,6 +66,8 @@ class Program:
 
     description: Description = field(default_factory=Description)
     choices: list[Choice] = field(default_factory=list)
+    foreseen: set[int] = field(default_factory=set)
+    records: dict[str, int] = field(default_factory=dict)
     num_ended: int = 0
     trainer: int = 0
     tasks: dict[int, frozenset[str]] = field(default_factory=dict)
@@ -138,15 +144,32 @@ class Numbering:
         """
         program = self.program(placeholder)
         if index < len(program.choices):
-            return program.choices[index]._replace(remark="")
+            return program.choices[index]._replace(remark="", repeats_set_up=False)
         if by_order or not program.words:
             choice = Choice(self._first_outside(self._taken | self._of_tasks()))
         else:
             choice = self._by_words(program.description, takes=takes)
+            if not program.choices:
+                program.foreseen |= self._notes().keys() & {choice.number}
+                choice = choice._replace(repeats_set_up=bool(program.foreseen - {choice.number}))
         if takes:
             program.choices.append(choice)
             self._taken.add(choice.number)
         return choice
+
+    def index_of_record(self, placeholder: int, name: str) -> int:
+        """Return 0, unless another training may keep a launch record with that name.
+
+        The name comes from the script, its arguments and its next run. Programs that start side by
+        side all look ahead to the same run, and may differ only in a variable.
+        """
+        others = {
+            one.records.get(name)
+            for pid, one in self.programs.items()
+            if name in one.records and (one.choices or is_alive(pid))
+        }
+        free = next(index for index in itertools.count() if index not in others)
+        return self.program(placeholder).records.setdefault(name, free)
 
     def number_of_task(self, placeholder: int, task: str) -> int:
         """Begin a training in a child of `multiprocessing`, and return its number.
@@ -234,8 +257,10 @@ class Numbering:
         # In a parallel sweep, a run's own program may still be in its set-up.
         running = {one.words for pid, one in self.programs.items() if one.words and is_alive(pid)}
         free = {number: note for number, note in free.items() if note.words not in running}
-        if equal or not free:
-            return min(equal, default=self._unused())
+        if equal:  # one that is ahead may never train, so it does not take the last run away
+            return sorted(equal)[min(self._num_ahead(program), len(equal) - 1)]
+        if not free:
+            return self._unused()
         if not all(note.words for note in free.values()):  # version 0.2.0 went by order
             return min(free)
 
@@ -244,6 +269,18 @@ class Numbering:
             return not self._differs_only_in_dates(program, number), len(new | gone), number
 
         return min(free, key=distance)
+
+    def _num_ahead(self, program: Description) -> int:
+        """Count the equal programs that have started before this one, and are still in their
+        set-up. Each has read the launch record of one run.
+        """
+        earlier = itertools.takewhile(
+            lambda item: item[1].description is not program, self.programs.items()
+        )
+        return sum(
+            one.words == program.words.all and not one.choices and is_alive(pid)
+            for pid, one in earlier
+        )
 
     def _differences(self, program: Description, number: int) -> tuple[frozenset[str], ...]:
         """Return the words that only the program has, and those that only the run has."""

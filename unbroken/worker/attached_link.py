@@ -51,6 +51,14 @@ class MayTrain(_Request, frozen=True):
     has_stepped: bool = False
 
 
+class Recording(_Request, frozen=True):
+    """A process begins the launch record with this name. The answer's `index` tells it from the
+    records of that name which programs beside it keep.
+    """
+
+    name: str
+
+
 class Training(_Request, frozen=True):
     """Asks for a training's number. `index` is its place in its program, if the caller knows it."""
 
@@ -151,7 +159,7 @@ class Disowning(_Request, frozen=True):
     path: str
 
 
-AboutTraining = Starting | Training | TrainingEnded
+AboutTraining = Starting | Recording | Training | TrainingEnded
 AboutFiles = (
     Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Clearing | Overwriting
 )
@@ -165,6 +173,7 @@ class Answer(Struct, kw_only=True):
         variables: Tells a placeholder to start its program, with these further variables.
         index, number: Those of the training.
         is_guess: The launcher has guessed that run, whose program had other arguments.
+        repeats_set_up: The program has run its set-up with the launch record of another run.
         is_finished: The run was at its end already.
         versions: The copies to read in place of some files.
         joined: Open files that have got their old bytes back. Writes must continue at their end.
@@ -175,6 +184,7 @@ class Answer(Struct, kw_only=True):
     index: int = 0
     number: int = 0
     is_guess: bool = False
+    repeats_set_up: bool = False
     is_finished: bool = False
     versions: dict[str, str] = {}
     joined: list[str] = []

@@ -30,7 +30,7 @@ from unbroken.core.scheduler.platforms import own_copy
 from unbroken.core.scheduler.scheduler_job import is_requeued
 from unbroken.worker.attach.placeholder import is_training_program
 from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
-from unbroken.worker.attached_link import ask, own_placeholder
+from unbroken.worker.attached_link import Recording, ask, own_placeholder
 from unbroken.worker.job_files.check import watch_files
 from unbroken.worker.job_files.current import end, install, job_files
 from unbroken.worker.job_files.process import JobFiles
@@ -173,6 +173,8 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         if attachment is not None and os.path.exists(attachment.link)
         else environment(LAUNCH_FILE)
     )
+    if own_placeholder() and (index := ask(link, Recording(command)).index):
+        command = short_digest(f"{command} {index}")
     folder = Path(link).with_name("record")
     program, command, seed = _shared_with_children(
         folder, [program, command, seed], is_child=is_child

@@ -12,6 +12,7 @@ from unbroken.core.host.os import is_alive
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("runtime")]
 
 TRAIN = f"python {UNMODIFIED}/seeded_loop.py"
+MEMBER = f"python {UNMODIFIED}/unseeded_member.py"
 
 
 def shell(folder, *lines, attach=("--loops",)):
@@ -40,6 +41,50 @@ def test_of_two_trainings_side_by_side_only_the_killed_one_restarts(tmp_path, pl
     assert (tmp_path / "starts").read_text() == "once\n"
     assert (tmp_path / "2.log").read_text().split()[1::2] == list("01234567")
     assert (tmp_path / "1.log").read_text().count("step 0") == 1
+
+
+def results(job):
+    return {path.parent: path.read_text() for path in job.folder.glob("out-*/result")}
+
+
+@pytest.mark.parametrize("variable", ["", "FOLD=$fold"])
+def test_equal_commands_side_by_side_repeat_their_own_draws_and_folders(tmp_path, variable):
+    both = f"for fold in 1 2; do {variable} {MEMBER} same & done; wait"
+    first = results(shell(tmp_path, both).finish())
+    for folder in first:
+        (folder / "result").unlink()
+
+    job = shell(tmp_path, both).finish()
+    assert len(first) == 2 and results(job) == first and job.outcome["restarts"] == 0
+
+
+def test_a_killed_training_repeats_its_own_draws_beside_an_equal_command(tmp_path):
+    for name in ("hold-same-3", "kill-same-5"):
+        (tmp_path / name).touch()
+    job = shell(tmp_path, f"for fold in 1 2; do FOLD=$fold {MEMBER} same & done; wait")
+    job.wait_for(lambda: len(list(tmp_path.glob("run*/run.json"))) == 2, "both train")
+    job.wait_for((tmp_path / "held-same-3").exists, "one is held")
+    (tmp_path / "held-same-3").unlink()
+
+    targets = {text.split()[0] for text in results(job.finish()).values()}
+    assert len(targets) == 2 and job.outcome["restarts"] == 1
+
+
+def test_a_set_up_that_has_repeated_its_neighbours_draws_runs_again(tmp_path):
+    (tmp_path / "fail-old-5").touch()
+    shell(tmp_path, f"{MEMBER} old", attach=["--loops", "--max-restarts=0"]).finish(5)
+    (old,) = tmp_path.glob("out-*")
+    (tmp_path / "fail-old-5").rename(tmp_path / "hold-set-up-old")
+    (tmp_path / "hold-set-up-new").touch()
+
+    is_late = "until [ -e held-set-up-new ]; do sleep 0.1; done"
+    job = shell(tmp_path, f"{MEMBER} new &", is_late, f"{MEMBER} old &", "wait")
+    job.wait_for((tmp_path / "held-set-up-old").exists, "both are in their set-up")
+    for held in tmp_path.glob("held-*"):
+        held.unlink()
+
+    found = {folder: text.split()[:2] for folder, text in results(job.finish()).items()}
+    assert found[old][1] == "old" and len({target for target, _ in found.values()}) == 2
 
 
 @pytest.mark.parametrize(("joint", "code"), [("||", 0), ("&&", 5)])

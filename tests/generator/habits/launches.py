@@ -79,20 +79,24 @@ habit(
     files={"job.sh": SHELL.replace("for seed", "(for seed").replace("done", "done) &")},
     values={"command": "bash job.sh"},
 )
-habit(
-    "parent",
-    "parallel",
-    4,
-    tags="shell several",
+SIDE_BY_SIDE = SHELL.replace("; do\n", "; do (\n").replace("done", ") & done\nwait")
+PARALLEL = {
+    "tags": "shell several parallel",
     # With these, the plain command's result depends on which training is faster.
-    excludes="""
+    "excludes": """
     ranks nproc person appended tee_a shell_evaluates numbered_folder caches_data caches_rows
     caches_shards starts_from_last_stage shared_table shared_best appends_result paid_answers
     """,
-    files={
-        "job.sh": SHELL.replace("; do\n", "; do (\n").replace("done", ") & done\nwait"),
-    },
-    values={"command": "bash job.sh", "seeds": "1 2"},
+    "values": {"command": "bash job.sh", "seeds": "1 2"},
+}
+habit("parent", "parallel", 4, **PARALLEL, files={"job.sh": SIDE_BY_SIDE})
+habit(
+    "parent",
+    "parallel_by_variable",
+    1,
+    **PARALLEL,
+    files={"job.sh": SIDE_BY_SIDE.replace("<start> $seed", "MEMBER=$seed <start>")},
+    top='sys.argv.insert(1, os.environ["MEMBER"])',
 )
 DRIVEN = {
     "tags": "several",

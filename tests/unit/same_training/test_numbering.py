@@ -13,7 +13,7 @@ from tests.rigs.refusals import lifted
 from unbroken.cluster.attached.events import Ending
 from unbroken.core.errors import Fenced
 from unbroken.same_training.settings import LaunchSettings, add_launch
-from unbroken.worker.attached_link import RunOpened, Starting, Training
+from unbroken.worker.attached_link import Recording, RunOpened, Starting, Training
 
 GOLDEN = ROOT / "tests/golden/launch_notes"
 PIDS = itertools.count(1 << 23)
@@ -90,6 +90,74 @@ def test_a_new_training_leaves_a_run_to_its_program_that_is_still_starting(sweep
 
     assert sweep.train("--seed 2") == 2
     assert sweep.launcher.answer(slower, Training(None, True, True, placeholder=slower)).number == 1
+
+
+def begin_set_up(sweep, arguments):
+    """Return the program's pid, and the run whose record its set-up repeats."""
+    pid = next(PIDS)
+    sweep.launcher.answer(pid, Starting(["train.py", *arguments.split()], {}))
+    return pid, sweep.launcher.answer(pid, Training(None, True, False, placeholder=pid)).number
+
+
+def begin_training(sweep, pid):
+    return sweep.launcher.answer(pid, Training(0, True, True, placeholder=pid))
+
+
+@pytest.fixture
+def side_by_side(monkeypatch):
+    monkeypatch.setattr("unbroken.same_training.numbering.is_alive", lambda _: True)
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+def test_equal_commands_side_by_side_take_the_runs_of_their_set_ups(sweep, side_by_side, order):
+    assert [sweep.train("") for _ in range(3)] == [1, 2, 3]
+    sweep.launch()
+    programs = [begin_set_up(sweep, "") for _ in range(3)]
+
+    for pid, number in map(programs.__getitem__, order):
+        answer = begin_training(sweep, pid)
+        assert answer.number == number and not answer.repeats_set_up
+
+
+def test_a_set_up_with_the_record_of_another_run_is_repeated_once(sweep, side_by_side):
+    sweep.train("--seed 1", finishes=False)
+    sweep.launch()
+    new, guess = begin_set_up(sweep, "--seed 2")
+    old, number = begin_set_up(sweep, "--seed 1")
+    assert guess == number == 1
+
+    answers = [begin_training(sweep, pid) for pid in (new, new, old)]
+    assert [(one.number, one.repeats_set_up) for one in answers] == [
+        (2, True),
+        (2, False),
+        (1, False),
+    ]
+
+
+def test_the_set_ups_of_a_new_parallel_sweep_are_not_repeated(sweep, side_by_side):
+    pids = [begin_set_up(sweep, f"--seed {seed}")[0] for seed in (1, 1, 2)]
+    answers = [begin_training(sweep, pid) for pid in reversed(pids)]
+    assert [one.number for one in answers] == [1, 2, 3]
+    assert not any(one.repeats_set_up for one in answers)
+
+
+def test_programs_side_by_side_keep_their_records_apart_also_in_a_restart(sweep, monkeypatch):
+    living = set()
+    monkeypatch.setattr("unbroken.same_training.numbering.is_alive", living.__contains__)
+
+    def index(pid, name="train"):
+        living.add(pid)
+        return sweep.launcher.answer(pid, Recording(name, placeholder=pid)).index
+
+    tool, first, second, third = (begin_set_up(sweep, "")[0] for _ in range(4))
+    assert index(tool) == 0
+    living.remove(tool)
+    assert [index(first), index(second), index(second, "evaluate")] == [0, 1, 0]
+
+    begin_training(sweep, first)
+    living.remove(first)
+    sweep.launcher.restart(second)
+    assert [index(second), index(third)] == [1, 2]
 
 
 def test_equal_commands_get_their_runs_in_order(sweep):

@@ -202,6 +202,8 @@ class AttachedCommand:
                 description = describe(request.argv, request.variables, whole_environment())
                 numbering.programs[pid] = Program(description)
                 self._preparations.started(description.key)
+            case messages.Recording():
+                return Answer(index=numbering.index_of_record(placeholder, request.name))
             case messages.TrainingEnded():
                 numbering.ended(placeholder, request.index)
             case messages.Training() if request.task:
@@ -229,7 +231,12 @@ class AttachedCommand:
                     self._require_prepared(choice.number)
                 if request.begins and choice.remark:
                     self._say(choice.remark)
-                return Answer(index=index, number=choice.number, is_guess=choice.is_guess)
+                return Answer(
+                    index=index,
+                    number=choice.number,
+                    is_guess=choice.is_guess,
+                    repeats_set_up=choice.repeats_set_up,
+                )
         return Answer()
 
     def _require_prepared(self, number: int) -> None:

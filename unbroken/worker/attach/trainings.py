@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.errors import Refused, StepLost, UnbrokenError
 from unbroken.core.host.hosts import ROUND_VARIABLE
 from unbroken.core.launch.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.launch.trial import trial_in_force
@@ -21,6 +21,7 @@ from unbroken.worker.attach.supervisor import join
 from unbroken.worker.attach.tasks import current_task
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.link import Ask, InPool, Joined, Trained, tell
+from unbroken.worker.record.current import launch_record
 from unbroken.worker.standby.parking import wait_for_promotion
 from unbroken.worker.start_reason import attempt
 
@@ -178,6 +179,11 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     task = None if attachment.is_rank or attachment.is_managed else current_task()
     with uncatchable():
         place = _next_place(attachment, begins=True, task=task.digest if task else "")
+        if place.repeats_set_up and (record := launch_record()) and record.history.last_launch:
+            raise StepLost(
+                "the set-up has repeated the random draws of another training of this command. "
+                "A restart runs it with its own"
+            )
     index, number = place.index, place.number
     _last_number = index + 1
     is_in_pool = task is not None and task.is_in_pool
