@@ -105,7 +105,8 @@ def test_what_the_last_release_has_stopped_resumes_in_the_same_folders(tmp_path,
     assert b"sampled_start" not in (job.run / ".launch/settings.jsonl").read_bytes()
 
     (folder / f"slow-{name}").unlink()
-    (folder / "job.sh").write_text(f"export VERBOSE=1\n{SWEEP}")
+    # Not a new variable: that release's record cannot show that the program does not read it.
+    (folder / "job.sh").write_text(f"set -e\n{SWEEP}")
     job = launch(folder, command, attach=["--loops"]).finish()
     assert job.output.startswith(f"step {name} {committed}\n") and "differs" not in job.errors
     assert weights(folder) == weights(launch(tmp_path / "plain", command).finish().folder)
