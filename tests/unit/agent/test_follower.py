@@ -236,6 +236,8 @@ def test_I15_newer_snapshots_share_the_third_slot_during_a_peer_copy(copying, th
 def test_I15_a_peer_copy_is_finished_and_followed_by_that_of_the_newest_snapshot(copying):
     remember(copying)
     wait_for_holds(copying, [1, 2], in_transit=[2])
+    for rank in copying.ranks:  # an unchanged shard is not sent again, so its copy takes no time
+        rank.state[SHARD] = rank.state[SHARD][::-1]
     remember(copying)
     remember(copying)
     wait_for_holds(copying, [2, 4], in_transit=[4])
