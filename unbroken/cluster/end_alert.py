@@ -52,7 +52,7 @@ class EndAlert:
 
     def send(self, outcome: Outcome) -> None:
         """Call last, when the checkpoint that the alert names is written."""
-        # The outcome's own time is that of a shell script's last launcher.
+        # The outcome's own time may be that of the launcher inside a shell script.
         end = describe_end(outcome, self._clock.monotonic() - self._started_s)
         if outcome.node_index == 0 and end is not None:
             notify(self._destination, event_alert(*end, outcome.directory, self._clock))

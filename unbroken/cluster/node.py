@@ -29,7 +29,7 @@ from unbroken.cluster.leader.endpoint import reports_unfinished
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
 from unbroken.cluster.leader.rendezvous import Rendezvous
-from unbroken.cluster.outcome import Outcome
+from unbroken.cluster.outcome import Outcome, with_other_launchers
 from unbroken.cluster.pool.command import CommandPool
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.given_ranks import CopyPool
@@ -111,13 +111,16 @@ class Node:
         if is_replaced:
             return None
         status = exit_status(self._end_facts(left_out))
+        others = self._inner_outcomes()
         if self._verdict.is_delegated:  # that launcher has recorded the end, and has waited
-            failures = tuple(self._launcher.history)
-            outcome = _delegated_outcome(status, self._inner_outcome(), failures, self._seconds())
+            inner, failures = self._inner_outcome(), tuple(self._launcher.history)
+            outcome = _delegated_outcome(status, inner, failures, self._seconds())
+            others = others if inner is None else others[:-1]
         else:
             outcome = structs.replace(
                 self._end(status), directory=directory, unprotected=unprotected
             )
+        outcome = with_other_launchers(outcome, others, self._seconds())
         return structs.replace(outcome, is_over_budget=bool(self._over_budget()))
 
     # While the job runs

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from collections.abc import Sequence
+
+from msgspec import Struct, structs
 
 from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.core.restarts.failures import Failure
@@ -38,3 +40,18 @@ class Outcome(Struct, frozen=True, kw_only=True):
     is_spare: bool = False
     node_index: int | None = None
     is_over_budget: bool = False
+
+
+def with_other_launchers(outcome: Outcome, others: Sequence[Outcome], seconds: float) -> Outcome:
+    """Add the restarts of the other launchers that a command has run in these seconds."""
+    if not others:
+        return outcome
+    # The last failure of a failed launch is shown as its cause.
+    has_another_cause = outcome.exit_code and not outcome.failures
+    earlier = [] if has_another_cause else [one for other in others for one in other.failures]
+    return structs.replace(
+        outcome,
+        restarts=outcome.restarts + sum(other.restarts for other in others),
+        failures=(*earlier, *outcome.failures),
+        seconds=seconds,
+    )

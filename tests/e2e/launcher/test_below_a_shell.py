@@ -1,7 +1,10 @@
 """A program restarts while its shell waits, and the shell sees what it would see without us."""
 
 import os
+import random
 import signal
+import time
+from collections import Counter
 
 import pytest
 
@@ -13,6 +16,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixture
 
 TRAIN = f"python {UNMODIFIED}/seeded_loop.py"
 MEMBER = f"python {UNMODIFIED}/unseeded_member.py"
+TUNED = f"{UNMODIFIED}/tuned.py"
+TORCHRUN = "torchrun --standalone --nproc-per-node 3"
 
 
 def shell(folder, *lines, attach=("--loops",)):
@@ -68,6 +73,43 @@ def test_a_killed_training_repeats_its_own_draws_beside_an_equal_command(tmp_pat
 
     targets = {text.split()[0] for text in results(job.finish()).values()}
     assert len(targets) == 2 and job.outcome["restarts"] == 1
+
+
+def unkilled(folder, killed):
+    """Return the seeds of the other trainings whose three ranks have begun."""
+    marks = Counter(path.name.split("-")[1] for path in folder.glob("pid-*"))
+    return [seed for seed, ranks in marks.items() if ranks == 3 and seed not in killed]
+
+
+def test_equal_commands_of_three_ranks_are_killed_and_end_with_their_own_plain_weights(tmp_path):
+    train = f"{TORCHRUN} {UNMODIFIED}/unseeded_ranks.py"
+    job = shell(tmp_path, f"for fold in 1 2; do {train} & done; wait")
+    draws, seeds = random.Random(0), []
+    for count in (1, 2):
+        job.wait_for(lambda: unkilled(tmp_path, seeds), f"training {count} has begun")
+        seeds.append(unkilled(tmp_path, seeds).pop())
+        time.sleep(draws.uniform(0.5, 2))
+        (mark,) = tmp_path.glob(f"pid-{seeds[-1]}-{draws.randrange(3)}-*")
+        os.kill(int(mark.name.split("-")[3]), signal.SIGKILL)
+    (tmp_path / "go").touch()
+    assert job.finish().outcome["restarts"] == 2
+
+    plain = shell(tmp_path / "plain", "touch go", *(f"{train} {s}" for s in seeds), attach=None)
+    assert weights(job) == weights(plain.finish()) and len(weights(job)) == 2
+
+
+@pytest.mark.parametrize(
+    ("then", "code"),
+    [(f"{TORCHRUN} {TUNED} --seed 2", 0), (f"python {TUNED} --seed 2", 0), (f"{TRAIN} 2 error", 5)],
+    ids=["torchrun", "python", "given up"],
+)
+def test_the_outcome_has_the_restart_of_an_earlier_torchrun(tmp_path, then, code):
+    (tmp_path / "kill-1-5").touch()
+    job = shell(tmp_path, f"{TORCHRUN} {TUNED}", then).finish(code)
+    killed, *errors = job.outcome["failures"]
+    assert killed["error"] == "SIGKILL" and bool(errors) == bool(code)
+    assert job.outcome["restarts"] == max(1, len(errors))
+    assert f"see `unbroken report {job.run}`" in job.errors
 
 
 def test_a_set_up_that_has_repeated_its_neighbours_draws_runs_again(tmp_path):
