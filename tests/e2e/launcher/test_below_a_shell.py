@@ -85,11 +85,11 @@ def test_equal_commands_of_three_ranks_are_killed_and_end_with_their_own_plain_w
     train = f"{TORCHRUN} {UNMODIFIED}/unseeded_ranks.py"
     job = shell(tmp_path, f"for fold in 1 2; do {train} & done; wait")
     draws, seeds = random.Random(0), []
-    for count in (1, 2):
-        job.wait_for(lambda: unkilled(tmp_path, seeds), f"training {count} has begun")
+    for rank in (0, 2):
+        job.wait_for(lambda: unkilled(tmp_path, seeds), "another training has begun")
         seeds.append(unkilled(tmp_path, seeds).pop())
-        time.sleep(draws.uniform(0.5, 2))
-        (mark,) = tmp_path.glob(f"pid-{seeds[-1]}-{draws.randrange(3)}-*")
+        time.sleep(draws.uniform(0.5, 2))  # the kill falls at any point of a step
+        (mark,) = tmp_path.glob(f"pid-{seeds[-1]}-{rank}-*")
         os.kill(int(mark.name.split("-")[3]), signal.SIGKILL)
     (tmp_path / "go").touch()
     assert job.finish().outcome["restarts"] == 2
@@ -99,16 +99,20 @@ def test_equal_commands_of_three_ranks_are_killed_and_end_with_their_own_plain_w
 
 
 @pytest.mark.parametrize(
-    ("then", "code"),
-    [(f"{TORCHRUN} {TUNED} --seed 2", 0), (f"python {TUNED} --seed 2", 0), (f"{TRAIN} 2 error", 5)],
+    ("then", "code", "restarts"),
+    [
+        (f"{TORCHRUN} {TUNED} --seed 2", 0, 1),
+        (f"python {TUNED} --seed 2", 0, 1),
+        (f"{TRAIN} 2 error", 5, 3),
+    ],
     ids=["torchrun", "python", "given up"],
 )
-def test_the_outcome_has_the_restart_of_an_earlier_torchrun(tmp_path, then, code):
+def test_the_outcome_has_the_restart_of_an_earlier_torchrun(tmp_path, then, code, restarts):
     (tmp_path / "kill-1-5").touch()
     job = shell(tmp_path, f"{TORCHRUN} {TUNED}", then).finish(code)
     killed, *errors = job.outcome["failures"]
     assert killed["error"] == "SIGKILL" and bool(errors) == bool(code)
-    assert job.outcome["restarts"] == max(1, len(errors))
+    assert job.outcome["restarts"] == restarts
     assert f"see `unbroken report {job.run}`" in job.errors
 
 

@@ -28,7 +28,7 @@ for step in range(60):
     while step == 59 and not os.path.exists("go"):
         time.sleep(0.05)
     (net(torch.randn(8, 4)) - target).square().mean().backward()
-    time.sleep(0.05)
+    time.sleep(0.05)  # the training lasts long enough for a kill from outside
     optimizer.step()
     optimizer.zero_grad()
 if rank == 0:
