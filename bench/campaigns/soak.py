@@ -21,9 +21,8 @@ from pathlib import Path
 import psutil
 
 import unbroken
-from tests.e2e.cluster.test_elastic import start_in_order
 from tests.rigs.journals import journal
-from tests.rigs.nodes import Cluster, Node, signal_all
+from tests.rigs.nodes import Cluster, Node, signal_all, start_in_order
 from tests.rigs.paths import ROOT
 from tests.rigs.torture_runs import SCRIPT, reference
 from tests.rigs.waiting import wait_until

@@ -20,10 +20,9 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 import unbroken
-from tests.rigs.device import accelerators
+from tests.rigs.device import ACCELERATORS, Waits
 from tests.rigs.launch import finish
 from tests.rigs.paths import ROOT
 from tests.rigs.standin.install import install
@@ -40,8 +39,6 @@ from unbroken.training.config import configure
 from unbroken.training.session.metrics import Metrics
 from unbroken.worker.forkserver import preloading
 
-ACCELERATORS = accelerators()
-
 pytestmark = pytest.mark.usefixtures("runtime")
 
 
@@ -51,27 +48,6 @@ def device(request: pytest.FixtureRequest) -> torch.device:
     return torch.device(
         request.param, 0 if request.param == "cpu" else torch.accelerator.device_count() - 1
     )
-
-
-class Waits(TorchDispatchMode):
-    """Counts how often the host waits for the device: for a number, or for a copy between
-    the two.
-    """
-
-    num = 0
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        out = func(*args, **kwargs)
-        tensors = [value for value in (*args, out) if isinstance(value, torch.Tensor)]
-        crosses = len({tensor.device.type for tensor in tensors}) > 1
-        if func is torch.ops.aten._local_scalar_dense.default:
-            self.num += tensors[0].device.type != "cpu"
-        elif func is torch.ops.aten.copy_.default:
-            self.num += crosses and not (args[2] if len(args) > 2 else kwargs.get("non_blocking"))
-        elif func is torch.ops.aten._to_copy.default:
-            self.num += crosses and not kwargs.get("non_blocking")
-        return out
 
 
 @pytest.mark.long

@@ -10,8 +10,8 @@ from collections import Counter
 
 import pytest
 
-from tests.contract.test_device import ACCELERATORS
 from tests.rigs.attached import Job
+from tests.rigs.device import ACCELERATORS
 from tests.rigs.journals import events
 from tests.rigs.paths import SCRIPTS
 from tests.rigs.standin.collectives import BUFFER_BYTES

@@ -11,8 +11,8 @@ import time
 
 import pytest
 
-from tests.contract.test_device import ACCELERATORS
 from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.device import ACCELERATORS
 
 pytestmark = [
     pytest.mark.long,

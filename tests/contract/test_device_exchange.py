@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from tests.contract.test_device import ACCELERATORS
+from tests.rigs.device import ACCELERATORS
 from unbroken.core.tensors.boxes import Box
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.routing import route

@@ -8,7 +8,7 @@ import json
 import pytest
 import torch
 
-from tests.contract.test_device import ACCELERATORS
+from tests.rigs.device import ACCELERATORS
 from tests.rigs.launch import run_job
 from tests.rigs.paths import ROOT
 from tests.scripts.device_job import KILLED_AFTER

@@ -9,8 +9,8 @@ import time
 import pytest
 
 import unbroken
-from tests.contract.test_device import ACCELERATORS
 from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.device import ACCELERATORS
 from tests.rigs.journals import events
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from tests.contract.test_device import ACCELERATORS
+from tests.rigs.device import ACCELERATORS
 from unbroken.integrations.verl import worker
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.contract.test_device import ACCELERATORS
+from tests.rigs.device import ACCELERATORS
 from tests.rigs.journals import journal
 from tests.rigs.launch import finish
 from tests.rigs.ranks import run_ranks

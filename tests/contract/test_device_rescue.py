@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from tests.contract.test_device import ACCELERATORS
+from tests.rigs.device import ACCELERATORS
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
 from tests.scripts.rescued_job import Failure
 from unbroken.core.journal.records import Piece

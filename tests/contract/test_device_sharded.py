@@ -7,7 +7,7 @@ import json
 import pytest
 import torch
 
-from tests.contract.test_device import ACCELERATORS
+from tests.rigs.device import ACCELERATORS
 from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 

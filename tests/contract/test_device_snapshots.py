@@ -20,9 +20,9 @@ from torch.utils.data import TensorDataset
 
 import unbroken
 from bench.overhead.snapshot_counts import Counter
-from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs import trailed_job
 from tests.rigs.agent_end import WAIT_S, AgentEnd
+from tests.rigs.device import ACCELERATORS, Waits
 from tests.rigs.snapshotters import snapshotter
 from unbroken.cli.selftest import rates
 from unbroken.core.errors import SaveWarning

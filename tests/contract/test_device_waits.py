@@ -8,7 +8,7 @@ import json
 import pytest
 import torch
 
-from tests.contract.test_device import ACCELERATORS, Waits
+from tests.rigs.device import ACCELERATORS, Waits
 from tests.rigs.ranks import run_ranks
 from unbroken.training.integrity.known_answers import wrong_answers
 from unbroken.training.integrity.twice import Recomputation

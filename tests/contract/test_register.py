@@ -1,48 +1,17 @@
 """Compare-and-swap in a folder, a real S3 server and a real etcd."""
 
-import os
 import secrets
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
+from tests.rigs.etcd_server import etcd  # noqa: F401
 from tests.rigs.ports import reserve_port
-from tests.rigs.waiting import wait_until
 from unbroken.cluster.leader.endpoint import lease_at
 from unbroken.core.errors import Transient
 from unbroken.core.host.hosts import Timeouts
 
 PATIENT = Timeouts(300)
-
-
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory):
-    program, folder = Path(sys.prefix, "servers/bin/etcd"), tmp_path_factory.mktemp("etcd")
-    if not program.exists():
-        (pytest.fail if os.environ.get("CI") else pytest.skip)(
-            "etcd is not installed: make servers"
-        )
-    client, peer = (f"127.0.0.1:{reserve_port()}" for _ in range(2))
-    flags = (
-        f"--listen-client-urls http://{client} --advertise-client-urls http://{client} "
-        f"--listen-peer-urls http://{peer}"
-    )
-    with (
-        (folder / "log").open("w") as log,
-        subprocess.Popen([program, *flags.split()], cwd=folder, stderr=log) as server,
-    ):
-        try:
-            wait_until(
-                lambda: "ready to serve client requests" in (folder / "log").read_text(),
-                "etcd",
-                120,
-            )
-            yield client
-        finally:
-            server.kill()
 
 
 @pytest.fixture(
@@ -88,7 +57,7 @@ def test_I16_one_contender_wins_and_a_stale_one_never(location):
 
 
 @pytest.mark.long
-def test_the_next_member_of_etcd_is_used_after_an_error(etcd):
+def test_the_next_member_of_etcd_is_used_after_an_error(etcd):  # noqa: F811
     register = lease_at(f"etcd://127.0.0.1:{reserve_port()}+{etcd}/members", "job", PATIENT)
     with pytest.raises(Transient, match="etcd at"):
         register.read()

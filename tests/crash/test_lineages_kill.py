@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.lineages import FLOATS, assert_tidy, branch, tier_with_three_steps
 from tests.rigs.store_child import in_child, suicide
-from tests.rigs.store_run import load, objects_of, start, steps, whole_value
-from unbroken.checkpoint.branch import list_lineages, make_branch
+from tests.rigs.store_run import load, start, steps, whole_value
+from unbroken.checkpoint.branch import list_lineages
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Transient
 from unbroken.core.host.os import boot_id, hostname
 from unbroken.core.journal.records import Writer
-from unbroken.core.ports import SystemClock, SystemNonces, arm
-from unbroken.store import paths
+from unbroken.core.ports import SystemNonces, arm
 from unbroken.store.logs.lease import WriterLease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -41,48 +41,6 @@ PLACES = [
     "store.append.before_fsync",
     "branch.before_commit",
 ]
-FLOATS = 20_000
-"""80 kB: an array with chunks of its own, which lineages share."""
-
-
-def branch(tier: DiskTier, step: int, name: str) -> None:
-    make_branch(
-        Repository.open(tier), tier, step, name, {}, clock=SystemClock(), nonces=SystemNonces()
-    )
-
-
-def prepared(root: Path) -> DiskTier:
-    tier = DiskTier(str(root))
-    trainer = start(tier, nonces=SystemNonces(), num_floats=FLOATS)
-    for step in (1, 2, 3):
-        trainer.save(step)
-    return tier
-
-
-def assert_tidy(tier: DiskTier, lineages: list[str]) -> None:
-    """All that is visible is whole.
-
-    After a start and a collection in each lineage nothing is left that none of them needs.
-    """
-    for lineage in lineages:
-        repository = Repository.open(tier, lineage)
-        assert [whole_value(load(repository, commit)) for commit in repository.visible()] == steps(
-            tier, lineage
-        )
-    trainers = [
-        start(tier, nonces=SystemNonces(), num_floats=FLOATS, lineage=lineage)
-        for lineage in lineages
-    ]
-    for trainer in trainers:
-        trainer.save(trainer.generation.base_step + 1)
-    for trainer in trainers * 2:  # what one lineage withdraws may have been another's to delete
-        trainer.collect(1)
-    needed: set[str] = set()
-    for trainer in trainers:
-        needed |= objects_of(trainer.repository, trainer.repository.visible())
-        report = trainer.repository.verify()
-        assert report.ok, report.bad
-    assert {*tier.list(paths.MANIFESTS), *tier.list(paths.PACKS)} == needed
 
 
 @pytest.mark.parametrize("nth", [1, 2])
@@ -90,7 +48,7 @@ def assert_tidy(tier: DiskTier, lineages: list[str]) -> None:
 def test_I1_I2_a_branch_killed_at_a_named_place_is_there_or_not(
     tmp_path: Path, place: str, nth: int
 ) -> None:
-    tier = prepared(tmp_path / "run")
+    tier = tier_with_three_steps(tmp_path / "run")
     roots = [commit.state_root for commit in Repository.open(tier).visible()]
 
     def act(say: Callable[[str], None]) -> None:
@@ -142,7 +100,7 @@ def test_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything
     tmp_path: Path, seed: int
 ) -> None:
     root = tmp_path / "run"
-    tier = prepared(root)
+    tier = tier_with_three_steps(root)
     branch(tier, 2, "hot")
     saved = {"main": 3, "hot": 2}
     dice = random.Random(seed)
@@ -203,7 +161,7 @@ def try_branch(tier: DiskTier, name: str) -> int:
 
 
 def test_a_second_writer_on_one_lineage_is_refused_and_told_who_holds_it(tmp_path: Path) -> None:
-    tier = prepared(tmp_path / "run")
+    tier = tier_with_three_steps(tmp_path / "run")
     branch(tier, 2, "hot")
     me = Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")
     leases = [WriterLease.acquire(tier.root, me, lineage) for lineage in ("main", "hot")]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.test_lineages_kill import FLOATS, assert_tidy, branch, prepared
+from tests.rigs.lineages import FLOATS, assert_tidy, branch, tier_with_three_steps
 from tests.rigs.store_child import in_child, suicide
 from tests.rigs.store_run import load, objects_of, start, steps, whole_value
 from unbroken.checkpoint.branch import list_lineages, make_branch
@@ -53,7 +53,7 @@ def two(root: Path) -> DiskTier:
     """`main` with steps 2 and 3; the branch `hot` from step 1, which `main` has given up, with a
     step 2 of its own.
     """
-    tier = prepared(root)
+    tier = tier_with_three_steps(root)
     branch(tier, 1, "hot")
     hot = start(tier, nonces=SystemNonces(), num_floats=FLOATS, lineage="hot")
     hot.save(2, value=7)

@@ -14,7 +14,7 @@ import pytest
 import rich.progress
 import torch
 
-from tests.golden.test_loops import Variables
+from tests.rigs.loop_variables import Variables
 from unbroken.core.ports import SystemClock
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.passes import LOADERS

@@ -10,7 +10,7 @@ import msgspec
 import torch
 from torch.utils.data import DataLoader, Subset
 
-from tests.golden.test_loops import Variables
+from tests.rigs.loop_variables import Variables
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.position import Resume, position_of

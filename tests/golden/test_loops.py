@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import torch
 
+from tests.rigs.loop_variables import Variables
 from tests.scripts.unmodified.loops.common import plain
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.passes import LOADERS
@@ -17,19 +18,6 @@ from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
 
 GOLDEN = Path(__file__).with_name("loops.json")
-
-
-class Variables(dict):
-    """Stands in for a stack of one frame."""
-
-    def read(self):
-        return [dict(self)]
-
-    def cursors(self):
-        return ()
-
-    def write(self, assigned):
-        self.update(assigned[0])
 
 
 def before_the_loop():

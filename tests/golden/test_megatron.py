@@ -3,24 +3,15 @@
 `tests/stacks/megatron_kills.py` resumes it, and writes it with `--pin` if it is missing.
 """
 
-import hashlib
 import shutil
-from pathlib import Path
 
 import pytest
 import safetensors.torch
 
 import unbroken
+from tests.rigs.golden_megatron import EXPECTED, GOLDEN, digest_of
 from tests.stacks.recipes import tensors_in
 from unbroken.core.errors import Refused
-
-GOLDEN = Path(__file__).parent / "pieces" / "megatron"
-EXPECTED = GOLDEN.with_suffix(".txt")
-"""The digest of the tensors in the checkpoint that Megatron itself wrote at that step."""
-
-
-def digest_of(tensors):
-    return hashlib.sha256(safetensors.torch.save(tensors)).hexdigest()
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ import pytest
 import torch
 
 import unbroken
-from tests.e2e.state.test_serialised_state import DelayedScaling
+from tests.rigs.extra_state import DelayedScaling
 from tests.rigs.forked_ranks import Jobs, starts
+from tests.rigs.odd_tensors import quantized, transparent
 from tests.rigs.tiny_run import end_agent
-from tests.unit.state.test_wrappers import quantized, transparent
 from unbroken.training.own_loops.own_loop import content_digest
 
 GOLDEN = Path(__file__).parent / "pieces"

@@ -2,12 +2,18 @@
 
 import contextlib
 import io
+import json
 import os
 import subprocess
 import sys
+from pathlib import Path
+from typing import Any
 from unittest import mock
 
-from unbroken.cli.app import main
+from typer.testing import CliRunner
+
+from tests.rigs.paths import ROOT
+from unbroken.cli.app import app, main
 
 
 def run_command(*args, cwd="."):
@@ -25,3 +31,28 @@ def run_command(*args, cwd="."):
         except SystemExit as end:
             code = end.code or 0
     return subprocess.CompletedProcess(args, code, out.getvalue(), err.getvalue())
+
+
+def is_saved_everywhere(folder, step, ranks):
+    """Return True if the step is committed and all its ranks have a copy on a peer."""
+    clocks = json.loads(CliRunner().invoke(app, ["show", str(folder), "--clock", "--json"]).stdout)
+    found = [
+        (one["first_rank"], one["last_rank"], one["step"])
+        for name in ("memory", "peer", "checkpoint")
+        for one in clocks[name]
+    ]
+    return found == [(0, ranks - 1, step)] * 3
+
+
+def run_checked(
+    *args: str | Path, code: int = 0, cwd: Path | None = None
+) -> subprocess.CompletedProcess[str]:
+    done = run_command(*args, cwd=cwd or ROOT)
+    assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
+    return done
+
+
+def json_of(*args: str | Path, code: int = 0) -> Any:
+    done = run_checked(*args, "--json", code=code)
+    assert done.stdout.count("\n") == 1, "one document on one line"
+    return json.loads(done.stdout)

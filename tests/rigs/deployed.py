@@ -4,8 +4,11 @@ import re
 import sys
 from typing import NamedTuple
 
+import pytest
+
 from tests.rigs.hosts import PATH
 from tests.rigs.paths import SCRIPTS
+from tests.rigs.ranks import run_ranks
 
 LOOP = SCRIPTS / "unmodified/deployed_loop.py"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
@@ -13,6 +16,8 @@ PROGRAM = [sys.executable, "--exec"]
 """As a node's `command`, this runs any program in place of the warm process."""
 
 ENV = {"PATH": PATH, "UNBROKEN_HANG_TIMEOUT": "10m"}
+
+LOOP_STEPS = 150
 
 
 class Step(NamedTuple):
@@ -44,3 +49,10 @@ def kill_worker(node):
 
 def files_in(folder):
     return {path.name: path.read_text() for path in folder.iterdir()}
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    out = tmp_path_factory.mktemp("plain") / "out"
+    run_ranks([str(LOOP), str(out), str(LOOP_STEPS)], 3)
+    return files_in(out)

@@ -4,8 +4,10 @@ TEST_DEVICE names its type, such as "cuda". It is an error if torch does not fin
 """
 
 import os
+from typing import Any
 
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 REQUESTED = os.environ.get("TEST_DEVICE", "")
 DEVICE = REQUESTED or "cpu"
@@ -40,3 +42,27 @@ def init_process_group():
 
         use_standin()
     torch.distributed.init_process_group(torch.distributed.get_default_backend_for_device(DEVICE))
+
+
+ACCELERATORS = accelerators()
+
+
+class Waits(TorchDispatchMode):
+    """Counts how often the host waits for the device: for a number, or for a copy between
+    the two.
+    """
+
+    num = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        out = func(*args, **kwargs)
+        tensors = [value for value in (*args, out) if isinstance(value, torch.Tensor)]
+        crosses = len({tensor.device.type for tensor in tensors}) > 1
+        if func is torch.ops.aten._local_scalar_dense.default:
+            self.num += tensors[0].device.type != "cpu"
+        elif func is torch.ops.aten.copy_.default:
+            self.num += crosses and not (args[2] if len(args) > 2 else kwargs.get("non_blocking"))
+        elif func is torch.ops.aten._to_copy.default:
+            self.num += crosses and not kwargs.get("non_blocking")
+        return out

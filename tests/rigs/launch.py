@@ -102,3 +102,7 @@ def processes_of(directory: Path) -> list[str]:
             if str(directory) in line and state not in ("Z", "X"):
                 found.append(f"{entry.name} {line}")
     return found
+
+
+def fault(action, rank, step, generation, at="step.forward"):
+    return {"at": at, "step": step, "rank": rank, "generation": generation, "action": action}

@@ -51,6 +51,23 @@ SHORT_TMPDIR = {"TMPDIR": tempfile.gettempdir()}
 These bind a socket in TMPDIR, and a test's folder can be too long for its address.
 """
 
+TRAINING_SCRIPT = """
+import torch, unbroken
+from torch.utils.data import TensorDataset
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+points = torch.arange(256.0).reshape(64, 4) / 256
+run = unbroken.Run(
+    os.path.join(FOLDER, "run"), model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
+    data=unbroken.Batches(TensorDataset(points), global_batch=8, seed=7), lose_at_most="5 steps", total_steps=20, units=4,
+)
+for batch in run:
+    for micro in batch:
+        micro.backward((model(micro.x) ** 2).mean())
+    fail(batch.step)
+    run.step()
+"""  # noqa: E501
+
 
 class Launched:
     """One `unbroken run`.

@@ -263,3 +263,51 @@ class Cluster(contextlib.ExitStack):
         return sorted(
             self._struck, key=lambda line: itemgetter("generation", "step")(json.loads(line))
         )
+
+
+def start_in_order(cluster, count, size, *flags, envs=None):
+    """Start launchers so that the first ones get the ranks.
+
+    Returns the members by index, then the spares.
+    """
+    members = int(size.split(":")[1])
+
+    def start(index):
+        return cluster.start(index, *flags, nodes=size, env=envs and envs[index])
+
+    nodes = [start(index) for index in range(members)]
+    cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
+    spares = [start(index) for index in range(members, count)]
+    cluster.until(lambda: all("waits as a spare" in node.stderr for node in spares), "spares")
+    return sorted(nodes, key=lambda node: node.stderr.partition(": ranks ")[2][0]) + spares
+
+
+@contextlib.contextmanager
+def frozen(nodes):
+    processes = nodes[0].freeze()
+    yield
+    signal_all(processes, signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def lost_packets(nodes, pairs):
+    """Silently drop what node `source` sends to node `target`, for each pair, by addressing it to a
+    network card that does not exist.
+    """
+
+    def neighbours(action, *more):
+        for source, target in pairs:
+            address = nodes[target].host.address
+            nodes[source].host.run("ip", "neigh", action, address, "dev", "eth0", *more)
+
+    neighbours("replace", "lladdr", "02:00:00:00:00:ff")
+    yield
+    neighbours("delete")
+
+
+@contextlib.contextmanager
+def unplugged(network, node):
+    """Take a node's link down at the switch."""
+    network.head.run("ip", "link", "set", network.port_of(node.host), "down")
+    yield
+    network.head.run("ip", "link", "set", network.port_of(node.host), "up")

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_map_only
 
 
 def from_bits(dtype: torch.dtype, *words: int) -> torch.Tensor:
@@ -58,3 +59,46 @@ def bits(value: Any) -> tuple[str, tuple[int, ...], bytes]:
         tuple(value.shape),
         flat.reshape(-1).view(torch.uint8).numpy().tobytes(),
     )
+
+
+class Wrapper(torch.Tensor):
+    """Holds `parts`. Its value is their product, and its shape that of the first."""
+
+    @staticmethod
+    def __new__(cls, note="", **parts):
+        return torch.Tensor._make_wrapper_subclass(
+            cls, next(iter(parts.values())).shape, dtype=torch.float32
+        )
+
+    def __init__(self, note="", **parts):
+        vars(self).update(parts, note=note, listed=list(parts))
+
+    def __tensor_flatten__(self):
+        return self.listed, {"note": self.note}
+
+    @staticmethod
+    def __tensor_unflatten__(parts, context, size, stride):
+        return Wrapper(**context, **parts)
+
+    @classmethod
+    def __torch_dispatch__(cls, function, types, args=(), kwargs=None):
+        if function in (torch.ops.aten.detach.default, torch.ops.aten.view.default):
+            return Wrapper(
+                args[0].note, **{name: getattr(args[0], name) for name in args[0].listed}
+            )
+        if function is torch.ops.aten.copy_.default:
+            return getattr(args[0], args[0].listed[0]).copy_(args[1])
+        return function(
+            *tree_map_only(
+                Wrapper, lambda one: getattr(one, one.listed[0]) * getattr(one, "scale", 1), args
+            ),
+            **kwargs or {},
+        )
+
+
+def transparent(shape):
+    return Wrapper(plain=torch.randn(shape))
+
+
+def quantized(shape):
+    return Wrapper("signed", codes=torch.randint(100, shape, dtype=torch.int8), scale=torch.rand(1))

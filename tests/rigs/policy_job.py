@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 import unbroken
 from tests.rigs.launched import SHORT_TMPDIR, WARM, Launched, launched
 
@@ -79,6 +81,13 @@ if MODE == "ddp":
 mark("end")
 """  # noqa: E501
 
+ASYNC, SHADOW = ("--policy", "async"), ("--policy", "shadow")
+AWAIT_REPLACEMENT = """
+def before(step):
+    if step == {step} and run._policy.lacks_ranks and run._session.exchange.rank == 0:
+        wait_for(lambda: run._policy.has_replacements() or run._policy._membership.has_news, 120)
+"""
+
 
 def script(kills=(), mode="plain", more="", **options) -> str:
     """Return the toy. A kill is (step, rank, failpoint, which pass of it)."""
@@ -100,3 +109,8 @@ def certificate(job: Launched, reference: Path | None = None):
     return unbroken.open(str(job.folder / "run")).certify(
         None if reference is None else str(reference / "run")
     )
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory):
+    return train(tmp_path_factory.mktemp("reference"), 1).folder

@@ -114,3 +114,8 @@ def same_bits(a: Mapping[str, torch.Tensor], b: Mapping[str, torch.Tensor]) -> b
     return a.keys() == b.keys() and all(
         a[k].dtype == b[k].dtype and bits(a[k]) == bits(b[k]) for k in a
     )
+
+
+def adamw_stack_of(model: nn.Module, scaler: Any = None, **options: Any) -> TrainingState:
+    optimizer = torch.optim.AdamW(model.parameters(), **options)
+    return TrainingState(Parts({"": model}, {"": optimizer}, scaler=scaler), RngState(1, CPU))

@@ -5,6 +5,7 @@ of one number, a writer, a reader.
 from __future__ import annotations
 
 import itertools
+import os
 import struct
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ import numpy as np
 from tests.rigs.memory_tier import MemoryTier
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, NoCheckpoint
+from unbroken.core.host.os import boot_id, hostname
 from unbroken.core.journal.records import (
     CommitEntry,
     Generation,
@@ -295,3 +297,10 @@ def as_of_an_older_writer(tier: Tier) -> None:
         elif isinstance(entry, CommitEntry):
             entry = msgspec.structs.replace(entry, time="")
         log.append(entry, writer=WRITER, clock=StillClock(), check=lambda state: None)
+
+
+def this_writer(**changes: object) -> Writer:
+    writer = Writer(
+        host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="2026-01-01T00:00:00.000Z"
+    )
+    return msgspec.structs.replace(writer, **changes)

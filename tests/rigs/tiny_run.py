@@ -18,8 +18,9 @@ import unbroken
 from tests.rigs import threaded_agents
 from tests.rigs.waiting import kill
 from unbroken.agent.channel import connect
-from unbroken.core.journal.records import CommitEntry
+from unbroken.core.journal.records import CommitEntry, StepRecord
 from unbroken.core.protocol.messages import Hello, Status, StatusReply, Welcome
+from unbroken.store.logs.journal import read_journal
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
@@ -189,3 +190,31 @@ def bits_of(model: nn.Module) -> dict[str, bytes]:
         name: value.detach().clone().flatten().contiguous().view(torch.uint8).numpy().tobytes()
         for name, value in model.state_dict().items()
     }
+
+
+def units_by_step(directory: Path) -> dict[int, tuple[str, ...]]:
+    """By step, what each micro-batch held, as the newest generation that did the step journalled
+    it.
+    """
+    repository = Repository.open(DiskTier(str(directory)))
+    found = {}
+    for generation in repository.log.state.generations:
+        for line in read_journal(
+            repository.tier, repository.lineage, generation.number, generation.nonce
+        ):
+            if isinstance(line.record, StepRecord):
+                found[line.record.step] = line.record.units
+    return found
+
+
+class OneWeight(nn.Module):
+    """One weight, float64."""
+
+    def __init__(self, value: float = 1.0) -> None:
+        super().__init__()
+        self.w = nn.Parameter(torch.tensor(value, dtype=torch.float64))
+
+
+def numbered_samples(n: int) -> TensorDataset:
+    """Samples 0..n-1."""
+    return TensorDataset(torch.arange(n, dtype=torch.float64))

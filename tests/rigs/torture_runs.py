@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,19 @@ from tests.rigs.ranks import run_ranks
 from tests.rigs.warm import WarmProcess
 
 SCRIPT = "tests/scripts/torture.py"
+
+CAMPAIGN = bool(os.environ.get("UNBROKEN_CAMPAIGN"))
+KILLED_RUN_STEPS = 8
+KILL_PLACES = (
+    "step.forward",
+    "step.backward",
+    "step.reduce",
+    "step.optimizer",
+    "step.applied",
+    "capture.begin",
+    "capture.copied",
+    "capture.ready",
+)
 
 
 def reference(

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 import unbroken
-from tests.contract.test_device import Waits
+from tests.rigs.device import Waits
 from unbroken.training.own_loops import own_data
 
 

@@ -10,38 +10,10 @@ import torch
 
 from tests.rigs.journals import journal
 from tests.rigs.simulated_job import simulated
+from tests.rigs.simulated_training import STEPS, committing_script
 from tests.rigs.tiny_run import bits_of, commits, end_agent, loss_of, open_run
 
 pytestmark = pytest.mark.usefixtures("runtime")
-
-STEPS = 3
-
-
-def training(directory, fault=lambda worker, step: None, steps=STEPS):
-    """Return a script that commits each step.
-
-    It ends with the exit code that `fault` returns, without closing its run.
-    """
-
-    def script(worker):
-        torch.manual_seed(0)
-        worker.run = run = open_run(
-            directory(worker) if callable(directory) else directory, total_steps=steps
-        )
-        try:
-            for batch in run:
-                for micro in batch:
-                    micro.backward(loss_of(run.model, micro))
-                yield
-                if code := fault(worker, batch.step):
-                    return code
-                run.step()
-                run.save(wait=True)
-        finally:
-            if run._session.is_active:  # the process is gone
-                run._session._supersede()
-
-    return script
 
 
 def kill_at(*steps):
@@ -55,7 +27,9 @@ def failures(job):
 
 
 def test_I13_new_commits_refill_the_budget_and_each_recovery_is_in_the_journal(tmp_path, directory):
-    with simulated(tmp_path, training(directory, kill_at(2, 3)), "--max-restarts 1") as job:
+    with simulated(
+        tmp_path, committing_script(directory, kill_at(2, 3)), "--max-restarts 1"
+    ) as job:
         assert job.finish().exit_code == 0
     assert failures(job) == [(2, 1), (3, 2)]
     recoveries = [record for record in journal(directory) if record.get("name") == "recovery"]
@@ -81,7 +55,9 @@ def raise_at(at, error):
 
 
 def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path, directory):
-    with simulated(tmp_path, training(directory, raise_at(2, ValueError("bad batch"))), "") as job:
+    with simulated(
+        tmp_path, committing_script(directory, raise_at(2, ValueError("bad batch"))), ""
+    ) as job:
         end = job.finish()
     assert (end.exit_code, failures(job)) == (5, [(2, 1)] * 3)
     assert (
@@ -92,7 +68,7 @@ def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path, dire
 
 def test_a_mistake_in_the_first_step_is_not_tried_again(tmp_path, directory):
     with simulated(
-        tmp_path, training(directory, raise_at(1, NameError("no_such_name"))), ""
+        tmp_path, committing_script(directory, raise_at(1, NameError("no_such_name"))), ""
     ) as job:
         end = job.finish()
     assert (end.exit_code, len(job.workers)) == (
@@ -103,8 +79,8 @@ def test_a_mistake_in_the_first_step_is_not_tried_again(tmp_path, directory):
 
 def test_a_second_run_of_the_script_that_gets_on_is_not_given_up(tmp_path, directory):
     def script(worker):
-        yield from training(tmp_path / "first", steps=1)(worker)
-        return (yield from training(directory, kill_at(1, 2, 3))(worker))
+        yield from committing_script(tmp_path / "first", steps=1)(worker)
+        return (yield from committing_script(directory, kill_at(1, 2, 3))(worker))
 
     with simulated(tmp_path, script, "") as job:
         assert job.finish().exit_code == 0
@@ -114,7 +90,7 @@ def test_a_second_run_of_the_script_that_gets_on_is_not_given_up(tmp_path, direc
 
 
 def test_I10_a_restart_does_not_start_afresh_in_another_folder(tmp_path, directory):
-    script = training(
+    script = committing_script(
         lambda worker: tmp_path / "elsewhere" if worker.attempt else directory, kill_at(2)
     )
     with simulated(tmp_path, script, "") as job:
@@ -129,7 +105,7 @@ def test_a_stop_signal_that_the_script_has_consumed_still_ends_the_run(tmp_path,
         while not worker.signals:
             yield
         with contextlib.suppress(SystemExit):
-            yield from training(directory)(worker)
+            yield from committing_script(directory)(worker)
 
     with simulated(tmp_path, script, "") as job:
         job.launchers["a"].signal(signal.SIGTERM)

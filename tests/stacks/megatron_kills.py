@@ -17,7 +17,7 @@ import pytest
 import torch
 
 import unbroken
-from tests.golden.test_megatron import EXPECTED, GOLDEN, digest_of
+from tests.rigs.golden_megatron import EXPECTED, GOLDEN, digest_of
 from tests.rigs.journals import journal
 from tests.rigs.ports import reserve_port
 from tests.rigs.resizing import shrink_and_grow

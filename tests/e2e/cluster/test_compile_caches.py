@@ -4,9 +4,8 @@ import re
 
 import pytest
 
-from tests.e2e.cluster.test_elastic import start_in_order
 from tests.rigs.deployed import ENV, LOOP, files_in, train
-from tests.rigs.nodes import Cluster
+from tests.rigs.nodes import Cluster, start_in_order
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -7,93 +7,51 @@ from __future__ import annotations
 
 import signal
 
-import psutil
 import pytest
 
 import unbroken
 from tests.rigs.journals import journal
+from tests.rigs.launch import fault
 from tests.rigs.nodes import Cluster, signal_all
 from tests.rigs.paths import ROOT
-from tests.rigs.torture_runs import SCRIPT, reference
+from tests.rigs.torture_nodes import (
+    STEPS,
+    assert_exact,
+    event_records,
+    start_sources,
+    torture_cluster,
+    wait_for_halt,
+    whole,  # noqa: F401
+)
+from tests.rigs.torture_runs import SCRIPT
 from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
-STEPS = 24
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
-@pytest.fixture(scope="module")
-def whole(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("nodes") / "whole"
-    reference(folder, STEPS)
-    return folder
-
-
-def job(tmp_path, *faults, **options):
-    return Cluster(tmp_path, [ROOT / SCRIPT, tmp_path / "run", STEPS], faults=faults, **options)
-
-
-def fault(action, rank, step, generation, at="step.forward"):
-    return {"at": at, "step": step, "rank": rank, "generation": generation, "action": action}
-
-
-def starts(tmp_path):
-    return [
-        (record["source"], record["world_size"])
-        for record in journal(tmp_path / "run")
-        if "loaded_root" in record
-    ]
-
-
-def events(tmp_path, name):
-    return [record for record in journal(tmp_path / "run") if record.get("name") == name]
-
-
-def halted(cluster, tmp_path, count):
-    """Wait until a "stop" fault has halted a rank and a checkpoint exists, and return that rank's
-    process.
-    """
-    worker = psutil.Process(cluster.wait_for_faults(count)["pid"])
-    cluster.until(
-        lambda: (
-            worker.status() == psutil.STATUS_STOPPED and unbroken.open(tmp_path / "run").steps()
-        ),
-        "a checkpoint",
-    )
-    return worker
-
-
-def assert_exact(tmp_path, whole):
-    certificate = unbroken.open(tmp_path / "run").certify(whole)
-    assert (certificate.grade, certificate.final_step, certificate.state_root_equal) == (
-        "exact",
-        STEPS,
-        True,
-    ), certificate.problems
-
-
-def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
+def lose_worker_then_each_node_then_all(tmp_path, whole, **options):  # noqa: F811
     faults = [
         fault("kill", 3, 5, 0),
         fault("stop", 2, 11, 1),
         fault("stop", 0, 17, 2),
         fault("stop", 1, 20, 3),
     ]
-    with job(tmp_path, *faults, **options) as cluster:
+    with torture_cluster(tmp_path, *faults, **options) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         for count, index in ((2, 1), (3, 0)):
-            halted(cluster, tmp_path, count)
+            wait_for_halt(cluster, tmp_path, count)
             said = nodes[0].stderr
             nodes[index].kill()
             nodes[index] = cluster.start(index)
-        halted(cluster, tmp_path, 4)
+        wait_for_halt(cluster, tmp_path, 4)
         for node in nodes:
             node.kill()
         alone = cluster.start(1, nodes=1)
         assert alone.wait() == 0
     assert "rank 3 ended with SIGKILL" in said and "rank 2 ended with the loss of its node" in said
-    found = starts(tmp_path)
+    found = start_sources(tmp_path)
     for after_lost_node in found[2:4]:
         assert after_lost_node in (("memory", 4), ("disk", 4)), (
             "it depends on whether the peer's copy was complete and uncommitted"
@@ -106,47 +64,50 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
 
 
 @pytest.mark.checkpoints_only
-def test_I13_two_launchers_survive_a_worker_each_node_and_a_move_to_one_node(tmp_path, whole):
+def test_I13_two_launchers_survive_a_worker_each_node_and_a_move_to_one_node(tmp_path, whole):  # noqa: F811
     lose_worker_then_each_node_then_all(tmp_path, whole, loopback=True)
 
 
 @pytest.mark.checkpoints_only
-def test_I13_the_same_on_separate_hosts_where_the_lease_must_expire(tmp_path, whole):
+def test_I13_the_same_on_separate_hosts_where_the_lease_must_expire(tmp_path, whole):  # noqa: F811
     said = lose_worker_then_each_node_then_all(tmp_path, whole, backend="static")
     assert "whose lease expired" in said
 
 
-def test_a_failed_collective_a_hang_and_dead_agents_on_either_node(tmp_path, whole):
+def test_a_failed_collective_a_hang_and_dead_agents_on_either_node(tmp_path, whole):  # noqa: F811
     faults = [
         fault("raise", 2, 2, 0, "exchange.scatter"),
         fault("stop", 3, 8, 0),
         fault("stop", 0, 11, 1),
         fault("stop", 0, 17, 1),
     ]
-    with job(tmp_path, *faults, backend="static", env={"UNBROKEN_HANG_TIMEOUT": "8s"}) as cluster:
+    with torture_cluster(
+        tmp_path, *faults, backend="static", env={"UNBROKEN_HANG_TIMEOUT": "8s"}
+    ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         for count, index in ((3, 1), (4, 0)):
-            worker = halted(cluster, tmp_path, count)
+            worker = wait_for_halt(cluster, tmp_path, count)
             (agent,) = nodes[index].agents()
             agent.kill()
             worker.resume()
         assert [node.wait() for node in nodes] == [0, 0]
-    assert events(tmp_path, "refused")[0]["facts"]["retry"], "the step was repeated in place"
-    assert [event["facts"]["rank"] for event in events(tmp_path, "hang")] == [3]
+    assert event_records(tmp_path, "refused")[0]["facts"]["retry"], "the step was repeated in place"
+    assert [event["facts"]["rank"] for event in event_records(tmp_path, "hang")] == [3]
     assert "hang: Rank 3 is frozen" in nodes[0].stderr
-    assert starts(tmp_path)[1] == ("memory", 4)
-    assert (len(events(tmp_path, "recovery")), len(events(tmp_path, "continued"))) == (1, 2), (
-        "a dead agent restarts no worker"
-    )
+    assert start_sources(tmp_path)[1] == ("memory", 4)
+    assert (
+        len(event_records(tmp_path, "recovery")),
+        len(event_records(tmp_path, "continued")),
+    ) == (1, 2), "a dead agent restarts no worker"
     assert_exact(tmp_path, whole)
 
 
 @pytest.mark.checkpoints_only
-def test_plain_torchrun_restarts_from_memory_and_takes_a_new_node(tmp_path, whole):
+def test_plain_torchrun_restarts_from_memory_and_takes_a_new_node(tmp_path, whole):  # noqa: F811
     flags = ("--max-restarts", "5", "--rdzv-conf")
     # Without it, torchrun itself cannot admit a new node.
     env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-    with job(
+    with torture_cluster(
         tmp_path,
         fault("kill", 3, 8, 0),
         fault("stop", 2, 17, 1),
@@ -160,12 +121,12 @@ def test_plain_torchrun_restarts_from_memory_and_takes_a_new_node(tmp_path, whol
             )
             for index in range(2)
         ]
-        halted(cluster, tmp_path, 2)
+        wait_for_halt(cluster, tmp_path, 2)
         nodes[1].kill()
         # Sorts first, so rank 0 moves to it.
         nodes[1] = cluster.start(1, *flags, "is_host=0", "--local-addr", "127.0.0.1")
         assert [node.wait() for node in nodes] == [0, 0]
-    assert starts(tmp_path) == [("fresh", 4), ("memory", 4), ("disk", 4)]
+    assert start_sources(tmp_path) == [("fresh", 4), ("memory", 4), ("disk", 4)]
     assert_exact(tmp_path, whole)
 
 
@@ -178,14 +139,16 @@ def test_a_signal_to_one_launcher_commits_and_ends_both(tmp_path):
     ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         assert [node.wait() for node in nodes] == [0, 0]
-    (stopped,) = events(tmp_path, "stopped")
+    (stopped,) = event_records(tmp_path, "stopped")
     assert unbroken.open(tmp_path / "run").steps()[-1].step == stopped["step"] >= 4
 
 
-def test_I16_a_frozen_job_that_wakes_after_a_takeover_commits_nothing(tmp_path, whole):
-    with job(tmp_path, fault("stop", 0, 5, 0), workers=1, env={"TORTURE_SLEEP": "0.02"}) as cluster:
+def test_I16_a_frozen_job_that_wakes_after_a_takeover_commits_nothing(tmp_path, whole):  # noqa: F811
+    with torture_cluster(
+        tmp_path, fault("stop", 0, 5, 0), workers=1, env={"TORTURE_SLEEP": "0.02"}
+    ) as cluster:
         old = cluster.start(0, nodes=1)
-        halted(cluster, tmp_path, 1)
+        wait_for_halt(cluster, tmp_path, 1)
         frozen = old.freeze()
         assert cluster.start(1, nodes=1).wait() == 0
         log = sorted((tmp_path / "run/runs/main/log").glob("*.json"))
@@ -206,7 +169,7 @@ def test_I16_a_frozen_job_that_wakes_after_a_takeover_commits_nothing(tmp_path, 
     ],
 )
 def test_nodes_with_different_run_folders_get_one_error_that_names_the_node(tmp_path, flags, words):
-    with job(tmp_path, backend="static", workers=1) as cluster:
+    with torture_cluster(tmp_path, backend="static", workers=1) as cluster:
         nodes = [
             cluster.start(0, *flags),
             cluster.start(1, *flags, script=[ROOT / SCRIPT, tmp_path / "other", STEPS]),
@@ -223,7 +186,7 @@ def test_nodes_with_different_run_folders_get_one_error_that_names_the_node(tmp_
     [(0, "node 1 of 2 did not join"), (1, "could not reach node 0 at 10.78.0.2")],
 )
 def test_I11_a_node_that_stays_alone_says_what_it_waited_for(tmp_path, index, words):
-    with job(tmp_path, backend="static") as cluster:
+    with torture_cluster(tmp_path, backend="static") as cluster:
         node = cluster.start(index, "--preload", "", "--rdzv-conf", "join_timeout=1")
         assert node.wait() == 5
     assert words in node.stderr.splitlines()[-1] and "Traceback" not in node.stderr

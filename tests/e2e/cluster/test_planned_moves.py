@@ -6,9 +6,9 @@ from functools import partial
 import psutil
 import pytest
 
-from tests.e2e.cluster.test_nodes import starts
 from tests.rigs.journals import events
 from tests.rigs.moving_job import assert_plain_bits, moving_job
+from tests.rigs.torture_nodes import start_sources
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -28,7 +28,7 @@ def standbys(job):
 
 
 def world_sizes(job):
-    return [size for _, size in starts(job.run.parent)]
+    return [size for _, size in start_sources(job.run.parent)]
 
 
 def assert_prepared(move):

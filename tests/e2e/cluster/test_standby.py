@@ -8,63 +8,17 @@ import signal
 import pytest
 
 import unbroken
-from tests.e2e.cluster.test_elastic import start_in_order
-from tests.e2e.cluster.test_nodes import assert_exact, fault, halted, job, whole  # noqa: F401
-from tests.rigs.launch import start_job
-from tests.rigs.launched import WARM
-from tests.rigs.paths import SCRIPTS
-from tests.rigs.waiting import wait_until
+from tests.rigs.launch import fault
+from tests.rigs.nodes import start_in_order
+from tests.rigs.standby_job import train_with_standbys
+from tests.rigs.torture_nodes import (
+    assert_exact,
+    torture_cluster,
+    wait_for_halt,
+    whole,  # noqa: F401
+)
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
-
-SCRIPT = (SCRIPTS / "with_standbys.py").read_text()
-
-
-def train(folder, mode, ranks, *flags, until="", before_kill=lambda pids: None):
-    """Run the script, and let rank 0 die once the launcher has printed `until`.
-
-    Returns its stderr and the pids by event.
-    """
-    folder.mkdir()
-    (folder / "train.py").write_text(SCRIPT)
-    if not until:
-        (folder / "killed").touch()
-    process = start_job(
-        "--nproc-per-node",
-        str(ranks),
-        *WARM,
-        *flags,
-        folder / "train.py",
-        folder,
-        mode,
-        folder=folder,
-    )
-    try:
-        wait_until(
-            lambda: until in (folder / "err").read_text() or process.poll() is not None, until, 240
-        )
-        if until:
-            wait_until(
-                lambda: 6 in (saved.step for saved in unbroken.open(folder / "run").steps()),
-                "the checkpoint",
-                240,
-            )
-            early = (folder / "log").read_text().split()[1::2]
-            before_kill(early)
-        (folder / "go").touch()
-        out, err = process.communicate(240)
-    finally:
-        process.kill()
-    assert process.returncode == 0, err
-    ended = [
-        line.split()[1]
-        for line in (folder / "log").read_text().splitlines()
-        if line.startswith("end")
-    ]
-    assert all(out.count(f"hello from {pid}\n") == 1 for pid in ended), (
-        "a standby's early output appears when it is promoted"
-    )
-    return err, [pid for pid in ended if until and pid not in early]
 
 
 def assert_same(folder, reference):
@@ -76,7 +30,7 @@ def assert_same(folder, reference):
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
-    train(folder := tmp_path_factory.mktemp("standby") / "whole", "any", 1)
+    train_with_standbys(folder := tmp_path_factory.mktemp("standby") / "whole", "any", 1)
     return folder
 
 
@@ -87,7 +41,7 @@ def test_I13_a_standby_replaces_a_worker_unless_the_script_has_read_another_rank
     tmp_path, reference, mode, rank, cold
 ):
     """With "dirty", the survivors are at the snapshot's step but no longer hold its weights."""
-    err, late = train(
+    err, late = train_with_standbys(
         tmp_path / "job",
         mode,
         3,
@@ -105,7 +59,7 @@ def weights(folder):
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
-    train(folder := tmp_path_factory.mktemp("standby") / "plain", "plain", 3)
+    train_with_standbys(folder := tmp_path_factory.mktemp("standby") / "plain", "plain", 3)
     return weights(folder)
 
 
@@ -113,7 +67,7 @@ HOLDS_STATE = "for RANK=0 waits with the state of step"
 
 
 def test_I19_standbys_form_the_scripts_own_process_group_and_hold_the_state(tmp_path, plain):
-    err, late = train(tmp_path / "job", "ddp", 3, "--standby", "4", until=HOLDS_STATE)
+    err, late = train_with_standbys(tmp_path / "job", "ddp", 3, "--standby", "4", until=HOLDS_STATE)
     assert "workers started again" in err and not late
     assert weights(tmp_path / "job") == plain
 
@@ -125,7 +79,7 @@ def test_I19_if_one_of_those_standbys_is_gone_all_workers_start_in_the_ordinary_
         assert len(pids) == 6
         os.kill(int(pids[-1]), signal.SIGSTOP)  # the launcher finds out only when it promotes them
 
-    err, late = train(
+    err, late = train_with_standbys(
         tmp_path / "job", "ddp", 3, "--standby", "3", until=HOLDS_STATE, before_kill=freeze_one
     )
     assert err.count("workers started again") == 1 and len(late) == 3
@@ -133,8 +87,8 @@ def test_I19_if_one_of_those_standbys_is_gone_all_workers_start_in_the_ordinary_
 
 
 def test_I13_standbys_of_a_sharded_model_load_no_whole_tensors(tmp_path):
-    train(tmp_path / "whole", "fsdp2", 3)
-    _, late = train(
+    train_with_standbys(tmp_path / "whole", "fsdp2", 3)
+    _, late = train_with_standbys(
         tmp_path / "job",
         "fsdp2",
         3,
@@ -147,11 +101,11 @@ def test_I13_standbys_of_a_sharded_model_load_no_whole_tensors(tmp_path):
 
 
 def test_I13_the_standby_and_the_agent_of_a_spare_replace_a_node(tmp_path, whole):  # noqa: F811
-    with job(
+    with torture_cluster(
         tmp_path, fault("stop", 1, 7, 0), fault("stop", 0, 12, 1), workers=1, loopback=True
     ) as cluster:
         nodes = start_in_order(cluster, 3, "2:2", "--standby", "1")
-        halted(cluster, tmp_path, 1)
+        wait_for_halt(cluster, tmp_path, 1)
         cluster.until(lambda: "a hot standby for" in nodes[2].stderr, "the spare's standby")
         standby = next(
             one for one in nodes[2].processes() if "hot standby" in " ".join(one.cmdline())
@@ -159,7 +113,7 @@ def test_I13_the_standby_and_the_agent_of_a_spare_replace_a_node(tmp_path, whole
         (agent,) = nodes[2].agents()
         nodes[1].kill()
         cluster.until(lambda: "torture.py" in " ".join(standby.cmdline()), "the promotion")
-        worker = halted(cluster, tmp_path, 2)
+        worker = wait_for_halt(cluster, tmp_path, 2)
         assert nodes[2].agents() == [agent], "the spare had started its agent ahead of time"
         worker.resume()
         assert [nodes[0].wait(), nodes[2].wait()] == [0, 0]

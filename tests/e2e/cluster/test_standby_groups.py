@@ -10,12 +10,11 @@ import sqlite3
 import psutil
 import pytest
 
-from tests.e2e.cluster.test_elastic import start_in_order
 from tests.rigs.attached import Job
 from tests.rigs.host_limits import MemoryGroup
 from tests.rigs.hosts import inner_pid
 from tests.rigs.launched import WARM
-from tests.rigs.nodes import Cluster
+from tests.rigs.nodes import Cluster, start_in_order
 from tests.rigs.paths import SCRIPTS
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.long]

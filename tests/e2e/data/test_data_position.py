@@ -13,8 +13,8 @@ from torch import nn
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import unbroken
-from tests.e2e.run.test_schedules_and_random_state import One, numbers
 from tests.rigs.ranks import run_ranks
+from tests.rigs.tiny_run import OneWeight, numbered_samples
 from unbroken.core.order.ledger import check_same
 from unbroken.core.order.units import blocks
 from unbroken.data.loader import Batches, as_source
@@ -31,7 +31,7 @@ def life(directory: Path, data: Any, stop: int) -> list[int]:
     """The items of a life that ends after step `stop`; validation of five batches runs at items 50
     and 100 of each epoch.
     """
-    model = One()
+    model = OneWeight()
     run = unbroken.Run(
         directory,
         model=model,
@@ -49,7 +49,9 @@ def life(directory: Path, data: Any, stop: int) -> list[int]:
         run.step()
         if run.completed % 50 == 0:
             with run.eval():
-                loader = torch.utils.data.DataLoader(numbers(50), batch_size=10, shuffle=True)
+                loader = torch.utils.data.DataLoader(
+                    numbered_samples(50), batch_size=10, shuffle=True
+                )
                 assert len(list(itertools.islice(loader, 5))) == 5
         if run.completed == stop:
             break
@@ -62,9 +64,12 @@ def life(directory: Path, data: Any, stop: int) -> list[int]:
 def test_eight_starts_together_read_three_whole_epochs(tmp_path: Path, kind: str) -> None:
     def data() -> Any:
         if kind == "batches":
-            return unbroken.Batches(numbers(100), global_batch=1, seed=7)
+            return unbroken.Batches(numbered_samples(100), global_batch=1, seed=7)
         return StatefulDataLoader(
-            numbers(100), batch_size=1, shuffle=True, generator=torch.Generator().manual_seed(7)
+            numbered_samples(100),
+            batch_size=1,
+            shuffle=True,
+            generator=torch.Generator().manual_seed(7),
         )
 
     whole = life(tmp_path / "whole", data(), 300)
@@ -90,7 +95,7 @@ def global_batches(world_size: int, first: int, last: int, **options: Any) -> li
     found: dict[tuple[int, int], list[int]] = {}
     for rank in range(world_size):
         data = Batches(
-            numbers(given["samples"]),
+            numbered_samples(given["samples"]),
             global_batch=given["global_batch"],
             seed=3,
             num_workers=given["num_workers"],
@@ -134,7 +139,9 @@ def test_workers_from_two_to_eight_to_none() -> None:
 
 
 def test_another_global_batch_is_refused_with_both_numbers() -> None:
-    born, now = (as_source(Batches(numbers(24), global_batch=size)).facts() for size in (4, 8))
+    born, now = (
+        as_source(Batches(numbered_samples(24), global_batch=size)).facts() for size in (4, 8)
+    )
     with pytest.raises(
         unbroken.LayoutMismatch, match="global_batch: the run was created with 4, now it is 8"
     ):
@@ -181,12 +188,12 @@ WIDE = [2**31 - 1, 2**31, 2_150_400_000, 2**32 + 5, 2**53 + 1]
 
 
 def counting(directory: Path, steps: int) -> unbroken.Run:
-    model = One()
+    model = OneWeight()
     return unbroken.Run(
         directory,
         model=model,
         optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
-        data=unbroken.Batches(numbers(1000), global_batch=1),
+        data=unbroken.Batches(numbered_samples(1000), global_batch=1),
         total_steps=steps,
         units=1,
     )
@@ -236,7 +243,7 @@ def test_the_sample_after_so_many_is_the_one_of_the_modulus(consumed: int) -> No
 
 
 def test_after_2500_of_1000_samples_500_are_left_of_the_epoch() -> None:
-    source = as_source(Batches(numbers(1000), global_batch=100, seed=1, epochs=3))
+    source = as_source(Batches(numbered_samples(1000), global_batch=100, seed=1, epochs=3))
     source.bind(units=1, block=range(1), rank=0, world_size=1)
     assert source.num_steps() == 30
     rest: list[int] = []

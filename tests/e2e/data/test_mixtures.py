@@ -5,14 +5,13 @@ folder alone, refused when changed.
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-from torch.utils.data import Subset
 
 import unbroken
+from tests.rigs.mixture_job import mixture
 from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import commits, flip, open_run, place_of, samples, train
@@ -23,29 +22,12 @@ from unbroken.store.tiers.disk import DiskTier
 STEPS = 12
 
 
-def mixture(**changes: Any) -> unbroken.Batches:
-    """A third of each step from a small data set, which is read through every three steps."""
-    datasets = {"code": Subset(samples(), range(10)), "web": Subset(samples(), range(10, 64))}
-    given: dict[str, Any] = {
-        "weights": {"web": 2, "code": 1},
-        "skip": {"web": [1, range(40, 44)]},
-        "global_batch": 8,
-        "seed": 1,
-    } | changes
-    return unbroken.Batches(datasets, **given)
-
-
-def main() -> None:
-    """One rank: train to a step."""
-    train(Path(sys.argv[1]), int(sys.argv[2]), data=mixture(), units=4)
-
-
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Steps 1..5 on three ranks, the rest on one."""
     folder = tmp_path_factory.mktemp("mixture")
     script = folder / "mixture.py"
-    script.write_text("from tests.e2e.data.test_mixtures import main\nmain()\n")
+    script.write_text("from tests.rigs.mixture_job import main\nmain()\n")
     run_ranks([str(script), str(folder / "run"), "5"], 3, {"PYTHONPATH": str(ROOT)})
     train(folder / "run", STEPS, data=mixture(), units=4)
     return folder / "run"

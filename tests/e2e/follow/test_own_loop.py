@@ -16,34 +16,15 @@ from torch.nn.parallel import DistributedDataParallel
 
 import unbroken
 from tests.rigs.struck import kills, launch
-from tests.rigs.tiny_run import Tiny
+from tests.rigs.tiny_run import Tiny, units_by_step
 from tests.scripts.followed_run import follow, train
 from unbroken.agent.client import AgentClient
-from unbroken.core.journal.records import StepRecord
-from unbroken.store.logs.journal import read_journal
-from unbroken.store.repository import Repository
-from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.own_loops import own_data
 from unbroken.training.own_loops.own_loop import OwnLoopData, content_digest
 from unbroken.training.session import session
 
 RANKS = 2
 STEPS = 9
-
-
-def units_of(directory: Path) -> dict[int, tuple[str, ...]]:
-    """By step, what each micro-batch held, as the newest generation that did the step journalled
-    it.
-    """
-    repository = Repository.open(DiskTier(str(directory)))
-    found = {}
-    for generation in repository.log.state.generations:
-        for line in read_journal(
-            repository.tier, repository.lineage, generation.number, generation.nonce
-        ):
-            if isinstance(line.record, StepRecord):
-                found[line.record.step] = line.record.units
-    return found
 
 
 def newest(directory: Path) -> int:
@@ -81,8 +62,8 @@ def test_I13_a_loop_of_somebody_elses_ends_in_the_same_bits_whoever_is_killed(
 @pytest.mark.long
 def test_I8_no_sample_is_lost_or_doubled(both: tuple[Path, Path]) -> None:
     whole, hit = both
-    expected = units_of(whole)
-    assert units_of(hit) == expected
+    expected = units_by_step(whole)
+    assert units_by_step(hit) == expected
     assert [len(expected[step]) for step in range(1, STEPS + 1)] == [2 * RANKS] * STEPS
     in_a_pass = [digest for step in range(1, 5) for digest in expected[step]]
     assert len(set(in_a_pass)) == len(in_a_pass) == 16, "a pass over 64 samples takes 4 steps"

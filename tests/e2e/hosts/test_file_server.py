@@ -12,11 +12,18 @@ import pytest
 
 import unbroken
 from bench.scale.folder_calls import count_calls
-from tests.e2e.cluster.test_elastic import start_in_order
-from tests.e2e.hosts.test_given_ranks import STEPS, plain  # noqa: F401
-from tests.rigs.deployed import ENV, LOOP, TORCHRUN, files_in, kill_worker, train
+from tests.rigs.deployed import (
+    ENV,
+    LOOP,
+    LOOP_STEPS,
+    TORCHRUN,
+    files_in,
+    kill_worker,
+    plain,  # noqa: F401
+    train,
+)
 from tests.rigs.file_server import shared_folder
-from tests.rigs.nodes import Cluster, signal_all
+from tests.rigs.nodes import Cluster, signal_all, start_in_order
 from tests.rigs.warm import search_path
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -29,7 +36,7 @@ def steps_in_metrics(run):
 @pytest.mark.parametrize("lost", ["mount", "power"])
 def test_I13_a_spare_replaces_a_leader_that_has_lost_its(tmp_path, plain, lost):  # noqa: F811
     (tmp_path / "pace").write_text("0.5")
-    script = ["--attach", tmp_path / "run", "--loops", LOOP, tmp_path / "out", STEPS]
+    script = ["--attach", tmp_path / "run", "--loops", LOOP, tmp_path / "out", LOOP_STEPS]
     env = ENV | {"UNBROKEN_NODE_TIMEOUT_S": "16", "UNBROKEN_LOSE_AT_MOST": "10 steps"}
     with Cluster(tmp_path, script, workers=1, env=env) as cluster:
         first, *others = nodes = start_in_order(cluster, 4, "3:3")
@@ -51,7 +58,7 @@ def test_I13_a_spare_replaces_a_leader_that_has_lost_its(tmp_path, plain, lost):
     # The rows in the cache of the lost client are gone, as they are under the plain command.
     assert Counter(found["log-0"].splitlines()) <= Counter(plain["log-0"].splitlines())
     assert found | {"log-0": ""} == plain | {"log-0": ""}
-    assert steps_in_metrics(tmp_path / "run") == list(range(1, STEPS + 1))
+    assert steps_in_metrics(tmp_path / "run") == list(range(1, LOOP_STEPS + 1))
 
 
 FIND_REPLACED_FOLDER = """

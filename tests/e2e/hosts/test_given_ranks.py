@@ -4,22 +4,22 @@ import re
 
 import pytest
 
-from tests.rigs.deployed import ENV, LOOP, PROGRAM, files_in, kill_worker, steps_in, train
+from tests.rigs.deployed import (
+    ENV,
+    LOOP,
+    LOOP_STEPS,
+    PROGRAM,
+    files_in,
+    kill_worker,
+    plain,  # noqa: F401
+    steps_in,
+    train,
+)
 from tests.rigs.hosts import require
 from tests.rigs.nodes import Cluster
-from tests.rigs.ranks import run_ranks
 from unbroken.training.recovery.nodes import NOT_ONE_JOB
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
-
-STEPS = 150
-
-
-@pytest.fixture(scope="module")
-def plain(tmp_path_factory):
-    out = tmp_path_factory.mktemp("plain") / "out"
-    run_ranks([str(LOOP), str(out), str(STEPS)], 3)
-    return files_in(out)
 
 
 def assert_own_draws(text):
@@ -27,10 +27,10 @@ def assert_own_draws(text):
     assert len(draws) == len({draw for _, draw in draws}) == 3, "the same at each start of a rank"
 
 
-def test_I13_below_a_shell_they_survive_a_worker_and_a_replaced_pod(tmp_path, plain):
+def test_I13_below_a_shell_they_survive_a_worker_and_a_replaced_pod(tmp_path, plain):  # noqa: F811
     def pod(rank):
         env = {"RANK": str(rank), "WORLD_SIZE": "3", "MASTER_ADDR": "host0", "MASTER_PORT": "23456"}
-        script = f"python {tmp_path}/train.py {tmp_path}/out {STEPS} && echo exported >&2"
+        script = f"python {tmp_path}/train.py {tmp_path}/out {LOOP_STEPS} && echo exported >&2"
         command = ["--attach", tmp_path / "run", "--loops", "--", "bash", "-c", script]
         return cluster.launch(rank, command, env | {"UNBROKEN_JOB_ID": "uid"})
 
@@ -50,12 +50,12 @@ def test_I13_below_a_shell_they_survive_a_worker_and_a_replaced_pod(tmp_path, pl
     assert_own_draws("".join(one.stderr for one in (*pods, lost)))
 
 
-def test_I13_under_mpirun_they_restart_together(tmp_path, plain):
+def test_I13_under_mpirun_they_restart_together(tmp_path, plain):  # noqa: F811
     require("mpirun")
     (tmp_path / "pace").write_text("0.5")
     command = (
         "mpirun -np 3 --oversubscribe --bind-to none -x MASTER_ADDR=localhost -x MASTER_PORT=29500 "
-        f"unbroken run --attach {tmp_path}/run --loops -- python {LOOP} {tmp_path}/out {STEPS}"
+        f"unbroken run --attach {tmp_path}/run --loops -- python {LOOP} {tmp_path}/out {LOOP_STEPS}"
     )
     with Cluster(tmp_path, [], env=ENV | {"OMPI_MCA_plm": "isolated"}) as cluster:
         node = cluster.launch(0, command.split(), command=PROGRAM)

@@ -9,8 +9,15 @@ import time
 import pytest
 
 import unbroken
-from tests.e2e.hosts.test_given_ranks import STEPS, plain  # noqa: F401
-from tests.rigs.deployed import ENV, LOOP, files_in, steps_in, train
+from tests.rigs.deployed import (
+    ENV,
+    LOOP,
+    LOOP_STEPS,
+    files_in,
+    plain,  # noqa: F401
+    steps_in,
+    train,
+)
 from tests.rigs.hosts import USER
 from tests.rigs.nodes import Cluster
 from unbroken.snapshot.slots import Slot
@@ -38,7 +45,7 @@ def resumed_from_disks(text):
 @pytest.mark.parametrize("harm", ["none", "a host is replaced and a file is damaged"])
 def test_I13_three_hosts_resume_at_a_newer_step_than_the_storage_has(tmp_path, plain, harm):  # noqa: F811
     (tmp_path / "pace").write_text("0.5")
-    script = ["--attach", tmp_path / "run", "--loops", LOOP, tmp_path / "out", STEPS]
+    script = ["--attach", tmp_path / "run", "--loops", LOOP, tmp_path / "out", LOOP_STEPS]
     env = ENV | {"UNBROKEN_NODE_TIMEOUT_S": "16", "UNBROKEN_LOSE_AT_MOST": "1h"}
     with Cluster(tmp_path, script, backend="static", workers=1, env=env) as cluster:
         cluster.server.throttle(mb_per_s=25)
@@ -84,7 +91,7 @@ def test_I13_three_hosts_resume_at_a_newer_step_than_the_storage_has(tmp_path, p
 
 def test_I13_so_does_a_single_node(tmp_path, plain):  # noqa: F811
     (tmp_path / "pace").write_text("0.5")
-    script = ["--attach", tmp_path / "run", "--loops", LOOP, tmp_path / "out", STEPS]
+    script = ["--attach", tmp_path / "run", "--loops", LOOP, tmp_path / "out", LOOP_STEPS]
     env = ENV | {"UNBROKEN_LOCAL_DISK": str(tmp_path / "disk"), "UNBROKEN_LOSE_AT_MOST": "1h"}
     with Cluster(tmp_path, script, workers=3, loopback=True, env=env) as cluster:
         node = cluster.start(0, nodes=1)

@@ -7,11 +7,10 @@ import sys
 import pytest
 
 import unbroken
-from tests.e2e.launcher.test_launcher_progress import TRAIN
 from tests.rigs import diagnosis
 from tests.rigs.commands import run_command
 from tests.rigs.journals import events
-from tests.rigs.launched import WARM, launched
+from tests.rigs.launched import TRAINING_SCRIPT, WARM, launched
 from tests.rigs.waiting import wait_until
 from unbroken.core.ports import SystemClock
 from unbroken.web.concerns import concerns_of
@@ -76,7 +75,7 @@ def alerts_to(folder):
 def test_an_error_that_repeats_is_printed_once_and_shown_everywhere(tmp_path):
     fail = "def fail(step):\n    if (step, RANK) == (13, 1): {}['dog']\n"
     with launched(
-        tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3", env=alerts_to(tmp_path)
+        tmp_path, fail + TRAINING_SCRIPT, *WARM, "--nproc-per-node", "3", env=alerts_to(tmp_path)
     ) as job:
         assert job.wait(180) == 5, job.stderr
         cause = shown_everywhere(job, tmp_path / "run")
@@ -120,7 +119,12 @@ def test_status_says_who_is_late_while_the_job_runs(tmp_path):
     )
     folder = tmp_path / "run"
     with launched(
-        tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3", env={"UNBROKEN_HANG_TIMEOUT": "3s"}
+        tmp_path,
+        fail + TRAINING_SCRIPT,
+        *WARM,
+        "--nproc-per-node",
+        "3",
+        env={"UNBROKEN_HANG_TIMEOUT": "3s"},
     ) as job:
         wait_until(
             lambda: "Ranks 0 and 2 wait for it" in run_command("status", folder).stdout,

@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from tests.e2e.launcher.test_launcher_progress import TRAIN
 from tests.rigs.journals import events
-from tests.rigs.launched import MARK, WARM, launched
+from tests.rigs.launched import MARK, TRAINING_SCRIPT, WARM, launched
 from tests.rigs.nodes import Cluster
 from tests.rigs.warm import run_python
 
@@ -43,7 +42,9 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The root of a run of one process that nothing happens to."""
     folder = tmp_path_factory.mktemp("reference")
     script = folder / "toy.py"
-    script.write_text(f"import os\nFOLDER = {str(folder)!r}\ndef fail(step): pass\n{TRAIN}")
+    script.write_text(
+        f"import os\nFOLDER = {str(folder)!r}\ndef fail(step): pass\n{TRAINING_SCRIPT}"
+    )
     run_python(script).check_returncode()
     return last_root(folder / "run")
 
@@ -59,7 +60,7 @@ def test_a_device_that_fails_twice_is_left_out_and_the_bits_stay(
     flags = (*WARM, "--nproc-per-node", workers, "--max-restarts", "1")
     with launched(
         tmp_path,
-        DEVICE + STRIKES + TRAIN,
+        DEVICE + STRIKES + TRAINING_SCRIPT,
         *flags,
         env={"CUDA_VISIBLE_DEVICES": devices, "OMP_NUM_THREADS": "1"},
     ) as job:
@@ -94,7 +95,7 @@ def test_a_device_that_fails_twice_is_left_out_and_the_bits_stay(
 def test_a_device_is_left_out_on_one_of_two_nodes(
     tmp_path: Path, expected: str, workers: str, devices: str, after: str
 ) -> None:
-    (script := tmp_path / "toy.py").write_text(MARK + DEVICE + STRIKES + TRAIN)
+    (script := tmp_path / "toy.py").write_text(MARK + DEVICE + STRIKES + TRAINING_SCRIPT)
     with Cluster(tmp_path, [script], backend="static", workers=workers) as cluster:
         nodes = [
             cluster.start(index, env={"CUDA_VISIBLE_DEVICES": visible})

@@ -7,27 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.rigs.journals import events
-from tests.rigs.launched import WARM, launched
+from tests.rigs.launched import TRAINING_SCRIPT, WARM, launched
 
 pytestmark = pytest.mark.long
-
-
-TRAIN = """
-import torch, unbroken
-from torch.utils.data import TensorDataset
-torch.manual_seed(0)
-model = torch.nn.Linear(4, 1)
-points = torch.arange(256.0).reshape(64, 4) / 256
-run = unbroken.Run(
-    os.path.join(FOLDER, "run"), model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
-    data=unbroken.Batches(TensorDataset(points), global_batch=8, seed=7), lose_at_most="5 steps", total_steps=20, units=4,
-)
-for batch in run:
-    for micro in batch:
-        micro.backward((model(micro.x) ** 2).mean())
-    fail(batch.step)
-    run.step()
-"""  # noqa: E501
 
 
 def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path: Path) -> None:
@@ -35,7 +17,7 @@ def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path: Path
         "def fail(step):\n    if step == 13 and RANK == ATTEMPT % 3: raise ValueError('bad "
         "batch')\n"
     )
-    with launched(tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3") as job:
+    with launched(tmp_path, fail + TRAINING_SCRIPT, *WARM, "--nproc-per-node", "3") as job:
         assert job.wait(180) == 5, job.stderr
         outcome = job.outcome()
         assert outcome["restarts"] == 2
@@ -51,7 +33,7 @@ def fail(step):
     if ATTEMPT == 0 and step == 8 and RANK == 2:
         mark("killed"); os.kill(os.getpid(), signal.SIGKILL)
 """
-    with launched(tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3") as job:
+    with launched(tmp_path, fail + TRAINING_SCRIPT, *WARM, "--nproc-per-node", "3") as job:
         assert job.wait(180) == 0, job.stderr
         assert job.outcome()["directory"] == str(tmp_path / "run")
         (killed,) = job.marks("killed")

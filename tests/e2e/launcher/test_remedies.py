@@ -12,14 +12,13 @@ from typing import NamedTuple
 import pytest
 
 import unbroken
-from tests.e2e.launcher.test_launcher_progress import TRAIN
 from tests.rigs.faulty_hardware import INFINIBAND, cuda
 from tests.rigs.launch import run_job
-from tests.rigs.launched import WARM, launched
+from tests.rigs.launched import TRAINING_SCRIPT, WARM, launched
 from tests.rigs.paths import ROOT
 from tests.rigs.simulated_job import simulated
+from tests.rigs.simulated_training import STEPS, committing_script
 from tests.rigs.tiny_run import commits
-from tests.sim.test_sessions import STEPS, training
 from unbroken.cli.app import COMMANDS
 from unbroken.core.errors import Refused
 from unbroken.diagnosis import causes
@@ -124,7 +123,7 @@ def launch_simulated(folder, directory, fault=lambda worker, step: None, devices
 
     folder.mkdir()
     env = {"UNBROKEN_OUTAGE_TIMEOUT_S": "2", "CUDA_VISIBLE_DEVICES": devices}
-    with simulated(folder, training(directory, step), "--max-restarts 1", env=env) as job:
+    with simulated(folder, committing_script(directory, step), "--max-restarts 1", env=env) as job:
         code = job.finish().exit_code
     failures = job.launchers["a"].launcher.history
     return code, Cause.of(failures[-1], "a").remedy if failures else "", begun
@@ -181,7 +180,7 @@ def setting_in(output):
 
 @pytest.mark.long
 def test_more_time_for_the_watchdog(tmp_path):
-    script = "def fail(step):\n    time.sleep(8 * (step == 7))\n" + TRAIN
+    script = "def fail(step):\n    time.sleep(8 * (step == 7))\n" + TRAINING_SCRIPT
     code, output = launch_toy(tmp_path, script, UNBROKEN_HANG_TIMEOUT="1s")
     assert code == 5 and f"{REMEDIES['hang']} {MORE_TIME['hang_timeout']}" in output, output
     code, output = launch_toy(tmp_path, script, **setting_in(output))
@@ -199,7 +198,7 @@ class Loss:
 def fail(step):
     Loss.item(60 * ((step, RANK) == (7, 1) and not os.path.exists(FOLDER + "/repaired")))
 """
-    job = (tmp_path, script + TRAIN, "--nproc-per-node", "2")
+    job = (tmp_path, script + TRAINING_SCRIPT, "--nproc-per-node", "2")
     code, output = launch_toy(*job, UNBROKEN_HANG_TIMEOUT="2s")
     assert code == 5 and REMEDIES["device_hang"] in output, output
     (tmp_path / "repaired").touch()
@@ -219,7 +218,7 @@ def fail(step):
     while time.monotonic() < end_s:
         pass
 """
-    job = (tmp_path, script + TRAIN, "--nproc-per-node", "2")
+    job = (tmp_path, script + TRAINING_SCRIPT, "--nproc-per-node", "2")
     code, output = launch_toy(*job, UNBROKEN_COLLECTIVE_TIMEOUT="5m")
     assert code == 5 and MORE_TIME["collective_timeout"] in output, output
     code, output = launch_toy(*job, **setting_in(output))
@@ -279,7 +278,7 @@ def test_all_ranks_call_the_same_collectives(tmp_path):
 
 @pytest.mark.long
 def test_smaller_batches_in_the_evaluation(tmp_path):
-    script = TRAIN + (
+    script = TRAINING_SCRIPT + (
         "    if batch.step == 12 and int(os.environ['EVAL_BATCH']) > 4:\n"
         "        with run.eval():\n"
         "            raise torch.OutOfMemoryError('CUDA out of memory.')\n"

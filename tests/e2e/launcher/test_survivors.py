@@ -13,11 +13,10 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from tests.e2e.run.test_exact import CAMPAIGN, PLACES, STEPS
 from tests.rigs.journals import journal
 from tests.rigs.launch import finish
 from tests.rigs.launched import WARM, Launched, launched
-from tests.rigs.torture_runs import launch, reference
+from tests.rigs.torture_runs import CAMPAIGN, KILL_PLACES, KILLED_RUN_STEPS, launch, reference
 
 pytestmark = pytest.mark.long
 
@@ -232,10 +231,10 @@ def test_I8_I13_replaced_ranks_leave_no_trace_in_the_bits(
     else as if nothing had been.
     """
     rng = random.Random(seed * 100 + ranks)
-    first, second = sorted(rng.sample(range(3, STEPS + 1), 2))
+    first, second = sorted(rng.sample(range(3, KILLED_RUN_STEPS + 1), 2))
     faults = [
         {
-            "at": rng.choice(PLACES),
+            "at": rng.choice(KILL_PLACES),
             "step": step,
             "rank": rng.randrange(ranks),
             "generation": generation,
@@ -243,8 +242,10 @@ def test_I8_I13_replaced_ranks_leave_no_trace_in_the_bits(
         }
         for generation, step in enumerate((first, second))
     ]
-    expected = reference(tmp_path / "reference", STEPS)
-    code, out, err = finish(launch(tmp_path / "hit", STEPS, ranks=ranks, faults=faults, **STAY))
+    expected = reference(tmp_path / "reference", KILLED_RUN_STEPS)
+    code, out, err = finish(
+        launch(tmp_path / "hit", KILLED_RUN_STEPS, ranks=ranks, faults=faults, **STAY)
+    )
     assert code == 0, err
     strikes = [
         json.loads(line) for line in Path(f"{tmp_path / 'hit'}.faults").read_text().splitlines()

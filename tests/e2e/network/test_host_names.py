@@ -4,8 +4,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.e2e.cluster.test_nodes import STEPS, assert_exact, starts, whole  # noqa: F401
 from tests.rigs.hosts import Network, require
+from tests.rigs.torture_nodes import (
+    STEPS,
+    assert_exact,
+    start_sources,
+    whole,  # noqa: F401
+)
 from tests.rigs.torture_runs import SCRIPT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -39,7 +44,7 @@ def test_I13_two_such_hosts_train_with_the_manuals_command(tmp_path, whole, subn
                 lambda host: host.run(*COMMAND.split(), SCRIPT, tmp_path / "run", str(STEPS)), hosts
             )
         )
-    assert starts(tmp_path) == [("fresh", 2)]
+    assert start_sources(tmp_path) == [("fresh", 2)]
     assert_exact(tmp_path, whole)
 
 

@@ -8,11 +8,16 @@ import json
 import pytest
 import yaml
 
-from tests.e2e.cluster.test_nodes import STEPS, assert_exact, fault, whole  # noqa: F401
 from tests.rigs.file_server import FileServer
 from tests.rigs.journals import journal
 from tests.rigs.kubernetes import Kubelet, kubernetes_cluster
+from tests.rigs.launch import fault
 from tests.rigs.paths import ROOT
+from tests.rigs.torture_nodes import (
+    STEPS,
+    assert_exact,
+    whole,  # noqa: F401
+)
 from tests.rigs.torture_runs import SCRIPT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -14,10 +14,9 @@ import msgspec
 import pytest
 
 import unbroken
-from tests.e2e.network.test_network_faults import lost_packets, unplugged
 from tests.rigs.deployed import LOOP, TORCHRUN, steps_in, train
 from tests.rigs.hosts import PATH
-from tests.rigs.nodes import Cluster
+from tests.rigs.nodes import Cluster, lost_packets, unplugged
 from tests.rigs.warm import search_path
 from unbroken.health.verdicts import NodeVerdict
 from unbroken.reporting.ledger import read_ledger

@@ -2,8 +2,14 @@
 
 import pytest
 
-from tests.e2e.cluster.test_elastic import leased
-from tests.e2e.cluster.test_nodes import assert_exact, fault, job, starts, whole  # noqa: F401
+from tests.rigs.launch import fault
+from tests.rigs.torture_nodes import (
+    assert_exact,
+    start_sources,
+    torture_cluster,
+    wait_for_lease,
+    whole,  # noqa: F401
+)
 from tests.rigs.warm import search_path
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -29,9 +35,9 @@ def test_I13_four_nodes_are_lost_at_once_with_the_leader_and_a_deputy(tmp_path, 
     }
     flags = ["--rdzv-conf=last_call_timeout=400,join_timeout=900"]
     options = {"backend": "static", "workers": 1, "env": env | {"UNBROKEN_HEALTH": "false"}}
-    with job(tmp_path, fault("stop", 0, 5, 0), **options) as cluster:
+    with torture_cluster(tmp_path, fault("stop", 0, 5, 0), **options) as cluster:
         nodes = [cluster.start(index, *flags, nodes="12:16") for index in range(16)]
-        leased(cluster, tmp_path, 1)
+        wait_for_lease(cluster, tmp_path, 1)
         lost = [nodes.pop(index) for index in (10, 7, 1, 0)]
         for node in lost:
             node.freeze()
@@ -40,5 +46,5 @@ def test_I13_four_nodes_are_lost_at_once_with_the_leader_and_a_deputy(tmp_path, 
         assert [node.wait() for node in nodes] == [0] * 12
     (successor,) = [node.index for node in nodes if "now leads the job" in node.stderr]
     assert successor in (5, 9, 13)
-    assert [size for _, size in starts(tmp_path)] == [16, 12]
+    assert [size for _, size in start_sources(tmp_path)] == [16, 12]
     assert_exact(tmp_path, whole)

@@ -14,42 +14,26 @@ import psutil
 import pytest
 
 import unbroken
-from tests.contract.test_register import etcd  # noqa: F401
-from tests.e2e.cluster.test_elastic import cut_off_the_leader, frozen, start_in_order
-from tests.e2e.cluster.test_nodes import assert_exact, events, fault, halted, job, starts, whole  # noqa: F401
 from tests.rigs.certificates import tls_folder
-from tests.rigs.nodes import Cluster
+from tests.rigs.etcd_server import etcd  # noqa: F401
+from tests.rigs.launch import fault
+from tests.rigs.nodes import Cluster, frozen, lost_packets, start_in_order, unplugged
 from tests.rigs.paths import ROOT
+from tests.rigs.torture_nodes import (
+    assert_exact,
+    cut_off_the_leader,
+    event_records,
+    start_sources,
+    torture_cluster,
+    wait_for_halt,
+    whole,  # noqa: F401
+)
 from tests.rigs.torture_runs import SCRIPT, reference
 from tests.rigs.warm import search_path
 from unbroken.cluster.leader.endpoint import lease_at
 from unbroken.core.host.hosts import Timeouts
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
-
-
-@contextlib.contextmanager
-def lost_packets(nodes, pairs):
-    """Silently drop what node `source` sends to node `target`, for each pair, by addressing it to a
-    network card that does not exist.
-    """
-
-    def neighbours(action, *more):
-        for source, target in pairs:
-            address = nodes[target].host.address
-            nodes[source].host.run("ip", "neigh", action, address, "dev", "eth0", *more)
-
-    neighbours("replace", "lladdr", "02:00:00:00:00:ff")
-    yield
-    neighbours("delete")
-
-
-@contextlib.contextmanager
-def unplugged(network, node):
-    """Take a node's link down at the switch."""
-    network.head.run("ip", "link", "set", network.port_of(node.host), "down")
-    yield
-    network.head.run("ip", "link", "set", network.port_of(node.host), "up")
 
 
 def skewed(folder, days):
@@ -95,7 +79,7 @@ def test_twenty_short_outages_restart_nothing(tmp_path):
             )
         nodes[0].process.send_signal(signal.SIGTERM)
         assert [node.wait() for node in nodes] == [0, 0]
-    assert starts(tmp_path) == [("fresh", 2)] and not any(
+    assert start_sources(tmp_path) == [("fresh", 2)] and not any(
         "started again" in node.stderr for node in nodes
     )
     reference(tmp_path / "whole", committed())
@@ -123,16 +107,18 @@ def test_I16_a_leader_that_is_cut_off_is_replaced_although_the_clocks_disagree(
 def test_I16_with_the_lease_in_etcd_and_tls_a_spare_replaces_the_leader(tmp_path, whole, etcd):  # noqa: F811
     location = f"etcd://{etcd}/jobs"
     env = {"UNBROKEN_PEER_TLS": os.path.relpath(tls_folder(tmp_path / "tls"), ROOT)}
-    with job(tmp_path, fault("stop", 1, 5, 0), workers=1, env=env, loopback=True) as cluster:
+    with torture_cluster(
+        tmp_path, fault("stop", 1, 5, 0), workers=1, env=env, loopback=True
+    ) as cluster:
         nodes = start_in_order(cluster, 3, "2:2", f"--rdzv-conf=lease={location}")
-        halted(cluster, tmp_path, 1)
+        wait_for_halt(cluster, tmp_path, 1)
         lease = lease_at(location, f"none@127.0.0.1:{cluster.port}", Timeouts(300))
         assert lease.read().value
         nodes[0].kill()
         assert [node.wait() for node in nodes[1:]] == [0, 0]
     assert "now leads the job" in nodes[1].stderr + nodes[2].stderr
     assert not lease.read().value and not (tmp_path / "run/leaders").exists()
-    assert events(tmp_path, "restored")[-1]["facts"]["peer_bytes"]
+    assert event_records(tmp_path, "restored")[-1]["facts"]["peer_bytes"]
     assert_exact(tmp_path, whole)
 
 
@@ -161,7 +147,7 @@ def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_t
     tmp_path,
     whole,  # noqa: F811
 ):
-    with job(
+    with torture_cluster(
         tmp_path,
         fault("stop", 0, 5, 0),
         workers=1,
@@ -169,7 +155,7 @@ def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_t
         loopback=True,
     ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
-        worker = halted(cluster, tmp_path, 1)
+        worker = wait_for_halt(cluster, tmp_path, 1)
 
         def ports():
             """Those of the workers belong to Gloo."""
@@ -204,5 +190,5 @@ def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_t
                 ), (address, answer)
         worker.resume()
         assert [node.wait() for node in nodes] == [0, 0]
-    assert starts(tmp_path) == [("fresh", 2)]
+    assert start_sources(tmp_path) == [("fresh", 2)]
     assert_exact(tmp_path, whole)

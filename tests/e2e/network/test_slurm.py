@@ -7,12 +7,18 @@ import shlex
 import pytest
 
 import unbroken
-from tests.e2e.cluster.test_nodes import STEPS, assert_exact, fault, starts, whole  # noqa: F401
 from tests.rigs.attached import UNMODIFIED
 from tests.rigs.hosts import PATH
 from tests.rigs.journals import journal
+from tests.rigs.launch import fault
 from tests.rigs.paths import ROOT
 from tests.rigs.slurm import slurm_cluster
+from tests.rigs.torture_nodes import (
+    STEPS,
+    assert_exact,
+    start_sources,
+    whole,  # noqa: F401
+)
 from tests.rigs.torture_runs import SCRIPT
 from tests.rigs.warm import run_python
 
@@ -91,7 +97,7 @@ def test_I13_the_example_survives_a_dead_node_a_requeue_and_the_time_limit(slurm
     slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=60")
 
     assert slurm.wait(job)["JobState"] == "COMPLETED"
-    assert [size for _, size in starts(tmp_path)] == [3, 3, 3, 3]
+    assert [size for _, size in start_sources(tmp_path)] == [3, 3, 3, 3]
     steps = [record["step"] for record in journal(run) if "units" in record]
     assert [step for step in steps if step > 5] == list(range(6, STEPS + 1)), (
         "a signal repeats no step"
@@ -198,7 +204,7 @@ def test_an_attached_command_trains_as_one_job_and_resumes(slurm, tmp_path):
     slurm.run(
         "srun", "--nodes=2", *saboteur, *attach, "--", "torchrun", UNMODIFIED / "light_trainer.py"
     )
-    assert starts(tmp_path) == [("fresh", 2), ("memory", 2)]
+    assert start_sources(tmp_path) == [("fresh", 2), ("memory", 2)]
     assert unbroken.open(tmp_path / "run").certify().final_step == 12
 
 
@@ -237,7 +243,7 @@ def test_lightnings_task_for_each_gpu_has_the_plain_bits_when_attached(tmp_path,
     assert (tmp_path / "out/model.safetensors").read_bytes() == (
         tmp_path / "plain/model.safetensors"
     ).read_bytes()
-    assert starts(tmp_path) == [("fresh", 2 * nodes), ("memory", 2 * nodes)]
+    assert start_sources(tmp_path) == [("fresh", 2 * nodes), ("memory", 2 * nodes)]
 
 
 TASK = (
@@ -433,7 +439,7 @@ def test_I13_tasks_of_one_node_that_open_the_same_run_train_together(slurm, tmp_
         tmp_path / "run",
         str(STEPS),
     )
-    assert starts(tmp_path) == [("fresh", 2)] and os.listdir(tmp_path) == ["run"]
+    assert start_sources(tmp_path) == [("fresh", 2)] and os.listdir(tmp_path) == ["run"]
     assert_exact(tmp_path, whole)
 
 
@@ -450,7 +456,7 @@ def test_I13_tasks_with_a_bound_gpu_each_train_together(slurm, tmp_path, whole):
         tmp_path / "run",
         str(STEPS),
     )
-    assert starts(tmp_path) == [("fresh", 3)]
+    assert start_sources(tmp_path) == [("fresh", 3)]
     assert_exact(tmp_path, whole)
 
 

@@ -13,23 +13,19 @@ from collections import Counter
 import pytest
 
 import unbroken
-from tests.e2e.cluster import test_standby
 from tests.rigs.journals import journal
 from tests.rigs.launched import WARM, launched
-from tests.rigs.policy_job import certificate, script, train
+from tests.rigs.policy_job import (
+    ASYNC,
+    AWAIT_REPLACEMENT,
+    SHADOW,
+    certificate,
+    reference,  # noqa: F401
+    script,
+    train,
+)
+from tests.rigs.standby_job import train_with_standbys
 from unbroken.core.order.units import SampleOrder
-
-ASYNC, SHADOW = ("--policy", "async"), ("--policy", "shadow")
-AWAIT_REPLACEMENT = """
-def before(step):
-    if step == {step} and run._policy.lacks_ranks and run._session.exchange.rank == 0:
-        wait_for(lambda: run._policy.has_replacements() or run._policy._membership.has_news, 120)
-"""
-
-
-@pytest.fixture(scope="module")
-def reference(tmp_path_factory):
-    return train(tmp_path_factory.mktemp("reference"), 1).folder
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +36,7 @@ def unsharded_reference(tmp_path_factory):
     ).folder
 
 
-def require_unbroken(job, reference, restarted):
+def require_unbroken(job, reference, restarted):  # noqa: F811
     """Only the ranks in `restarted` had a second process, no step was done twice, and the state is
     the reference's.
     """
@@ -67,7 +63,7 @@ def events(job, name):
 
 
 @pytest.mark.real
-def test_survivors_keep_their_gradients_and_the_replacement_joins(tmp_path, reference):
+def test_survivors_keep_their_gradients_and_the_replacement_joins(tmp_path, reference):  # noqa: F811
     job = train(
         tmp_path,
         3,
@@ -125,14 +121,14 @@ def test_survivors_keep_their_gradients_and_the_replacement_joins(tmp_path, refe
         ),
     ],
 )
-def test_kills_inside_collectives(tmp_path, reference, ranks, flags, kills):
+def test_kills_inside_collectives(tmp_path, reference, ranks, flags, kills):  # noqa: F811
     job = train(tmp_path, ranks, *flags, kills=kills, more=AWAIT_REPLACEMENT.format(step=8))
     assert len(job.marks("kill")) == len(kills)
     require_unbroken(job, reference, restarted=[rank for _, rank, _, _ in kills])
 
 
 @pytest.mark.long
-def test_checkpoints_and_milestones_continue_while_a_rank_is_absent(tmp_path, reference):
+def test_checkpoints_and_milestones_continue_while_a_rank_is_absent(tmp_path, reference):  # noqa: F811
     late = "if ATTEMPT: wait_for(lambda: any(m['step'] == 13 for m in marks('applied')), 120)\n"
     text = late + script(
         [(6, 0, "capture.begin", 1)], lose_at_most="2 steps", milestone_every="6 steps"
@@ -148,7 +144,7 @@ def test_checkpoints_and_milestones_continue_while_a_rank_is_absent(tmp_path, re
 
 
 @pytest.mark.long
-def test_a_rank_that_missed_an_update_receives_it(tmp_path, reference):
+def test_a_rank_that_missed_an_update_receives_it(tmp_path, reference):  # noqa: F811
     more = """
 from unbroken.training.run_loop.step import reduce
 from unbroken.training.collectives.exchange import ExchangeFailed
@@ -165,7 +161,7 @@ def before(step):
 
 
 @pytest.mark.long
-def test_a_script_with_its_own_process_group_and_ddp(tmp_path, reference):
+def test_a_script_with_its_own_process_group_and_ddp(tmp_path, reference):  # noqa: F811
     job = train(tmp_path, 3, *ASYNC, mode="ddp", kills=[(5, 1, "step.backward", 2)])
     require_unbroken(job, reference, restarted=[1])
 
@@ -173,7 +169,7 @@ def test_a_script_with_its_own_process_group_and_ddp(tmp_path, reference):
 @pytest.mark.long
 def test_a_hot_standby_runs_the_set_up_before_the_failure(tmp_path):
     waits = "a hot standby for any rank waits at Run, and holds no state under --policy async"
-    err, late = test_standby.train(
+    err, late = train_with_standbys(
         tmp_path / "job", "any", 2, "--standby", "1", *ASYNC, until=waits
     )
     assert "rank 0 joined" in err and not late
@@ -183,7 +179,7 @@ def test_a_hot_standby_runs_the_set_up_before_the_failure(tmp_path):
 
 @pytest.mark.slow
 def test_code_between_epochs_runs_once_and_overlapped_gradients_are_kept(tmp_path):
-    reference = train(tmp_path / "reference", 1, mode="epochs").folder
+    reference = train(tmp_path / "reference", 1, mode="epochs").folder  # noqa: F811
     kills = [(4, 1, "step.forward", 1), (11, 0, "step.forward", 1)]
     job = train(
         tmp_path / "faults",
@@ -198,7 +194,7 @@ def test_code_between_epochs_runs_once_and_overlapped_gradients_are_kept(tmp_pat
 
 
 @pytest.mark.slow
-def test_a_frozen_rank_is_replaced(tmp_path, reference):
+def test_a_frozen_rank_is_replaced(tmp_path, reference):  # noqa: F811
     more = (
         "def before(step):\n    if (step, RANK, ATTEMPT) == (9, 1, 0): os.kill(os.getpid(), "
         "signal.SIGSTOP)\n"
@@ -275,7 +271,7 @@ def test_hsdp_continues_on_the_complete_replicas(tmp_path, unsharded_reference):
 
 
 @pytest.mark.real
-def test_a_shadow_that_mirrored_the_lost_rank_takes_over_without_recomputing(tmp_path, reference):
+def test_a_shadow_that_mirrored_the_lost_rank_takes_over_without_recomputing(tmp_path, reference):  # noqa: F811
     job = train(tmp_path, 3, *SHADOW, kills=[(5, 1, "step.forward", 1)])
     require_unbroken(job, reference, restarted=[1])
     assert computed(job, 5) == Counter(range(8))

@@ -8,12 +8,15 @@ from collections import Counter
 import pytest
 
 import unbroken
-from tests.e2e.cluster.test_elastic import start_in_order
-from tests.e2e.policies.test_policies import ASYNC, AWAIT_REPLACEMENT, reference  # noqa: F401
 from tests.rigs.journals import journal
 from tests.rigs.launched import MARK
-from tests.rigs.nodes import Cluster
-from tests.rigs.policy_job import script
+from tests.rigs.nodes import Cluster, start_in_order
+from tests.rigs.policy_job import (
+    ASYNC,
+    AWAIT_REPLACEMENT,
+    reference,  # noqa: F401
+    script,
+)
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
 

@@ -5,7 +5,6 @@ ranks: two-rank sums commute).
 from __future__ import annotations
 
 import json
-import os
 import random
 from pathlib import Path
 
@@ -13,41 +12,29 @@ import pytest
 
 import unbroken
 from tests.rigs.launch import finish
-from tests.rigs.torture_runs import launch, reference
+from tests.rigs.torture_runs import CAMPAIGN, KILL_PLACES, KILLED_RUN_STEPS, launch, reference
 
 pytestmark = pytest.mark.long
 
 
-CAMPAIGN = bool(os.environ.get("UNBROKEN_CAMPAIGN"))
 SEEDS = (1, 2, 3, 4, 5) if CAMPAIGN else (1,)
 WORLDS = (1, 2, 3, 4) if CAMPAIGN else (1, 3, 4)
-STEPS = 8
-PLACES = (
-    "step.forward",
-    "step.backward",
-    "step.reduce",
-    "step.optimizer",
-    "step.applied",
-    "capture.begin",
-    "capture.copied",
-    "capture.ready",
-)
 
 
 def faults_for(seed: int, ranks: int) -> list[dict[str, object]]:
     """Two kills, one in each of the first two generations."""
     rng = random.Random(seed * 10 + ranks)
-    first, second = sorted(rng.sample(range(2, STEPS), 2))
+    first, second = sorted(rng.sample(range(2, KILLED_RUN_STEPS), 2))
     return [
         {
-            "at": rng.choice(PLACES),
+            "at": rng.choice(KILL_PLACES),
             "step": first,
             "rank": rng.randrange(ranks),
             "generation": 0,
             "action": "kill",
         },
         {
-            "at": rng.choice(PLACES),
+            "at": rng.choice(KILL_PLACES),
             "step": second,
             "rank": rng.randrange(ranks),
             "generation": 1,
@@ -62,7 +49,8 @@ def test_I13_I14_one_root_at_every_world_size(tmp_path: Path, seed: int) -> None
     of gradients.
     """
     results = {
-        ranks: reference(tmp_path / f"w{ranks}", STEPS, ranks=ranks, seed=seed) for ranks in WORLDS
+        ranks: reference(tmp_path / f"w{ranks}", KILLED_RUN_STEPS, ranks=ranks, seed=seed)
+        for ranks in WORLDS
     }
     assert len({r["root"] for r in results.values()}) == 1, results
     assert len({tuple(r["losses"]) for r in results.values()}) == 1, results
@@ -72,9 +60,9 @@ def test_I13_I14_one_root_at_every_world_size(tmp_path: Path, seed: int) -> None
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("ranks", [w for w in WORLDS if w > 1])
 def test_I8_I13_faults_leave_no_trace_in_the_bits(tmp_path: Path, seed: int, ranks: int) -> None:
-    expected = reference(tmp_path / "reference", STEPS, seed=seed)
+    expected = reference(tmp_path / "reference", KILLED_RUN_STEPS, seed=seed)
     process = launch(
-        tmp_path / "hit", STEPS, ranks=ranks, seed=seed, faults=faults_for(seed, ranks)
+        tmp_path / "hit", KILLED_RUN_STEPS, ranks=ranks, seed=seed, faults=faults_for(seed, ranks)
     )
     code, out, err = finish(process)
     assert code == 0, err
@@ -108,8 +96,8 @@ def test_I14_changes_of_world_size_in_one_run(tmp_path: Path) -> None:
     """3 ranks, then 4, then 1, then 2: each continues where the last one stopped, to the
     same root.
     """
-    expected = reference(tmp_path / "reference", STEPS)
-    for steps, ranks in ((2, 3), (5, 4), (6, 1), (STEPS, 2)):
+    expected = reference(tmp_path / "reference", KILLED_RUN_STEPS)
+    for steps, ranks in ((2, 3), (5, 4), (6, 1), (KILLED_RUN_STEPS, 2)):
         result = reference(tmp_path / "changed", steps, ranks=ranks)
     assert result["root"] == expected["root"]
     certificate = unbroken.open(str(tmp_path / "changed")).certify(

@@ -15,32 +15,18 @@ from typing import Any
 
 import pytest
 import torch
-from torch import nn
-from torch.utils.data import TensorDataset
 
 import unbroken
 from tests.rigs.launch import processes_of
 from tests.rigs.ports import reserve_port
 from tests.rigs.ranks import run_ranks
+from tests.rigs.tiny_run import OneWeight, numbered_samples
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import LayoutMismatch
 
 
 class Interrupted(Exception):
     """Stands for any end of the process inside the loop."""
-
-
-class One(nn.Module):
-    """One weight, float64."""
-
-    def __init__(self, value: float = 1.0) -> None:
-        super().__init__()
-        self.w = nn.Parameter(torch.tensor(value, dtype=torch.float64))
-
-
-def numbers(n: int) -> TensorDataset:
-    """Samples 0..n-1."""
-    return TensorDataset(torch.arange(n, dtype=torch.float64))
 
 
 # -- Schedules -------------------------------------------------------------------------------------
@@ -52,7 +38,7 @@ def rates(
     directory: Path, stop_after: int | None, steps: int = 10, make: Any = None, scaler: Any = None
 ) -> list[float]:
     """Train one life; the rates its steps used."""
-    model = One()
+    model = OneWeight()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     make = make or (
         lambda o: torch.optim.lr_scheduler.LambdaLR(
@@ -67,7 +53,7 @@ def rates(
         optimizer=optimizer,
         scheduler=scheduler,
         scaler=scaler,
-        data=unbroken.Batches(numbers(64), global_batch=1),
+        data=unbroken.Batches(numbered_samples(64), global_batch=1),
         lose_at_most="1 steps",
         total_steps=steps,
     )
@@ -122,7 +108,7 @@ def test_plateau_with_two_bad_counts_drops_as_without_interruption(tmp_path: Pat
     metrics = [1.0, 1.1, 1.2, 1.3, 1.4, 1.5]
 
     def life(stop: int) -> list[float]:
-        model = One()
+        model = OneWeight()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.1, patience=3)
         with pytest.raises(TypeError, match="extras"):
@@ -131,13 +117,13 @@ def test_plateau_with_two_bad_counts_drops_as_without_interruption(tmp_path: Pat
                 model=model,
                 optimizer=optimizer,
                 scheduler=plateau,
-                data=unbroken.Batches(numbers(4), global_batch=1),
+                data=unbroken.Batches(numbered_samples(4), global_batch=1),
             )
         run = unbroken.Run(
             tmp_path / "run",
             model=model,
             optimizer=optimizer,
-            data=unbroken.Batches(numbers(64), global_batch=1),
+            data=unbroken.Batches(numbered_samples(64), global_batch=1),
             extras={"plateau": plateau},
             lose_at_most="1 steps",
             total_steps=stop,
@@ -155,9 +141,9 @@ def test_plateau_with_two_bad_counts_drops_as_without_interruption(tmp_path: Pat
 
 
 def test_a_missing_scheduler_entry_is_an_error(tmp_path: Path) -> None:
-    model = One()
+    model = OneWeight()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    data = unbroken.Batches(numbers(8), global_batch=1)
+    data = unbroken.Batches(numbered_samples(8), global_batch=1)
     unbroken.Run(tmp_path, model=model, optimizer=optimizer, data=data).close()
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
     with pytest.raises(LayoutMismatch, match="missing in the checkpoint: /scheduler"):
@@ -165,13 +151,13 @@ def test_a_missing_scheduler_entry_is_an_error(tmp_path: Path) -> None:
 
 
 def test_a_skipped_step_does_not_advance_and_the_end_stays(tmp_path: Path) -> None:
-    model = One()
+    model = OneWeight()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
     run = unbroken.Run(
         tmp_path, model=model, optimizer=optimizer, scheduler=scheduler, scaler=scaler,
-        data=unbroken.Batches(numbers(8), global_batch=1, shuffle=False), total_steps=3,
+        data=unbroken.Batches(numbered_samples(8), global_batch=1, shuffle=False), total_steps=3,
     )  # fmt: skip
     seen = []
     for batch in run:
@@ -199,9 +185,9 @@ def accumulate(
     """One life of 'loss w*x, SGD 0.01 on the mean of four'; interrupted inside micro-batch
     `stop_at`.
     """
-    model = One()
+    model = OneWeight()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    data = unbroken.Batches(numbers(samples), global_batch=4, shuffle=False, epochs=epochs)
+    data = unbroken.Batches(numbered_samples(samples), global_batch=4, shuffle=False, epochs=epochs)
     run = unbroken.Run(
         directory, model=model, optimizer=optimizer, data=data, units=4, lose_at_most="1 steps"
     )

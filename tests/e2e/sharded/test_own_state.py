@@ -8,10 +8,10 @@ import pytest
 import torch
 
 import unbroken
-from tests.e2e.cluster.test_elastic import start_in_order
-from tests.e2e.sharded.test_sharded_nodes import fault, is_saved
+from tests.rigs.commands import is_saved_everywhere
 from tests.rigs.forked_ranks import Jobs, newest, starts
-from tests.rigs.nodes import Cluster
+from tests.rigs.launch import fault
+from tests.rigs.nodes import Cluster, start_in_order
 
 pytestmark = pytest.mark.long
 
@@ -92,7 +92,7 @@ def test_a_spare_gets_the_first_nodes_experts_from_its_peer(jobs, tmp_path):
         first, second, spare = start_in_order(cluster, 3, "2:2")
         cluster.wait_for_faults(1)
         cluster.until(
-            lambda: is_saved(folder, 4, 4) and "as a spare" in spare.stderr,
+            lambda: is_saved_everywhere(folder, 4, 4) and "as a spare" in spare.stderr,
             "step 4 has its peer copies",
         )
         first.freeze()

@@ -3,19 +3,16 @@
 Each run must end in the bits of one unsharded process.
 """
 
-import json
-
 import psutil
 import pytest
-from typer.testing import CliRunner
 
 import unbroken
-from tests.e2e.cluster.test_elastic import start_in_order
+from tests.rigs.commands import is_saved_everywhere
 from tests.rigs.journals import journal
-from tests.rigs.nodes import Cluster, Node
+from tests.rigs.launch import fault
+from tests.rigs.nodes import Cluster, Node, start_in_order
 from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
-from unbroken.cli.app import app
 
 RIG = str(ROOT / "tests/scripts/sharded_run.py")
 STEPS = 15
@@ -28,27 +25,6 @@ def whole(tmp_path_factory):
     folder = tmp_path_factory.mktemp("sharded") / "whole"
     run_ranks([RIG, str(folder), str(STEPS), "plain"], 1, {})
     return folder
-
-
-def fault(action, rank, step, generation):
-    return {
-        "at": "step.forward",
-        "step": step,
-        "rank": rank,
-        "generation": generation,
-        "action": action,
-    }
-
-
-def is_saved(folder, step, ranks):
-    """Return True if the step is committed and all its ranks have a copy on a peer."""
-    clocks = json.loads(CliRunner().invoke(app, ["show", str(folder), "--clock", "--json"]).stdout)
-    found = [
-        (one["first_rank"], one["last_rank"], one["step"])
-        for name in ("memory", "peer", "checkpoint")
-        for one in clocks[name]
-    ]
-    return found == [(0, ranks - 1, step)] * 3
 
 
 def origins(folder):
@@ -83,7 +59,7 @@ def test_I13_two_nodes_of_two_ranks_are_killed_and_resume_on_three_ranks_and_on_
     ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         cluster.wait_for_faults(2)
-        cluster.until(lambda: is_saved(folder, 6, 4), "step 6 is saved")
+        cluster.until(lambda: is_saved_everywhere(folder, 6, 4), "step 6 is saved")
         for node in nodes:
             node.kill()
         for ranks, steps in ((3, 9), (1, STEPS)):
@@ -104,7 +80,7 @@ def test_I15_a_spare_replaces_each_node_from_its_peer_and_a_lost_pair_from_stora
             cluster.wait_for_faults(count)
             cluster.until(
                 lambda step=3 * count, spare=spare: (
-                    is_saved(folder, step, 3) and "as a spare" in spare.stderr
+                    is_saved_everywhere(folder, step, 3) and "as a spare" in spare.stderr
                 ),
                 "all is ready",
             )
@@ -137,7 +113,7 @@ def test_a_job_shrinks_and_grows_without_reading_storage(tmp_path, whole):
             cluster.wait_for_faults(count)
             cluster.until(
                 lambda n=count: (
-                    is_saved(folder, 3 * n, 4 - n) and list(folder.glob("leaders/*/0*"))
+                    is_saved_everywhere(folder, 3 * n, 4 - n) and list(folder.glob("leaders/*/0*"))
                 ),
                 "all is ready",
             )

@@ -10,12 +10,16 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 import unbroken
-from tests.e2e.cluster.test_nodes import STEPS, fault, whole  # noqa: F401
 from tests.rigs.hardware import write_node
+from tests.rigs.launch import fault
 from tests.rigs.monitors import placement
 from tests.rigs.nodes import Cluster
 from tests.rigs.paths import ROOT
 from tests.rigs.tiny_run import end_agent, open_run, train
+from tests.rigs.torture_nodes import (
+    STEPS,
+    whole,  # noqa: F401
+)
 from tests.rigs.torture_runs import SCRIPT
 from tests.scripts import followed_run
 from unbroken.agent.channel import agent_environment

@@ -9,53 +9,15 @@ from pathlib import Path
 
 import pytest
 import torch
-from torch import nn
-from torch.utils.data import TensorDataset
 
 import unbroken
+from tests.rigs.incremental_job import train
 from tests.rigs.tiny_run import agent_pid, commits, end_agent
 from tests.rigs.waiting import kill, wait_until
 from tests.rigs.warm import start_python
 from unbroken.core.errors import NoCheckpoint
 
 pytestmark = pytest.mark.usefixtures("runtime")
-
-
-class Net(nn.Module):
-    """A backbone that is not trained, an embedding of which few rows are used, and a head."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.table = nn.Embedding(4000, 32)
-        self.backbone = nn.Linear(32, 1500).requires_grad_(False)
-        self.head = nn.Linear(1500, 40)
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.head(torch.tanh(self.backbone(self.table(x).mean(1))))
-
-
-def train(directory: Path, steps: int, **options: object) -> str:
-    """The rest of a run up to `steps`; the root of its last checkpoint."""
-    torch.manual_seed(3)
-    model = Net()
-    words = torch.randint(200, (256, 6), generator=torch.Generator().manual_seed(1))
-    run = unbroken.Run(
-        directory,
-        model=model,
-        optimizer=torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-4),
-        data=unbroken.Batches(TensorDataset(words, words[:, 0] % 40), global_batch=8, seed=1),
-        lose_at_most="1 steps",
-        units=2,
-        total_steps=steps,
-        keep=100,
-        **options,  # type: ignore[arg-type]
-    )
-    for batch in run:
-        for micro in batch:
-            micro.backward(nn.functional.cross_entropy(run.model(micro.x), micro.y))
-        run.step()
-        run.save(wait=True)
-    return commits(directory)[-1].state_root
 
 
 def written(directory: Path) -> int:
@@ -135,7 +97,7 @@ def test_I3_I13_a_run_with_differences_that_is_killed_again_and_again_ends_in_th
     of another life, or are read back.
     """
     root, folder = train(tmp_path / "plain", 16), tmp_path / "run"
-    code = "from pathlib import Path\nfrom tests.e2e.storage.test_incremental import train\n"
+    code = "from pathlib import Path\nfrom tests.rigs.incremental_job import train\n"
     code += f"train(Path({str(folder)!r}), 16, full_every='1000 steps')"
     for step in (3, 7):
         trainer = start_python("-c", code, folder=tmp_path)

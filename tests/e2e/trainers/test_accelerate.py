@@ -14,9 +14,9 @@ from accelerate import Accelerator, DistributedType
 from accelerate.utils import ProjectConfiguration
 
 import unbroken
-from tests.e2e.follow.test_own_loop import units_of
 from tests.rigs.rescues import restarts
 from tests.rigs.struck import kills, launch, with_a_rescue
+from tests.rigs.tiny_run import units_by_step
 from tests.scripts.accelerate_run import EPOCHS, NUM, Noisy, train
 from unbroken.integrations.accelerate import follow
 
@@ -51,7 +51,7 @@ def test_I13_a_killed_loop_ends_in_the_same_bits(folder: Path) -> None:
         True,
     ), certificate.problems
     assert (certificate.final_step, certificate.world_sizes) == (STEPS, [RANKS] * 4)
-    assert units_of(folder / "hit") == units_of(folder / "whole"), (
+    assert units_by_step(folder / "hit") == units_by_step(folder / "whole"), (
         "the same samples in the same noise"
     )
     assert restarts(folder / "hit")[0].resumed == 1, (

@@ -19,9 +19,10 @@ from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
 import unbroken
-from tests.e2e.follow.test_own_loop import units_of
 from tests.rigs.paths import ROOT
 from tests.rigs.struck import kills, launch
+from tests.rigs.tiny_run import units_by_step
+from tests.rigs.trainer_logs import without_timings
 from tests.scripts.trainer_run import BATCH, NUM, Breaks, make, stacked, train, weights
 from unbroken.integrations import huggingface, versions
 from unbroken.integrations.huggingface.state import NEEDED
@@ -35,15 +36,6 @@ on two; a pass ends with a short one.
 
 EXAMPLE = ROOT / "examples" / "train_hf.py"
 EXAMPLES_STEPS = 39
-
-RUNTIMES = ("runtime", "per_second", "step_time")
-
-
-def logged(history: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """A Trainer's log without what the clock says."""
-    return [
-        {k: v for k, v in one.items() if not any(part in k for part in RUNTIMES)} for one in history
-    ]
 
 
 @pytest.fixture(scope="module")
@@ -80,8 +72,8 @@ def test_I8_no_sample_is_lost_or_doubled(job: Path) -> None:
     """Samples are told apart by what they hold; masks are drawn, so that equal digests mean equal
     random numbers, too.
     """
-    expected = units_of(job / "whole")
-    assert units_of(job / "hit") == expected
+    expected = units_by_step(job / "whole")
+    assert units_by_step(job / "hit") == expected
     batches, half = -(-NUM // BATCH), STEPS_OF_JOB // 2
     for first in (1, 1 + half):
         seen = [digest for step in range(first, first + half) for digest in expected[step]]
@@ -93,7 +85,7 @@ def test_I8_no_sample_is_lost_or_doubled(job: Path) -> None:
 @pytest.mark.long
 def test_the_log_is_that_of_a_trainer_that_nobody_killed(job: Path) -> None:
     hit, whole = (
-        logged(json.loads((job / f"{name}.json").read_text())) for name in ("hit", "whole")
+        without_timings(json.loads((job / f"{name}.json").read_text())) for name in ("hit", "whole")
     )
     assert hit == whole
     assert [one["step"] for one in whole] == [4, 5, 6, 6], (
@@ -124,7 +116,7 @@ def test_the_callback_changes_no_bit_of_a_training(tmp_path: Path) -> None:
     plain.train()
     kept = train(tmp_path / "run", collate=stacked)
     assert weights(kept.model) == weights(plain.model)
-    assert logged(kept.state.log_history) == logged(plain.state.log_history)
+    assert without_timings(kept.state.log_history) == without_timings(plain.state.log_history)
     assert "_run_epoch" not in vars(kept), "the Trainer has its own methods again"
     done = train(tmp_path / "run", collate=stacked)
     assert (done.state.global_step, weights(done.model)) == (STEPS, weights(plain.model)), (
@@ -265,7 +257,7 @@ def test_I8_more_steps_go_on_with_the_pass_that_max_steps_had_ended(tmp_path: Pa
     whole = train(tmp_path / "whole", max_steps=8, **arguments)
     train(tmp_path / "run", max_steps=4, **arguments)
     assert weights(train(tmp_path / "run", max_steps=8, **arguments).model) == weights(whole.model)
-    assert units_of(tmp_path / "run") == units_of(tmp_path / "whole")
+    assert units_by_step(tmp_path / "run") == units_by_step(tmp_path / "whole")
 
 
 class Exports(TrainerCallback, ExportableState):

@@ -25,9 +25,9 @@ from lightning.pytorch.plugins.precision import MixedPrecision
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import unbroken
-from tests.e2e.follow.test_own_loop import units_of
 from tests.rigs.rescues import restarts
 from tests.rigs.struck import kills, launch, with_a_rescue
+from tests.rigs.tiny_run import units_by_step
 from tests.scripts.lightning_run import EPOCHS, NUM, Breaks, Net, Numbers, fit, train, weights
 from unbroken.integrations import lightning
 
@@ -118,7 +118,7 @@ def test_I7_what_a_data_set_draws_comes_again(tmp_path: Path) -> None:
     data = Numbers(NUM, noise=True)
     whole, again = train(tmp_path / "whole", data=data), broken(tmp_path / "run", 13, data=data)
     assert weights(again.lightning_module) == weights(whole.lightning_module)
-    assert units_of(tmp_path / "run") == units_of(tmp_path / "whole")
+    assert units_by_step(tmp_path / "run") == units_by_step(tmp_path / "whole")
 
 
 class TwoOptimizers(Net):

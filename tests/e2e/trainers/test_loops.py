@@ -16,13 +16,13 @@ import pytest
 import unbroken
 from tests.rigs.attached import ROOT, UNMODIFIED, Job
 from tests.rigs.forked_ranks import ENGINES
+from tests.rigs.loop_scripts import LOOPS, loop_results
 from tests.rigs.nodes import Cluster
 from tests.rigs.ports import reserve_port
 from tests.rigs.rescues import restarts
 
 pytestmark = pytest.mark.long
 
-LOOPS = UNMODIFIED / "loops"
 GPT, EPOCHS = LOOPS / "gpt_loop.py", LOOPS / "epoch_loop.py"
 ENV = {
     "DS_ACCELERATOR": "cpu",
@@ -39,12 +39,6 @@ CASES = {
     "zero2": (2, [EPOCHS, "out", "zero2", 0]),
     "zero3": (3, [EPOCHS, "out", "zero3", 0]),
 }
-
-
-def results(job):
-    found = {path.name: path.read_text() for path in job.folder.glob("out-*")}
-    assert found
-    return found
 
 
 def kill_from_outside(job, after_step, rng):
@@ -80,7 +74,7 @@ def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, ca
     )
     for step in (rng.randint(3, 5), rng.randint(9, 11), rng.randint(16, 18)):
         kill_from_outside(job, step, rng)
-    assert results(job.finish()) == results(plain)
+    assert loop_results(job.finish()) == loop_results(plain)
     assert job.outcome["restarts"] == 3 and "Attached to the loop at" in job.errors
     assert job.errors.count("Resumed from step") - job.errors.count("Resumed from step 0 ") >= 2
     certificate = unbroken.open(job.run).certify()
@@ -113,7 +107,7 @@ def test_a_spare_replaces_the_first_node(tmp_path, kind):
         time.sleep(0.5)
         first.kill()
         assert [node.wait() for node in others] == [0, 0, 0]
-    assert {path.name: path.read_text() for path in tmp_path.glob("out-*")} == results(plain)
+    assert {path.name: path.read_text() for path in tmp_path.glob("out-*")} == loop_results(plain)
     (restart,) = restarts(tmp_path / "run")
     assert restart.resumed >= (9 if kind == "ddp" else 8)
     assert unbroken.open(tmp_path / "run").certify().grade == "sequence"
@@ -130,7 +124,7 @@ def test_a_script_that_a_shell_starts_resumes_and_repeats_no_finished_step(tmp_p
         kills="step:9:0",
         env=env,
     ).finish()
-    assert results(job) == results(plain)
+    assert loop_results(job) == loop_results(plain)
     assert job.steps().count(1) == 1 and job.steps().count(8) == 1
     assert unbroken.open(job.run).certify().grade == "sequence"
 
@@ -151,7 +145,7 @@ if __name__ == "__main__":
     job = Job(
         tmp_path / "job", ["python", script], attach=["--loops"], kills="step:13:1", path=[LOOPS]
     ).finish()
-    assert results(job) == results(plain)
+    assert loop_results(job) == loop_results(plain)
     assert job.outcome["restarts"] == 1 and job.steps().count(1) == 1
 
 
@@ -205,7 +199,7 @@ def test_a_console_script_resumes(tmp_path, command):
     (tmp_path / "fit").chmod(0o755)
     plain = Job(tmp_path / "plain", ["python", GPT, "out"]).finish()
     job = Job(tmp_path, command, attach=["--loops"], kills="step:13:0", path=path).finish()
-    assert results(job) == results(plain)
+    assert loop_results(job) == loop_results(plain)
     assert job.steps().count(1) == 1 and "WARNING" not in job.errors
 
 
@@ -258,7 +252,7 @@ def test_state_that_first_changes_on_one_rank_before_the_last_snapshot_is_saved(
 
     first = run()
     assert "WARNING" not in first.errors
-    expected = results(first)
+    expected = loop_results(first)
     (tmp_path / "out-0").unlink()
     again = run()
-    assert results(again) == expected and "Resumed from step 6 " in again.errors
+    assert loop_results(again) == expected and "Resumed from step 6 " in again.errors

@@ -10,8 +10,8 @@ import shutil
 import pytest
 
 import unbroken
-from tests.e2e.trainers.test_loops import LOOPS, results
 from tests.rigs.attached import Job
+from tests.rigs.loop_scripts import LOOPS, loop_results
 from tests.rigs.paths import ROOT
 from tests.rigs.stacks import megatron_path
 from tests.stacks.comparison import STEP_S, strike, weights
@@ -46,7 +46,7 @@ def test_I13_three_kills_end_in_the_plain_bits(tmp_path, ranks, tensor, pipeline
         strike(job, 15)
     finally:
         job.finish()
-    assert weights(job.folder) == weights(plain.folder) and results(job) == results(plain)
+    assert weights(job.folder) == weights(plain.folder) and loop_results(job) == loop_results(plain)
     assert job.outcome["restarts"] == 3 and "inexact" not in job.errors
     if optimizer != "torch":
         assert "unbroken: WARNING" not in job.errors
@@ -81,7 +81,7 @@ def test_a_stored_run_resumes(tmp_path, golden, step, ranks, optimizer):
 )
 def test_a_job_without_snapshots_says_so(tmp_path, flags, optimizer, warning):
     job = start(tmp_path, 1, 1, 1, optimizer, attach=flags).finish()
-    assert job.errors.count(warning) == 1 and results(job)
+    assert job.errors.count(warning) == 1 and loop_results(job)
     assert flags or "unbroken run --loops" in job.errors
 
 

@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback
 
 import unbroken
-from tests.e2e.trainers.test_huggingface import logged
 from tests.rigs.samplers import Buckets, SharesGlobalGenerator, ShuffledInPlace
 from tests.rigs.struck import launch
+from tests.rigs.trainer_logs import without_timings
 from tests.scripts import lightning_run as pl
 from tests.scripts import three_ranks
 from tests.scripts import trainer_run as hf
@@ -62,7 +62,7 @@ def test_hugging_face_hooks_take_effect_once(
         stop(hf, directory, after, Perturbs(), **arguments)
     resumed = hf.train(directory, Perturbs(), **arguments)
     assert hf.weights(resumed.model) == hf.weights(plain.model)
-    assert logged(resumed.state.log_history) == logged(plain.state.log_history)
+    assert without_timings(resumed.state.log_history) == without_timings(plain.state.log_history)
 
 
 @pytest.mark.long

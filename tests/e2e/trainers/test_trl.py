@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 import unbroken
-from tests.e2e.trainers.test_huggingface import logged
 from tests.rigs.forked_ranks import engine
 from tests.rigs.struck import launch
+from tests.rigs.trainer_logs import without_timings
 from tests.scripts.every_trainer import TRL
 
 pytestmark = pytest.mark.long
@@ -48,7 +48,7 @@ def test_I13_a_killed_trainer_of_trl_ends_in_the_same_bits(folder: Path, kind: s
     assert (certificate.grade, certificate.losses_equal) == ("exact", True), certificate.problems
     assert certificate.generations > 1
     hit, whole = (
-        logged(json.loads((folder / kind / f"{name}.json").read_text()))
+        without_timings(json.loads((folder / kind / f"{name}.json").read_text()))
         for name in ("hit", "whole")
     )
     assert hit == whole

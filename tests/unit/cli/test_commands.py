@@ -7,13 +7,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.rigs.commands import run_command
+from tests.rigs.commands import json_of, run_checked
 from tests.rigs.synthetic_run import interrupted, uninterrupted
-from tests.rigs.warm import CHECKOUT
 from unbroken import __version__
 from unbroken.core.host.os import boot_id, hostname
 from unbroken.core.journal.records import Writer
@@ -21,20 +19,6 @@ from unbroken.store.logs.lease import WriterLease
 from unbroken.store.tiers.disk import DiskTier
 
 READING = ("ls", "show", "logs", "verify", "certify")
-
-
-def unbroken(
-    *args: str | Path, code: int = 0, cwd: Path | None = None
-) -> subprocess.CompletedProcess[str]:
-    done = run_command(*args, cwd=cwd or CHECKOUT)
-    assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
-    return done
-
-
-def json_of(*args: str | Path, code: int = 0) -> Any:
-    done = unbroken(*args, "--json", code=code)
-    assert done.stdout.count("\n") == 1, "one document on one line"
-    return json.loads(done.stdout)
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +62,7 @@ def test_ls_json_has_the_fixed_fields(run: Path) -> None:
 
 def test_ls_for_people_names_every_step(run: Path) -> None:
     steps = [str(one["step"]) for one in json_of("ls", run)]
-    lines = unbroken("ls", run).stdout.splitlines()
+    lines = run_checked("ls", run).stdout.splitlines()
     assert lines[0].split() == ["step", "generation", "size", "created", "kind", "root"]
     assert [line.split()[0] for line in lines[1:-1]] == steps
     assert lines[-1].endswith("on disk in all")
@@ -87,17 +71,17 @@ def test_ls_for_people_names_every_step(run: Path) -> None:
 def test_ls_says_what_is_damaged_where_the_log_has_lost_its_entries(run: Path) -> None:
     for entry in (run / "runs/main/log").iterdir():
         entry.unlink()
-    done = unbroken("ls", run, code=1)
+    done = run_checked("ls", run, code=1)
     assert "no usable checkpoint" in done.stdout
     assert "damaged: runs/main/log: lists no checkpoint, but manifests/" in done.stderr
     assert "its entries are lost, restore them from a copy" in done.stderr
-    assert json.loads(unbroken("ls", run, "--json").stdout) == []
+    assert json.loads(run_checked("ls", run, "--json").stdout) == []
 
 
 def test_ls_says_which_entry_of_the_log_is_damaged(run: Path) -> None:
     entry = sorted((run / "runs/main/log").glob("*.json"))[2]
     entry.write_bytes(entry.read_bytes()[:-9])
-    assert f"damaged: runs/main/log/{entry.name}" in unbroken("ls", run).stderr
+    assert f"damaged: runs/main/log/{entry.name}" in run_checked("ls", run).stderr
 
 
 def test_a_torn_run_json_is_named_with_its_folder_and_the_remedy(run: Path) -> None:
@@ -126,7 +110,7 @@ def test_verify_json_has_the_fixed_fields(run: Path) -> None:
     assert report["ok"] is True
     assert report["num_checkpoints"] == len(json_of("ls", run))
     assert report["num_chunks"] > 0
-    assert "all good" in unbroken("verify", run).stdout
+    assert "all good" in run_checked("verify", run).stdout
 
 
 def test_verify_of_a_changed_byte_is_exit_1_and_names_the_file(run: Path) -> None:
@@ -134,14 +118,14 @@ def test_verify_of_a_changed_byte_is_exit_1_and_names_the_file(run: Path) -> Non
     report = json_of("verify", run, code=1)
     assert report["ok"] is False
     assert str(pack.relative_to(run)) in [path for path, _ in report["bad"]]
-    done = unbroken("verify", run, code=1)
+    done = run_checked("verify", run, code=1)
     assert pack.name in done.stdout
     assert "damaged" in done.stdout
 
 
 @pytest.mark.long
 def test_verify_reads_the_branches_too(run: Path) -> None:
-    unbroken("branch", run, "6", "hot")
+    run_checked("branch", run, "6", "hot")
     both = json_of("verify", run)
     assert (both["ok"], both["num_checkpoints"]) == (True, len(json_of("ls", run)))
     assert both["num_chunks"] == json_of("verify", run, "--lineage", "main")["num_chunks"], (
@@ -164,7 +148,7 @@ def test_show_lists_every_variable(run: Path) -> None:
         )
         assert one["layer"] in {"hardware", "framework", "scheduling"}
         assert one["role"] in {"restored", "compared", "recorded"}
-    for_people = unbroken("show", run, "--variables").stdout
+    for_people = run_checked("show", run, "--variables").stdout
     assert all(one["name"] in for_people for one in found["variables"])
 
 
@@ -187,7 +171,7 @@ def test_show_gives_an_overview(run: Path) -> None:
     overview = json_of("show", run)
     assert overview["facts"]["run_id"] == "run"
     assert overview["newest"] == json_of("ls", run)[-1]
-    text = unbroken("show", run).stdout
+    text = run_checked("show", run).stdout
     assert overview["newest"]["root"] in text
 
 
@@ -198,10 +182,10 @@ def test_logs_makes_a_sink_anew_and_then_has_nothing_to_do(run: Path, tmp_path: 
     assert [row["step"] for row in rows] == list(range(1, 13))
     assert set(rows[0]) == {"step", "loss", "samples"}
     assert json_of("logs", run)["written"] == 0
-    unbroken("logs", run, "--to", f"jsonl:{tmp_path / 'other.jsonl'}")
+    run_checked("logs", run, "--to", f"jsonl:{tmp_path / 'other.jsonl'}")
     assert (tmp_path / "other.jsonl").read_bytes() == (run / "metrics.jsonl").read_bytes()
     assert (
-        unbroken("logs", run, "--to", "jsonl").stdout
+        run_checked("logs", run, "--to", "jsonl").stdout
         == "jsonl: wrote 0 steps after step 12; now complete up to step 12\n"
     )
 
@@ -223,8 +207,8 @@ def test_certify_without_a_reference_is_grade_sequence(run: Path) -> None:
     certificate = json_of("certify", run)
     assert (certificate["certified"], certificate["grade"]) == (True, "sequence")
     assert {"condemned", "problems", "world_sizes", "samples_exactly_once"} <= set(certificate)
-    (answer,) = unbroken("certify", run).stdout.splitlines()
-    text = unbroken("certify", run, "--details").stdout
+    (answer,) = run_checked("certify", run).stdout.splitlines()
+    text = run_checked("certify", run, "--details").stdout
     assert text.startswith(answer) and "not checked" in text
     assert text.startswith("The run is intact up to step") and "grade sequence" in text
     assert not {"True", "False"} & set(text.split())
@@ -234,7 +218,7 @@ def test_certify_against_a_reference_is_grade_exact(run: Path, reference: Path) 
     certificate = json_of("certify", run, "--against", reference)
     assert (certificate["certified"], certificate["grade"]) == (True, "exact")
     assert certificate["losses_equal"] is certificate["state_root_equal"] is True
-    assert "grade exact" in unbroken("certify", run, "--against", reference).stdout
+    assert "grade exact" in run_checked("certify", run, "--against", reference).stdout
 
 
 def test_certify_of_a_changed_byte_is_exit_1(run: Path, reference: Path) -> None:
@@ -242,7 +226,7 @@ def test_certify_of_a_changed_byte_is_exit_1(run: Path, reference: Path) -> None
     certificate = json_of("certify", run, "--against", reference, code=1)
     assert certificate["certified"] is False
     assert any(pack.name in problem for problem in certificate["problems"])
-    done = unbroken("certify", run, code=1)
+    done = run_checked("certify", run, code=1)
     assert done.stdout.startswith("The run cannot be certified") and "not certified" in done.stdout
     assert pack.name in done.stdout
 
@@ -256,7 +240,7 @@ def test_nothing_there_is_exit_3(tmp_path: Path, command: str, make: str) -> Non
         folder.mkdir()
     error = json_of(command, folder, code=3)["error"]
     assert (error["kind"], error["exit_code"]) == ("NoCheckpoint", 3)
-    done = unbroken(command, folder, code=3)
+    done = run_checked(command, folder, code=3)
     assert done.stderr.startswith("unbroken: ERROR: ")
     assert "Traceback" not in done.stderr
     assert done.stdout == ""
@@ -314,7 +298,7 @@ def test_a_checkpoint_may_be_named_in_one_word(run: Path) -> None:
     ],
 )
 def test_usage_errors_are_exit_2(args: list[str]) -> None:
-    done = unbroken(*args, code=2)
+    done = run_checked(*args, code=2)
     assert "Traceback" not in done.stderr
     assert done.stdout == ""
 
@@ -338,19 +322,19 @@ def test_usage_errors_are_json_where_that_is_asked_for(args: list[str], words: s
 
 def test_a_demo_folder_with_files_in_it_is_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("not yours")
-    done = unbroken("demo", "--dir", tmp_path, code=2)
+    done = run_checked("demo", "--dir", tmp_path, code=2)
     assert "not empty" in done.stderr
     assert os.listdir(tmp_path) == ["thesis.txt"]
 
 
 def test_version_and_help() -> None:
-    assert unbroken("--version").stdout == f"unbroken {__version__}\n"
-    text = unbroken("--help").stdout
+    assert run_checked("--version").stdout == f"unbroken {__version__}\n"
+    text = run_checked("--help").stdout
     assert {"run", "demo", *READING} <= set(text.split())
     assert text.index("unbroken run --attach DIR -- COMMAND") < text.index("Options")
     assert "completion" not in text
     for command in READING:
-        assert "--json" in unbroken(command, "--help").stdout
+        assert "--json" in run_checked(command, "--help").stdout
 
 
 @pytest.mark.long
@@ -397,11 +381,11 @@ def test_diff_of_equal_runs_is_exit_0_and_of_different_ones_exit_1(
     assert [(one["name"], one["rank"], one["counts"]) for one in equal["differences"]] == [
         ("/random/torch", 2, False)
     ]
-    lines = unbroken("diff", f"{run}@9", f"{reference}@main:12", code=1).stdout.splitlines()
+    lines = run_checked("diff", f"{run}@9", f"{reference}@main:12", code=1).stdout.splitlines()
     assert lines[0] == "step 9 and step 12: state roots differ"
     assert "losses: equal in all 9 common steps" in lines
     assert lines[-1] == "different: 2 variables"
-    lines = unbroken("diff", run, reference).stdout.splitlines()
+    lines = run_checked("diff", run, reference).stdout.splitlines()
     assert lines[-1] == "equal"
     assert "/random/torch" not in "".join(lines), (
         "the state of a rank that only one side has is not listed"
@@ -427,7 +411,7 @@ def test_export_says_what_is_where(run: Path, tmp_path: Path) -> None:
     )
     assert (
         "exported step 9 to"
-        in unbroken(
+        in run_checked(
             "export", run, "--step", "9", "--to", tmp_path / "x.pt", "--format", "torch"
         ).stdout
     )
@@ -436,11 +420,11 @@ def test_export_says_what_is_where(run: Path, tmp_path: Path) -> None:
 def test_a_step_that_is_not_there_is_told_with_folder_and_lineage(run: Path) -> None:
     assert (
         f"{run}, lineage main: no checkpoint of step 999: `unbroken ls {run}` lists the available"
-        in unbroken("show", f"{run}@999", code=3).stderr
+        in run_checked("show", f"{run}@999", code=3).stderr
     )
     step = json_of("ls", run)[-1]["step"]
-    unbroken("branch", run, str(step), "hot")
-    told = unbroken("diff", run, f"{run}@hot:999", code=3).stderr
+    run_checked("branch", run, str(step), "hot")
+    told = run_checked("diff", run, f"{run}@hot:999", code=3).stderr
     assert f"no checkpoint of step 999 in lineage 'hot'; there are {step}" in told
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.commands import json_of, run_checked
 from tests.rigs.store_run import drifting, start, steps
 from tests.rigs.warm import run_python
-from tests.unit.cli.test_commands import json_of, unbroken
 from unbroken.cli.disk_use import folder_bytes
 from unbroken.core.host.os import boot_id, hostname
 from unbroken.core.journal.records import Writer
@@ -56,7 +56,7 @@ def test_json_has_the_fixed_fields_and_the_dry_run_tells_the_same(tier: DiskTier
 
 
 def test_people_are_told_what_went_what_stays_and_why(tier: DiskTier) -> None:
-    said = unbroken("prune", tier.root, "--keep", "1", "--keep-hours", "2").stdout
+    said = run_checked("prune", tier.root, "--keep", "1", "--keep-hours", "2").stdout
     assert [line.split()[0] for line in said.splitlines()[1:5]] == ["1", "2", "3", "4"]
     assert "milestone" in said and "the newest of the hour 2026-01-01T00Z" in said
     assert (
@@ -66,7 +66,7 @@ def test_people_are_told_what_went_what_stays_and_why(tier: DiskTier) -> None:
     assert "freed: 4 files, 0 of them left by interrupted saves" in said
     assert "size" not in said, "checkpoints share bytes, so their sizes do not add up"
     assert f"now holds {size(folder_bytes(tier.root))}." in said
-    assert "0 B freed: 0 files" in unbroken("prune", tier.root, "--keep", "1").stdout
+    assert "0 B freed: 0 files" in run_checked("prune", tier.root, "--keep", "1").stdout
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_I3_compact_says_what_it_does_and_then_there_is_nothing_to_do(tmp_path: 
     trainer = start(tier, nonces=SystemNonces(), encoding=Encoding(max_depth=9))
     for step in range(1, 7):
         trainer.save(step, logical=drifting(step))
-    unbroken("prune", tier.root, "--keep", "2")
+    run_checked("prune", tier.root, "--keep", "2")
     wanted = {
         "lineage": str,
         "dry_run": bool,
@@ -120,14 +120,14 @@ def test_I3_compact_says_what_it_does_and_then_there_is_nothing_to_do(tmp_path: 
         "freed_bytes": int,
     }
     assert foreseen["steps"] == [5, 6] and foreseen["num_whole"] == 1
-    said = unbroken("compact", tier.root).stdout
+    said = run_checked("compact", tier.root).stdout
     assert (
         said.startswith("rewritten: ")
         and "1 deltas stored in full; affected checkpoints: 5, 6" in said
         and said.rstrip().endswith("freed")
     )
     assert (
-        unbroken("compact", tier.root).stdout
+        run_checked("compact", tier.root).stdout
         == "nothing to do: all files are at least half in use\n"
     )
     assert json_of("verify", tier.root)["ok"] and [
@@ -140,7 +140,7 @@ def test_a_branch_is_removed_after_a_look_and_what_one_removed_by_hand_has_left_
     tier: DiskTier,
 ) -> None:
     for name in ("hot", "cold"):
-        unbroken("branch", tier.root, "3", name)
+        run_checked("branch", tier.root, "3", name)
         start(tier, nonces=SystemNonces(), lineage=name).save(4)
     before = tier.list("")
     foreseen = json_of("branch", tier.root, "--remove", "hot", "--dry-run")
@@ -150,11 +150,11 @@ def test_a_branch_is_removed_after_a_look_and_what_one_removed_by_hand_has_left_
     assert (foreseen["steps"], tier.list("")) == ([3, 4], before)
     assert (
         "lineage hot is removed: 2 checkpoints, steps 3 to 4; "
-        in unbroken("branch", tier.root, "--remove", "hot").stdout
+        in run_checked("branch", tier.root, "--remove", "hot").stdout
     )
     assert tier.folders("runs") == ["cold", "main"]
     shutil.rmtree(f"{tier.root}/runs/cold")
-    said = unbroken("prune", tier.root, "--keep", "2").stdout
+    said = run_checked("prune", tier.root, "--keep", "2").stdout
     assert (
         "more files" in said
         and "belong to no lineage: `unbroken prune DIR --orphans` removes them" in said
@@ -162,7 +162,7 @@ def test_a_branch_is_removed_after_a_look_and_what_one_removed_by_hand_has_left_
     foreseen = json_of("prune", tier.root, "--orphans", "--dry-run")
     assert json_of("prune", tier.root, "--orphans") == foreseen | {"dry_run": False}
     assert foreseen["num_files"] > 0 and json_of("prune", tier.root, "--orphans")["num_files"] == 0
-    assert "belong to no lineage" not in unbroken("prune", tier.root, "--keep", "2").stdout
+    assert "belong to no lineage" not in run_checked("prune", tier.root, "--keep", "2").stdout
 
 
 @pytest.mark.matrix(quick=2)

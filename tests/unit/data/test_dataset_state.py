@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
-from tests.unit.data.test_order_state import one_ahead, stored
+from tests.rigs.sources import one_ahead, stored_and_rebuilt
 from unbroken.data import dataset_state
 from unbroken.data.framework import FrameworkLoader
 from unbroken.state.rng import RngState
@@ -207,10 +207,10 @@ def train(kind, fetch, saved=None, **options):
             data.after_step()
             if done == BATCHES:
                 break
-            checkpoints.append(stored(checkpoint(placed, streams, epoch, done)))
+            checkpoints.append(stored_and_rebuilt(checkpoint(placed, streams, epoch, done)))
         data.after_epoch()
         done = 0
-        checkpoints.append(stored(checkpoint(placed, streams, epoch + 1, 0)))
+        checkpoints.append(stored_and_rebuilt(checkpoint(placed, streams, epoch + 1, 0)))
     return seen, checkpoints, placed.mismatch()
 
 

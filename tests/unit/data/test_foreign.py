@@ -9,11 +9,11 @@ from itertools import islice
 from typing import Any
 
 import datasets
-import numpy as np
 import pytest
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from tests.rigs.loader_lives import as_stored
+from tests.rigs.sources import shuffled_rows
 from unbroken.data.loader import Source, as_source
 from unbroken.state.rebuild import rebuild
 
@@ -24,19 +24,13 @@ PASS = NUM // SIZE
 datasets.disable_progress_bars()
 
 
-def shuffled(rows: dict[str, list[Any]], indices: list[int]) -> dict[str, list[Any]]:
-    """The block of rows in another order, always the same."""
-    order = np.random.default_rng([7, indices[0]]).permutation(len(indices))
-    return {name: [column[i] for i in order] for name, column in rows.items()}
-
-
 def table() -> datasets.IterableDataset:
     """Numbered rows in eight shards."""
     return datasets.Dataset.from_dict({"i": list(range(NUM))}).to_iterable_dataset(num_shards=8)
 
 
 def stream() -> datasets.IterableDataset:
-    return table().map(shuffled, batched=True, batch_size=5, with_indices=True)
+    return table().map(shuffled_rows, batched=True, batch_size=5, with_indices=True)
 
 
 def direct() -> Any:

@@ -23,54 +23,11 @@ from torch.utils.data import (
 )
 
 from tests.rigs.loader_lives import Augmented, Resumable
-from tests.unit.core.order.test_ledger import expected
+from tests.rigs.order_digests import expected_digests
+from tests.rigs.sources import bound_source, comparable, take, units_of_all_ranks
 from unbroken.core.order.ledger import check_same, digests, unit_digest
-from unbroken.core.order.units import SampleOrder, blocks
-from unbroken.data.loader import Batches, Sampler, Source, Unit, as_source, keyed
-
-
-def bound(data: Any, units: int = 4, rank: int = 0, world_size: int = 1, **options: Any) -> Source:
-    source = as_source(data, units=units, rank=rank, world_size=world_size, **options)
-    source.bind(
-        units=units, block=blocks(units, world_size)[rank], rank=rank, world_size=world_size
-    )
-    return source
-
-
-def take(source: Source, num_steps: int) -> list[Unit]:
-    """The source's units of its next `num_steps` steps."""
-    units: list[Unit] = []
-    first = None
-    for unit in source.units():
-        first = unit.step if first is None else first
-        if unit.step >= first + num_steps:
-            break
-        units.append(unit)
-    source.close()
-    return units
-
-
-def plain(units: list[Unit]) -> list[Any]:
-    """Comparable: (step, unit, ids, weight, numbers without the worker's)."""
-    return [
-        (
-            u.step,
-            u.unit,
-            u.ids.tolist(),
-            u.weight,
-            None if u.data is None else [part.tolist() for part in u.data[:4]],
-        )
-        for u in units
-    ]
-
-
-def all_ranks(
-    make: Callable[[], Any], world_size: int, units: int = 4, num_steps: int = 12
-) -> list[Any]:
-    found = [
-        plain(take(bound(make(), units, rank, world_size), num_steps)) for rank in range(world_size)
-    ]
-    return sorted((unit for rank in found for unit in rank), key=lambda unit: unit[:2])
+from unbroken.core.order.units import SampleOrder
+from unbroken.data.loader import Batches, Sampler, as_source, keyed
 
 
 def streams() -> tuple[Any, ...]:
@@ -94,18 +51,18 @@ def sampled(dataset: Any = None, **options: Any) -> DataLoader[Any]:
 
 @pytest.mark.parametrize("make", [batches, sampled], ids=["batches", "sampler"])
 def test_I7_units_are_the_same_at_any_world_size(make: Callable[[], Any]) -> None:
-    alone = all_ranks(make, 1)
+    alone = units_of_all_ranks(make, 1)
     assert len(alone) == 48
     for world_size in (2, 3, 4, 6):
-        assert all_ranks(make, world_size) == alone
+        assert units_of_all_ranks(make, world_size) == alone
 
 
 @pytest.mark.long
 def test_workers_from_two_to_none_change_nothing() -> None:
     assert (
-        all_ranks(lambda: batches(num_workers=2), 1)
-        == all_ranks(batches, 1)
-        == all_ranks(lambda: sampled(num_workers=1), 1)
+        units_of_all_ranks(lambda: batches(num_workers=2), 1)
+        == units_of_all_ranks(batches, 1)
+        == units_of_all_ranks(lambda: sampled(num_workers=1), 1)
     )
 
 
@@ -113,7 +70,7 @@ def test_I7_samples_do_not_depend_on_the_number_of_units() -> None:
     def samples(units: int) -> list[Any]:
         return [
             numbers
-            for u in take(bound(batches(), units), 5)
+            for u in take(bound_source(batches(), units), 5)
             for numbers in zip(*[part.tolist() for part in u.data[:4]], strict=True)
         ]
 
@@ -127,7 +84,7 @@ def test_loading_leaves_the_processs_own_streams_alone(
     make: Callable[..., Any], num_workers: int
 ) -> None:
     before = streams()
-    take(bound(make(num_workers=num_workers)), 3)
+    take(bound_source(make(num_workers=num_workers)), 3)
     assert streams() == before
 
 
@@ -138,7 +95,7 @@ def test_an_own_gauss_in_waiting_survives_loading() -> None:
     random.seed(1)
     np.random.seed(1)
     first = random.gauss(0, 1), np.random.standard_normal()
-    take(bound(batches()), 1)
+    take(bound_source(batches()), 1)
     assert (
         [first[0], random.gauss(0, 1)],
         [first[1], np.random.standard_normal()],
@@ -156,7 +113,7 @@ def test_the_three_libraries_draw_different_numbers() -> None:
 
     drawn = [
         value
-        for unit in take(bound(Batches(Draws(), global_batch=8)), 5)
+        for unit in take(bound_source(Batches(Draws(), global_batch=8)), 5)
         for part in unit.data
         for value in part.tolist()
     ]
@@ -177,7 +134,9 @@ class MaskingCollate:
 @pytest.mark.long
 def test_I7_collation_may_draw_too() -> None:
     drawn = [
-        all_ranks(lambda n=n: batches(collate_fn=MaskingCollate(), num_workers=n), w, num_steps=4)
+        units_of_all_ranks(
+            lambda n=n: batches(collate_fn=MaskingCollate(), num_workers=n), w, num_steps=4
+        )
         for w, n in ((1, 0), (1, 2), (3, 0))
     ]
     assert drawn[0] == drawn[1] == drawn[2]
@@ -187,13 +146,15 @@ def test_I7_collation_may_draw_too() -> None:
 
 def test_I8_digests_of_what_came_out_are_those_expected_from_the_facts() -> None:
     for data in (batches(epochs=2), sampled()):
-        source = bound(data)
+        source = bound_source(data)
         options = {"units": 4, "data": source.facts()}
         by_step: dict[int, list[str]] = {}
         for unit in take(source, 25):
             by_step.setdefault(unit.step, []).append(unit_digest(unit.ids))
         assert len(by_step) == 25
-        assert all(tuple(found) == expected(options, step) for step, found in by_step.items())
+        assert all(
+            tuple(found) == expected_digests(options, step) for step, found in by_step.items()
+        )
 
 
 class BentSampler(Sampler):
@@ -224,7 +185,10 @@ def test_a_loader_that_repeats_swaps_or_drops_an_id_shows_in_the_digests(
     sampler = BentSampler(dataset, global_batch=8, seed=7)
     sampler.bend = bend
     units = take(
-        bound(DataLoader(keyed(dataset), batch_size=2, sampler=sampler, num_workers=num_workers)), 6
+        bound_source(
+            DataLoader(keyed(dataset), batch_size=2, sampler=sampler, num_workers=num_workers)
+        ),
+        6,
     )
     order = SampleOrder(100, 8, 4, seed=7)
     shown = [tuple(unit_digest(u.ids) for u in units if u.step == step) for step in range(1, 7)]
@@ -237,7 +201,7 @@ def test_a_loader_that_repeats_swaps_or_drops_an_id_shows_in_the_digests(
 
 
 def test_a_short_last_step_has_smaller_and_empty_units() -> None:
-    source = bound(Batches(Augmented(10), global_batch=4, epochs=1))
+    source = bound_source(Batches(Augmented(10), global_batch=4, epochs=1))
     units = take(source, 10)
     assert source.num_steps() == 3
     assert [u.weight for u in units if u.step == 3] == [1, 1, 0, 0]
@@ -246,7 +210,7 @@ def test_a_short_last_step_has_smaller_and_empty_units() -> None:
 
 
 def test_a_rank_without_units_yields_nothing_but_knows_the_steps() -> None:
-    source = bound(batches(epochs=1), 4, rank=5, world_size=6)
+    source = bound_source(batches(epochs=1), 4, rank=5, world_size=6)
     assert list(source.units()) == []
     assert source.num_steps() == 13
 
@@ -254,12 +218,12 @@ def test_a_rank_without_units_yields_nothing_but_knows_the_steps() -> None:
 @pytest.mark.long
 def test_seek_repeats_a_step_and_ends_earlier_iterators() -> None:
     for data in (batches(), batches(num_workers=2), sampled()):
-        source = bound(data)
+        source = bound_source(data)
         first = source.units()
         seen = [next(first) for _ in range(6)]
         source.seek(2)
         again = source.units()
-        assert plain([next(again), next(again)]) == plain(seen[4:6])
+        assert comparable([next(again), next(again)]) == comparable(seen[4:6])
         assert list(first) == []
         source.close()
 
@@ -278,7 +242,7 @@ def test_iterating_outside_a_run_gives_whole_epochs_that_differ() -> None:
 def test_a_run_and_a_bare_loop_augment_alike() -> None:
     before = streams()
     bare = [[part.tolist() for part in batch[:4]] for batch in sampled()][:48]
-    assert bare == [unit[4] for unit in plain(take(bound(sampled()), 12))]
+    assert bare == [unit[4] for unit in comparable(take(bound_source(sampled()), 12))]
     assert [
         [part.tolist() for part in batch[:4]]
         for batch in sampled(num_workers=2, generator=torch.Generator())
@@ -291,8 +255,8 @@ def test_a_run_and_a_bare_loop_augment_alike() -> None:
 def test_a_sampler_without_keys_claims_order_only() -> None:
     assert as_source(sampled(Augmented())).grade == "order-only"
     assert as_source(sampled()).grade == as_source(batches()).grade == "exact"
-    assert [u.ids.tolist() for u in take(bound(sampled(Augmented())), 3)] == [
-        u.ids.tolist() for u in take(bound(sampled()), 3)
+    assert [u.ids.tolist() for u in take(bound_source(sampled(Augmented())), 3)] == [
+        u.ids.tolist() for u in take(bound_source(sampled()), 3)
     ]
 
 
@@ -321,7 +285,7 @@ def test_an_error_of_the_data_set_keeps_its_type_and_names_the_sample(num_worker
     before = streams()
     with pytest.raises(KeyError) as caught:
         take(
-            bound(
+            bound_source(
                 Batches(Faulty(KeyError("no such file")), global_batch=8, num_workers=num_workers)
             ),
             13,
@@ -334,7 +298,7 @@ def test_an_error_of_the_data_set_keeps_its_type_and_names_the_sample(num_worker
 
 def test_a_data_set_that_raises_stop_iteration_does_not_end_the_data() -> None:
     with pytest.raises(RuntimeError, match="raised StopIteration while loading sample 42"):
-        take(bound(Batches(Faulty(StopIteration()), global_batch=8)), 13)
+        take(bound_source(Batches(Faulty(StopIteration()), global_batch=8)), 13)
 
 
 class Vast:
@@ -346,9 +310,9 @@ class Vast:
 
 
 def test_a_trillion_samples_cost_no_memory() -> None:
-    take(bound(batches()), 1)
+    take(bound_source(batches()), 1)
     before = psutil.Process().memory_info().rss
-    source = bound(Batches(Vast(), global_batch=64, seed=7))
+    source = bound_source(Batches(Vast(), global_batch=64, seed=7))
     source.seek(2**53 // 64)
     units = take(source, 3)
     assert psutil.Process().memory_info().rss - before < 50 << 20
@@ -383,7 +347,7 @@ def refused(
     data: Any, error: type[Exception] = ValueError, words: str = "", **options: Any
 ) -> None:
     with pytest.raises(error, match=words) as caught:
-        bound(data, **options)
+        bound_source(data, **options)
     assert "unbroken." in str(caught.value), "the remedy is missing"
 
 
@@ -416,7 +380,7 @@ def test_a_batch_sampler_over_our_sampler_is_as_good_as_a_sampler() -> None:
     loader = DataLoader(
         dataset, batch_sampler=BatchSampler(Sampler(dataset, global_batch=8, seed=7), 2, False)
     )
-    assert plain(take(bound(loader), 3)) == plain(take(bound(sampled()), 3))
+    assert comparable(take(bound_source(loader), 3)) == comparable(take(bound_source(sampled()), 3))
 
 
 @pytest.mark.parametrize(
@@ -434,24 +398,24 @@ def test_a_batch_sampler_over_our_sampler_is_as_good_as_a_sampler() -> None:
             "multiple of 4",
         ),
         (
-            lambda: bound(sampled(), units=8),
+            lambda: bound_source(sampled(), units=8),
             "units=8 with global_batch=8 makes units of 1 samples, but the DataLoader has "
             "batch_size=2: use units=4",
         ),
         (
-            lambda: bound(
+            lambda: bound_source(
                 DataLoader(Augmented(), batch_size=3, sampler=Sampler(100, global_batch=8))
             ),
             "not a multiple of batch_size=3",
         ),  # type: ignore[arg-type]
         (
-            lambda: bound(
+            lambda: bound_source(
                 DataLoader(Augmented(), batch_size=2, sampler=Sampler(99, global_batch=8))
             ),
             "Sampler is for 99 samples",
         ),  # type: ignore[arg-type]
         (
-            lambda: bound(
+            lambda: bound_source(
                 DataLoader(
                     Augmented(),
                     batch_size=2,
@@ -461,13 +425,13 @@ def test_a_batch_sampler_over_our_sampler_is_as_good_as_a_sampler() -> None:
             ),  # type: ignore[arg-type]
             "drop_last=True",
         ),
-        (lambda: bound(batches()).seek(0), "steps count from 1"),
+        (lambda: bound_source(batches()).seek(0), "steps count from 1"),
         (
             lambda: as_source(Resumable(10, 7)).default_units(2),
             r"needs units=.*units=2 is one batch per rank",
         ),
-        (lambda: bound(batches(epochs=0)), "epochs"),
-        (lambda: bound(DataLoader(Augmented(3), batch_size=4, drop_last=True)), "no batch"),  # type: ignore[arg-type]
+        (lambda: bound_source(batches(epochs=0)), "epochs"),
+        (lambda: bound_source(DataLoader(Augmented(3), batch_size=4, drop_last=True)), "no batch"),  # type: ignore[arg-type]
     ],
 )
 def test_mistakes_are_value_errors_that_say_what_to_do(make: Callable[[], Any], words: str) -> None:
@@ -521,20 +485,20 @@ class Foreign:
 @pytest.mark.long
 def test_a_distributed_sampler_resumes_exactly_at_equal_world_size() -> None:
     for rank in range(2):
-        whole = plain(take(bound(Foreign.make(rank, 2), 4, rank, 2), 30))
+        whole = comparable(take(bound_source(Foreign.make(rank, 2), 4, rank, 2), 30))
         assert [(step, unit) for step, unit, *_ in whole[:4]] == [
             (1, 2 * rank),
             (1, 2 * rank + 1),
             (2, 2 * rank),
             (2, 2 * rank + 1),
         ]
-        source = bound(Foreign.make(rank, 2, num_workers=1), 4, rank, 2)
+        source = bound_source(Foreign.make(rank, 2, num_workers=1), 4, rank, 2)
         source.load_state({}, 17)
-        assert plain(take(source, 13)) == whole[34:]
+        assert comparable(take(source, 13)) == whole[34:]
 
 
 def test_a_distributed_sampler_keeps_torchs_own_order_in_each_epoch() -> None:
-    units = take(bound(Foreign.make(1, 2), 4, 1, 2), 26)
+    units = take(bound_source(Foreign.make(1, 2), 4, 1, 2), 26)
     sampler = DistributedSampler(Augmented(), 2, 1, seed=3)  # type: ignore[arg-type]
     due: list[int] = []
     for epoch in range(3):
@@ -546,7 +510,11 @@ def test_a_distributed_sampler_keeps_torchs_own_order_in_each_epoch() -> None:
 
 def test_two_ranks_augment_differently() -> None:
     draws = [
-        [x for u in take(bound(Foreign.make(rank, 2), 4, rank, 2), 5) for x in u.data[2].tolist()]
+        [
+            x
+            for u in take(bound_source(Foreign.make(rank, 2), 4, rank, 2), 5)
+            for x in u.data[2].tolist()
+        ]
         for rank in range(2)
     ]
     assert len(set(draws[0] + draws[1])) == 40
@@ -554,15 +522,15 @@ def test_two_ranks_augment_differently() -> None:
 
 def test_a_users_set_epoch_in_between_disturbs_nothing() -> None:
     loader = Foreign.make(0, 1)
-    whole = plain(take(bound(Foreign.make(0, 1)), 20))
-    source = bound(loader)
+    whole = comparable(take(bound_source(Foreign.make(0, 1)), 20))
+    source = bound_source(loader)
     units = source.units()
     seen = []
     for number in range(80):
         seen.append(next(units))
         loader.sampler.set_epoch(number)  # type: ignore[attr-defined]
     source.close()
-    assert plain(seen) == whole
+    assert comparable(seen) == whole
 
 
 def test_a_foreign_loader_at_another_world_size_is_refused_with_both_numbers() -> None:
@@ -571,9 +539,9 @@ def test_a_foreign_loader_at_another_world_size_is_refused_with_both_numbers() -
     with pytest.raises(Exception, match=r"created with 4, now it is 3\n.*start that many ranks"):
         check_same(born, now)
     with pytest.raises(ValueError, match=r"units=4 is not a multiple of world_size=3.*units=6"):
-        bound(Foreign.make(0, 3), 4, 0, 3)
+        bound_source(Foreign.make(0, 3), 4, 0, 3)
     with pytest.raises(ValueError, match="is for rank 0 of 4, this process is rank 0 of 3"):
-        bound(Foreign.make(0, 4), 12, 0, 3)
+        bound_source(Foreign.make(0, 4), 12, 0, 3)
 
 
 def test_the_place_comes_from_the_launcher_where_it_is_not_given(
@@ -587,14 +555,14 @@ def test_the_place_comes_from_the_launcher_where_it_is_not_given(
 def test_a_sequential_loader_continues_on_one_rank() -> None:
     loader: DataLoader[Any] = DataLoader(Augmented(), batch_size=2)  # type: ignore[arg-type]
     assert isinstance(loader.sampler, SequentialSampler)
-    source = bound(loader)
+    source = bound_source(loader)
     source.load_state({}, 20)
     assert [u.ids.tolist() for u in take(source, 1)] == [[60, 61], [62, 63], [64, 65], [66, 67]]
 
 
 def test_an_object_with_state_dict_repeats_a_refused_step() -> None:
-    whole = [u.data.tolist() for u in take(bound(Resumable(10, 7)), 6)]
-    source = bound(Resumable(10, 7))
+    whole = [u.data.tolist() for u in take(bound_source(Resumable(10, 7)), 6)]
+    source = bound_source(Resumable(10, 7))
     units = source.units()
     seen = [next(units) for _ in range(7)]
     source.seek(2)
@@ -610,15 +578,15 @@ def test_an_object_with_state_dict_repeats_a_refused_step() -> None:
 
 
 def test_an_object_with_state_dict_is_graded_and_its_order_is_not_recomputed() -> None:
-    source = bound(Resumable(10, 7))
+    source = bound_source(Resumable(10, 7))
     assert source.grade == "equal-world-size"
     assert source.facts()["ids"] == "unknown"
-    assert expected({"units": 4, "data": source.facts()}, 1) is None
+    assert expected_digests({"units": 4, "data": source.facts()}, 1) is None
 
 
 def test_an_object_that_gives_nothing_is_an_error_and_no_endless_loop() -> None:
     with pytest.raises(ValueError, match="gave no batch in a whole pass"):
-        take(bound(Resumable(0, 7)), 1)
+        take(bound_source(Resumable(0, 7)), 1)
 
 
 class StatefulDataLoader(DataLoader[Any]):
@@ -638,6 +606,6 @@ def test_our_sampler_in_a_stateful_loader_is_exact_at_any_world_size() -> None:
     loader = StatefulDataLoader(
         dataset, batch_size=2, sampler=Sampler(dataset, global_batch=8, seed=7)
     )
-    source = bound(loader)
+    source = bound_source(loader)
     assert source.grade == "exact"
-    assert plain(take(source, 3)) == plain(take(bound(sampled()), 3))
+    assert comparable(take(source, 3)) == comparable(take(bound_source(sampled()), 3))

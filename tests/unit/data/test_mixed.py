@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from tests.rigs.loader_lives import Augmented
-from tests.unit.core.order.test_ledger import expected
-from tests.unit.data.test_loader import all_ranks, bound, plain, take
+from tests.rigs.order_digests import expected_digests
+from tests.rigs.sources import bound_source, comparable, take, units_of_all_ranks
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.limits import MAX_SHARES, MAX_SKIPPED
 from unbroken.core.order.ledger import check_same, parse, unit_digest
@@ -43,25 +43,25 @@ def two(**options: Any) -> Batches:
 
 @pytest.mark.long
 def test_I7_a_mixture_is_the_same_at_any_world_size_and_number_of_workers() -> None:
-    alone = all_ranks(two, 1)
+    alone = units_of_all_ranks(two, 1)
     for world_size in (2, 3, 4):
-        assert all_ranks(two, world_size) == alone
-    assert all_ranks(lambda: two(num_workers=2), 1) == alone
+        assert units_of_all_ranks(two, world_size) == alone
+    assert units_of_all_ranks(lambda: two(num_workers=2), 1) == alone
     draws = [draw for unit in alone for draw in unit[4][2]]
     assert len(set(draws)) == len(draws), "two samples were augmented alike"
 
 
 def test_a_mixture_goes_on_at_any_step_without_replay() -> None:
-    whole = plain(take(bound(two()), 40))
+    whole = comparable(take(bound_source(two()), 40))
     for step in (1, 17, 39):
-        source = bound(two())
+        source = bound_source(two())
         source.load_state({}, step)
-        assert plain(take(source, 1)) == [unit for unit in whole if unit[0] == step + 1]
+        assert comparable(take(source, 1)) == [unit for unit in whole if unit[0] == step + 1]
 
 
 def test_shares_are_exact_and_samples_come_from_where_their_ids_say() -> None:
     data = two(skip={"code": [4, range(10, 12)]})
-    units = take(bound(data), 100)
+    units = take(bound_source(data), 100)
     ids = [i for u in units for i in u.ids.tolist()]
     values = [v for u in units for v in u.data[0].tolist()]
     for sample, value in zip(ids, values, strict=True):
@@ -75,11 +75,11 @@ def test_shares_are_exact_and_samples_come_from_where_their_ids_say() -> None:
 
 def test_I8_facts_give_the_digests_of_a_mixture_with_skips() -> None:
     data = two(skip={"web": [1, 2, 3]})
-    source = bound(data)
+    source = bound_source(data)
     options = {"units": 4, "data": source.facts()}
     lists = {digest: Skips.from_gaps(gaps) for digest, gaps in source.recorded().items()}
     assert list(source.facts()["datasets"]) == ["code", "web"]
-    assert expected(options, 1) is None, "the list itself is not in the facts"
+    assert expected_digests(options, 1) is None, "the list itself is not in the facts"
     order = parse(options, lists)
     assert order is not None
     for unit in take(source, 5):
@@ -110,7 +110,7 @@ def test_the_order_of_the_dict_and_the_scale_of_the_weights_do_not_matter() -> N
     datasets = {"code": Offset(30, 2000), "web": Offset(100, 1000)}
     other = Batches(datasets, weights={"code": 3, "web": 7}, global_batch=10, seed=7)
     check_same(as_source(two()).facts(), as_source(other).facts())
-    assert plain(take(bound(other), 3)) == plain(take(bound(two()), 3))
+    assert comparable(take(bound_source(other), 3)) == comparable(take(bound_source(two()), 3))
 
 
 @pytest.mark.parametrize(
@@ -189,10 +189,10 @@ def test_a_keyed_data_set_and_one_with_numbers_as_keys_are_taken_as_they_are() -
     data = Batches(
         {"a": keyed(Offset(4, 0)), "b": Offset(4, 50)}, weights={"a": 1, "b": 1}, global_batch=4
     )
-    assert len(take(bound(data), 2)) == 8
+    assert len(take(bound_source(data), 2)) == 8
     assert [
         u.data.tolist()
-        for u in take(bound(Batches({0: 5, 1: 6}, global_batch=2, shuffle=False), 2), 1)
+        for u in take(bound_source(Batches({0: 5, 1: 6}, global_batch=2, shuffle=False), 2), 1)
     ] == [[5], [6]]
     assert data.origin(5) == ("b", 1)
     with pytest.raises(IndexError):
@@ -210,7 +210,7 @@ def samples(data: Batches, num_steps: int) -> list[tuple[Any, ...]]:
     """(id, draws) of every sample, in order."""
     return [
         row
-        for u in take(bound(data), num_steps)
+        for u in take(bound_source(data), num_steps)
         if u.data
         for row in zip(*[part.tolist() for part in u.data[:4]], strict=True)
     ]

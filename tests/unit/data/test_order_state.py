@@ -13,12 +13,11 @@ import torch
 from torch.utils.data import DataLoader
 
 from tests.rigs.samplers import SAMPLERS, SIZE, Base, CountsEpochs
+from tests.rigs.sources import one_ahead, stored_and_rebuilt
 from unbroken.core.errors import EnvironmentChanged
 from unbroken.data.order_state import OrderState
 from unbroken.data.positioned import PositionedLoader
 from unbroken.data.split import SplitChange
-from unbroken.state.flatten import flatten, view
-from unbroken.state.rebuild import rebuild
 from unbroken.state.rng import RngState
 
 EPOCHS, BATCHES = 3, 4
@@ -30,22 +29,6 @@ class Augmented(Base):
 
     def __getitem__(self, index: int) -> float:
         return index + self.rng.random()
-
-
-def one_ahead(loader: Any) -> Iterator[Any]:
-    """Fetch as Accelerate does."""
-    batches = iter(loader)
-    current = next(batches)
-    for following in batches:
-        yield current
-        current = following
-    yield current
-
-
-def stored(state: Any) -> Any:
-    return rebuild(
-        {item.piece.pointer: (item.piece, bytes(view(item))) for item in flatten(state, "/s")}, "/s"
-    )
 
 
 def train(
@@ -103,7 +86,7 @@ def test_a_resume_yields_the_batches_of_plain_pytorch(
     # Each resume starts from a checkpoint that the previous one has written.
     for step in range(BATCHES + 1, 2 * BATCHES):
         seen, checkpoints = train(
-            sampler(), fetch, peeks, saved=stored(checkpoints[step - 1 - len(plain)])
+            sampler(), fetch, peeks, saved=stored_and_rebuilt(checkpoints[step - 1 - len(plain)])
         )
         assert seen == plain[step:]
 

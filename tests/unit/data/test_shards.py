@@ -18,8 +18,8 @@ from datasets.distributed import split_dataset_by_node
 from pyarrow import parquet
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from tests.unit.data.test_foreign import shuffled
-from tests.unit.data.test_stripes import UNITS, lives
+from tests.rigs.sources import shuffled_rows
+from tests.rigs.stripes import UNITS, lives
 from unbroken.data.stripes import Stripes
 
 pytestmark = [
@@ -82,7 +82,7 @@ def test_I7_shards_are_read_once_per_pass_at_any_number_of_ranks(
             rows = rows.map(
                 lambda row: {"i": row["cls"]}, remove_columns=["__key__", "__url__", "cls", "txt"]
             )
-        rows = rows.map(shuffled, batched=True, batch_size=5, with_indices=True)
+        rows = rows.map(shuffled_rows, batched=True, batch_size=5, with_indices=True)
         return Stripes(
             lambda unit, units: batches(split_dataset_by_node(rows, unit, units)), units=UNITS
         )
@@ -110,7 +110,7 @@ def test_I7_fewer_files_than_stripes_are_no_reason_to_lose_rows(tmp_path: Path) 
         rows = load_dataset(
             "json", data_files=[str(file) for file in files], split="train", streaming=True
         )
-        rows = rows.map(shuffled, batched=True, batch_size=5, with_indices=True)
+        rows = rows.map(shuffled_rows, batched=True, batch_size=5, with_indices=True)
         return Stripes(
             lambda unit, units: loader(0)(split_dataset_by_node(rows, unit, units)), units=UNITS
         )

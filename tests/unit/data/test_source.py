@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.unit.data.test_loader import bound, plain, take
+from tests.rigs.sources import bound_source, comparable, take
 from unbroken.data.loader import Batches
 
 
@@ -61,9 +61,16 @@ def drawing(samples: list[Any]) -> list[torch.Tensor]:
 @pytest.mark.parametrize("draws", [False, True])
 def test_one_call_per_unit_gives_what_one_call_per_sample_gives(draws: bool) -> None:
     many = Many(draws)
-    found = plain(take(bound(Batches(many, global_batch=8, seed=7, collate_fn=drawing)), 6))
-    assert found == plain(
-        take(bound(Batches(OneByOne(Many(draws)), global_batch=8, seed=7, collate_fn=drawing)), 6)
+    found = comparable(
+        take(bound_source(Batches(many, global_batch=8, seed=7, collate_fn=drawing)), 6)
+    )
+    assert found == comparable(
+        take(
+            bound_source(
+                Batches(OneByOne(Many(draws)), global_batch=8, seed=7, collate_fn=drawing)
+            ),
+            6,
+        )
     )
     assert many.calls["many"] < 3 if draws else many.calls == {"one": 0, "many": len(found) + 1}, (
         "random numbers belong to a sample"
@@ -73,15 +80,19 @@ def test_one_call_per_unit_gives_what_one_call_per_sample_gives(draws: bool) -> 
 def test_a_mixture_asks_each_data_set_once_per_unit() -> None:
     sets = {"a": Many(), "b": Many(), "c": OneByOne(Many())}
     weights = dict.fromkeys(sets, 1)
-    found = plain(take(bound(Batches(sets, weights=weights, global_batch=24, seed=7)), 3))
+    found = comparable(
+        take(bound_source(Batches(sets, weights=weights, global_batch=24, seed=7)), 3)
+    )
     alone = {name: OneByOne(Many()) for name in sets}
-    assert found == plain(take(bound(Batches(alone, weights=weights, global_batch=24, seed=7)), 3))
+    assert found == comparable(
+        take(bound_source(Batches(alone, weights=weights, global_batch=24, seed=7)), 3)
+    )
     assert sets["a"].calls["one"] == sets["b"].calls["one"] == 0  # type: ignore[attr-defined]
 
 
 def test_a_sample_that_cannot_be_read_is_named() -> None:
     with pytest.raises(OSError, match="cannot read it") as caught:
-        take(bound(Batches(Many(lacks=17), global_batch=8, seed=7)), 5)
+        take(bound_source(Batches(Many(lacks=17), global_batch=8, seed=7)), 5)
     assert any("while loading sample 17 for unit" in note for note in caught.value.__notes__)
 
 
@@ -90,8 +101,8 @@ def test_a_wrong_number_of_samples_is_not_taken_for_the_right_ones() -> None:
         def __getitems__(self, indices: list[int]) -> list[tuple[torch.Tensor, ...]]:
             return super().__getitems__(indices) * 2
 
-    assert plain(take(bound(Batches(Splits(), global_batch=8)), 3)) == plain(
-        take(bound(Batches(Many(), global_batch=8)), 3)
+    assert comparable(take(bound_source(Batches(Splits(), global_batch=8)), 3)) == comparable(
+        take(bound_source(Batches(Many(), global_batch=8)), 3)
     )
 
 
@@ -113,5 +124,5 @@ def test_what_a_wrapper_does_to_a_sample_is_not_left_out() -> None:
 
     for data in (Doubles(Many()), Inherits(), {"a": Doubles(Many()), "b": Doubles(Many())}):
         weights = {"a": 1, "b": 1} if isinstance(data, dict) else None
-        for unit in take(bound(Batches(data, weights=weights, global_batch=8)), 3):
+        for unit in take(bound_source(Batches(data, weights=weights, global_batch=8)), 3):
             assert unit.data[0].tolist() == [2 * (i % 40) for i in unit.ids.tolist()]

@@ -10,10 +10,10 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
-from torch.utils._pytree import tree_map_only
 
 import unbroken
 from tests.rigs.fake_world import fake_world
+from tests.rigs.odd_tensors import Wrapper, quantized, transparent
 from tests.rigs.step_rank import CPU, raw
 from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import LayoutMismatch
@@ -22,49 +22,6 @@ from unbroken.state import portable, tensors
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.state.tree import flatten, load_into, rebuild
-
-
-class Wrapper(torch.Tensor):
-    """Holds `parts`. Its value is their product, and its shape that of the first."""
-
-    @staticmethod
-    def __new__(cls, note="", **parts):
-        return torch.Tensor._make_wrapper_subclass(
-            cls, next(iter(parts.values())).shape, dtype=torch.float32
-        )
-
-    def __init__(self, note="", **parts):
-        vars(self).update(parts, note=note, listed=list(parts))
-
-    def __tensor_flatten__(self):
-        return self.listed, {"note": self.note}
-
-    @staticmethod
-    def __tensor_unflatten__(parts, context, size, stride):
-        return Wrapper(**context, **parts)
-
-    @classmethod
-    def __torch_dispatch__(cls, function, types, args=(), kwargs=None):
-        if function in (torch.ops.aten.detach.default, torch.ops.aten.view.default):
-            return Wrapper(
-                args[0].note, **{name: getattr(args[0], name) for name in args[0].listed}
-            )
-        if function is torch.ops.aten.copy_.default:
-            return getattr(args[0], args[0].listed[0]).copy_(args[1])
-        return function(
-            *tree_map_only(
-                Wrapper, lambda one: getattr(one, one.listed[0]) * getattr(one, "scale", 1), args
-            ),
-            **kwargs or {},
-        )
-
-
-def transparent(shape):
-    return Wrapper(plain=torch.randn(shape))
-
-
-def quantized(shape):
-    return Wrapper("signed", codes=torch.randint(100, shape, dtype=torch.int8), scale=torch.rand(1))
 
 
 def shard(parameter, part):

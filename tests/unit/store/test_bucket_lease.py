@@ -4,8 +4,9 @@ import os
 
 import pytest
 
+from tests.rigs.clocks import VirtualClock
 from tests.rigs.memory_tier import MemoryTier
-from tests.unit.store.test_lease import VirtualClock, me
+from tests.rigs.store_run import this_writer
 from unbroken.core.errors import Fenced, Transient
 from unbroken.core.host.hosts import ROUND_VARIABLE
 from unbroken.store.logs import lease as leases
@@ -23,12 +24,12 @@ def tier(monkeypatch):
 
 @pytest.fixture
 def remote(tier):
-    return BucketLease.acquire(tier, me(host="elsewhere", pid=42))
+    return BucketLease.acquire(tier, this_writer(host="elsewhere", pid=42))
 
 
 def test_a_holder_that_renews_is_named(tier, remote):
     with pytest.raises(Fenced, match="process 42 on elsewhere"):
-        BucketLease.acquire(tier, me(), clock=VirtualClock(lambda _: remote._update()))
+        BucketLease.acquire(tier, this_writer(), clock=VirtualClock(lambda _: remote._update()))
     remote.check()
     assert not Repository.exists(tier), "a lease does not make the prefix foreign"
 
@@ -41,7 +42,7 @@ def test_a_silent_or_superseded_holder_is_replaced_for_good(
     tier, remote, monkeypatch, job_round, waited_s
 ):
     monkeypatch.setenv(ROUND_VARIABLE, job_round)
-    lease = BucketLease.acquire(tier, me(), clock=(clock := VirtualClock()))
+    lease = BucketLease.acquire(tier, this_writer(), clock=(clock := VirtualClock()))
     assert "process 42 on elsewhere" in lease.took_over and clock.now_s == waited_s
     remote._update()
     with pytest.raises(Fenced, match="has taken over"):
@@ -53,15 +54,15 @@ def test_a_silent_or_superseded_holder_is_replaced_for_good(
 def test_a_release_ends_the_wait(tier, remote):
     clock = VirtualClock(lambda _: remote.release())
     assert (
-        BucketLease.acquire(tier, me(), clock=clock).took_over is None
+        BucketLease.acquire(tier, this_writer(), clock=clock).took_over is None
         and clock.now_s == leases.POLL_S
     )
 
 
 def test_a_dead_holder_on_this_host_is_replaced_at_once(tier):
-    BucketLease.acquire(tier, me(pid=1 << 30))
+    BucketLease.acquire(tier, this_writer(pid=1 << 30))
     assert (
-        BucketLease.acquire(tier, me(), clock=(clock := VirtualClock())).took_over
+        BucketLease.acquire(tier, this_writer(), clock=(clock := VirtualClock())).took_over
         and clock.now_s == 0
     )
 

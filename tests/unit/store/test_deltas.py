@@ -7,39 +7,19 @@ from __future__ import annotations
 import time
 
 import msgspec
-import numpy as np
 import pytest
 
+from tests.rigs.delta_states import expected_pieces, flipped, state, stored_bytes
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
 from unbroken.core.codec.planes import IDENTITY, Unpacked
 from unbroken.core.errors import Damaged, NewerFormat
-from unbroken.core.journal.records import CommitEntry, Piece, RootRecord
+from unbroken.core.journal.records import CommitEntry, RootRecord
 from unbroken.store import paths, sealed
 from unbroken.store.packs import loading
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.packs.loading import Chunks
-from unbroken.store.repository import Part, Repository
-
-NUM = 200_000
-
-
-def state(step: int) -> list[Part]:
-    """Weights that move a little each step, a table of which one row changes, a layer that never
-    changes, and something small.
-    """
-    w = np.random.default_rng(0).standard_normal(NUM).astype("<f4")
-    for k in range(step):
-        w += (np.random.default_rng(k + 1).standard_normal(NUM) * 1e-4).astype("<f4")
-    rows = np.random.default_rng(7).standard_normal((400, 250)).astype("<f4")
-    rows[step % 400] = step
-    frozen = np.random.default_rng(9).standard_normal(NUM).astype("<f4")
-    arrays = {"/frozen": frozen, "/rows": rows, "/w": w}
-    parts = [
-        Part(Piece(pointer=p, dtype="float32", shape=a.shape), memoryview(a).cast("B"))
-        for p, a in arrays.items()
-    ]
-    return [*parts, Part(Piece(pointer="/step", dtype="py:int"), memoryview(b"%d" % step))]
+from unbroken.store.repository import Repository
 
 
 def save(
@@ -70,18 +50,6 @@ def save(
     )
 
 
-def stored_bytes(tier: MemoryTier) -> int:
-    return sum(tier.size(path) for path in tier.list(paths.PACKS))
-
-
-def expected(step: int) -> dict[str, bytes]:
-    return {part.piece.pointer: bytes(part.data) for part in state(step)}
-
-
-def flipped(raw: bytes, at: int) -> bytes:
-    return raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :]
-
-
 def test_differences_are_smaller_and_read_exactly() -> None:
     tier = MemoryTier()
     trainer = start(tier, world_size=1)
@@ -95,7 +63,7 @@ def test_differences_are_smaller_and_read_exactly() -> None:
     reader = Repository.open(tier)
     assert [commit.kind for commit in reader.visible()] == ["full", "incremental", "incremental"]
     for commit in reader.visible():
-        assert load(reader, commit) == expected(commit.step)
+        assert load(reader, commit) == expected_pieces(commit.step)
     report = reader.verify()
     assert report.ok, report.bad
 
@@ -113,7 +81,7 @@ def test_chains_end_at_the_depth_that_is_asked_for() -> None:
             chunk, depth = manifest.chunks[chunk.base], depth + 1
         depths.append(depth)
     assert depths == [0, 1, 2, 3, 0, 1, 2, 3]
-    assert load(trainer.repository, trainer.repository.visible()[-1]) == expected(8)
+    assert load(trainer.repository, trainer.repository.visible()[-1]) == expected_pieces(8)
 
 
 def test_I2_what_a_difference_is_from_stays_when_its_own_checkpoint_goes() -> None:
@@ -124,7 +92,7 @@ def test_I2_what_a_difference_is_from_stays_when_its_own_checkpoint_goes() -> No
         trainer.collect(keep_newest=1)
     reader = Repository.open(tier)
     (only,) = reader.visible()
-    assert load(reader, only) == expected(5)
+    assert load(reader, only) == expected_pieces(5)
     assert reader.verify().ok
     for _ in range(4):
         save(trainer, trainer.repository.visible()[-1].step + 1, None)
@@ -168,14 +136,14 @@ def test_a_damaged_base_ends_those_that_need_it_and_no_other() -> None:
     tier._objects[chunk.pack] = flipped(tier.read(chunk.pack), chunk.offset + 9)
     reader = Repository.open(tier)
     first, second, third = reader.visible()
-    assert load(reader, first) == expected(1)
+    assert load(reader, first) == expected_pieces(1)
     for commit in (second, third):
         with pytest.raises(Damaged) as caught:
             load(reader, commit)
         assert caught.value.path == chunk.pack
     assert [path for path, _ in reader.verify().bad] == [chunk.pack]
     save(trainer, 4)
-    assert load(reader, trainer.repository.visible()[-1]) == expected(4), (
+    assert load(reader, trainer.repository.visible()[-1]) == expected_pieces(4), (
         "what cannot be read is no base"
     )
 
@@ -225,7 +193,7 @@ def test_I3_a_read_of_a_chain_that_goes_wrong_once_is_made_again(nth: int) -> No
     (w,) = [s for s in manifest.pieces if s.piece.pointer == "/w"]
     tier.left = nth
     ((_, data),) = trainer.repository.read_pieces(manifest, [w])
-    assert tier.left < 0 and data == expected(4)["/w"]
+    assert tier.left < 0 and data == expected_pieces(4)["/w"]
 
 
 @pytest.mark.matrix(quick=1)
@@ -272,4 +240,4 @@ def test_differences_are_read_while_others_are_added_up(
     plain = getattr(where, name)
     monkeypatch.setattr(where, name, lambda *args: (time.sleep(0.01), plain(*args))[1])
     ((_, data),) = loading.read_pieces(tier, manifest, [w])
-    assert data == expected(8)["/w"]
+    assert data == expected_pieces(8)["/w"]

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.rigs.clocks import JumpingClock
 from tests.rigs.fault_tier import Fault, FaultTier
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import load as load_commit
 from tests.rigs.store_run import start, steps, whole_value
-from tests.unit.store.test_retry import JumpingClock
 from unbroken.core.errors import Permanent, Transient
 from unbroken.store.logs.log import Log
 from unbroken.store.repository import Repository

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.rigs.clocks import JumpingClock
 from tests.rigs.memory_tier import MemoryTier
-from tests.unit.store.test_retry import JumpingClock
 from unbroken.store.tiers.limit import LimitTier
 
 

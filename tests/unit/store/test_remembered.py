@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.rigs.delta_states import expected_pieces, flipped, state, stored_bytes
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
-from tests.unit.store.test_deltas import expected, flipped, state, stored_bytes
 from unbroken.core.journal.records import CommitEntry, RootRecord
 from unbroken.store import paths
 from unbroken.store.logs.log import key_of
@@ -107,7 +107,7 @@ def require_exact(tier: MemoryTier, steps: int) -> None:
     reader = Repository.open(tier)
     assert [commit.step for commit in reader.visible()] == list(range(1, steps + 1))
     for commit in reader.visible():
-        assert load(reader, commit) == expected(commit.step)
+        assert load(reader, commit) == expected_pieces(commit.step)
     assert reader.verify().ok
 
 
@@ -202,7 +202,7 @@ def test_I3_altered_memory_and_a_damaged_store_leave_a_checkpoint_that_stands_al
     chunk = manifest.chunks[w.extents[0].chunk]
     tier._objects[chunk.pack] = flipped(tier.read(chunk.pack), chunk.offset + 9)
     commit = save(trainer, 2, memory)
-    assert load(trainer.repository, commit) == expected(2)
+    assert load(trainer.repository, commit) == expected_pieces(2)
     (manifest,) = trainer.repository.manifests(commit)
     (w,) = [stored for stored in manifest.pieces if stored.piece.pointer == "/w"]
     assert manifest.chunks[w.extents[0].chunk].pack != chunk.pack and not isinstance(

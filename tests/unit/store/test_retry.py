@@ -8,29 +8,12 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.rigs.clocks import JumpingClock
 from tests.rigs.fault_tier import Fault, FaultTier
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import CountedNonces
 from unbroken.core.errors import Permanent, Transient
 from unbroken.store.tiers.retry import RetryTier
-
-
-class JumpingClock:
-    """A clock that moves by sleeping only."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        self.slept: list[float] = []
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def utc(self) -> str:
-        return "2026-01-01T00:00:00.000Z"
-
-    def sleep(self, seconds: float) -> None:
-        self.slept.append(seconds)
-        self.now += seconds
 
 
 @pytest.fixture

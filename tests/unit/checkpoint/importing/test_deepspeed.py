@@ -16,28 +16,29 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests.rigs.importing import DEEPSPEED_CHECKPOINTS, import_into, stack_of
 from tests.scripts.deepspeed_files import Net, optimizer_of
-from tests.unit.checkpoint.importing.test_live import stack_of, start
 from unbroken.checkpoint.importing.foreign import open_source
 from unbroken.checkpoint.importing.torch_file import read_torch_file
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused, UnbrokenError
 
-REAL = Path(__file__).parents[3] / "golden" / "deepspeed"
-TRAINED = load_file(REAL / "trained.safetensors")
+TRAINED = load_file(DEEPSPEED_CHECKPOINTS / "trained.safetensors")
 WEIGHTS = [name for name in TRAINED if "/" not in name]
 
 
 @pytest.fixture(params=[2, 3])
 def copied(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """One that may be damaged."""
-    return Path(shutil.copytree(REAL / f"zero{request.param}", tmp_path / "deepspeed"))
+    return Path(
+        shutil.copytree(DEEPSPEED_CHECKPOINTS / f"zero{request.param}", tmp_path / "deepspeed")
+    )
 
 
 def test_a_run_takes_masters_and_moments_by_name(copied: Path) -> None:
     torch.manual_seed(5)
     model = Net()
     optimizer = optimizer_of(model)
-    report = start(copied, stack_of(model, optimizer))
+    report = import_into(copied, stack_of(model, optimizer))
     state = optimizer.state_dict()["state"]
     named = [
         name
@@ -65,7 +66,7 @@ def test_a_run_takes_masters_and_moments_by_name(copied: Path) -> None:
 
 def test_without_zero_everything_is_in_one_file() -> None:
     model = Net()
-    report = start(REAL / "zero0", stack_of(model, optimizer_of(model)))
+    report = import_into(DEEPSPEED_CHECKPOINTS / "zero0", stack_of(model, optimizer_of(model)))
     assert (report.step, report.taken) == (3, ["weights (9 tensors)", "optimizer state (6 of 6)"])
 
 

@@ -12,9 +12,8 @@ from torch.distributed.fsdp import fully_shard
 
 import unbroken
 from tests.rigs.fake_world import fake_world
+from tests.rigs.importing import DEEPSPEED_CHECKPOINTS, stack_of
 from tests.rigs.thread_exchange import all_ranks
-from tests.unit.checkpoint.importing.test_deepspeed import REAL
-from tests.unit.checkpoint.importing.test_live import stack_of
 from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.importing.foreign import open_source
 from unbroken.checkpoint.importing.live import start_from
@@ -95,7 +94,8 @@ def test_a_rank_reads_only_its_shards(tmp_path, monkeypatch, kind, rank):
 @pytest.mark.parametrize("stage", [2, 3])
 def test_boxes_of_deepspeed_partitions(stage):
     lazy, full = (
-        open_source(REAL / f"zero{stage}", lazy=lazy).state["model"] for lazy in (True, False)
+        open_source(DEEPSPEED_CHECKPOINTS / f"zero{stage}", lazy=lazy).state["model"]
+        for lazy in (True, False)
     )
     deferred = [name for name, value in lazy.items() if isinstance(value, DeferredTensor)]
     assert len(deferred) >= 6

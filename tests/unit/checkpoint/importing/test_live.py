@@ -17,12 +17,10 @@ from torch.distributed.tensor import DTensor
 
 from tests.rigs.fake_world import fake_world
 from tests.rigs.foreign_files import lightning_file, trainer_folder, training
+from tests.rigs.importing import import_into, stack_of
 from tests.rigs.odd_tensors import bits
-from unbroken.checkpoint.importing.live import StartReport, start_from
 from unbroken.checkpoint.importing.spec import check_start_from
 from unbroken.core.errors import LayoutMismatch
-from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 
 
 def fresh(
@@ -37,22 +35,6 @@ def fresh(
     parameters = list(model.parameters())
     optimizer = torch.optim.AdamW([parameters[i] for i in order], lr=0.1)
     return model, optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 1)
-
-
-def stack_of(model: Any, optimizer: Any, scheduler: Any = None, **others: Any) -> TrainingState:
-    parts = Parts(
-        keyed_parts(model, "model"),
-        keyed_parts(optimizer, "optimizer"),
-        keyed_parts(scheduler, "scheduler"),
-        **others,
-    )
-    return TrainingState(parts, RngState(1, torch.device("cpu")))
-
-
-def start(source: Path, stack: TrainingState, rank: int = 0, **options: Any) -> StartReport:
-    spec = check_start_from({"source": source, **options})
-    assert spec is not None
-    return start_from(stack, spec, rank)
 
 
 def same_state(a: Any, b: Any) -> bool:
@@ -82,7 +64,7 @@ def trained(tmp_path: Path) -> Path:
 
 def test_everything_is_put_and_told(trained: Path) -> None:
     objects = fresh()
-    report = start(trained, stack_of(*objects))
+    report = import_into(trained, stack_of(*objects))
     for live, source in zip(objects, training(), strict=True):
         assert same_state(live.state_dict(), source.state_dict())
     assert report.taken == ["weights (4 tensors)", "optimizer state (4 of 4)", "scheduler"]
@@ -103,7 +85,7 @@ def test_a_sharded_model_takes_its_part(trained: Path, rank: int) -> None:
         model, _, _ = fresh()
         fully_shard(model)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-        start(trained, stack_of(model, optimizer))
+        import_into(trained, stack_of(model, optimizer))
         source, steps, _ = training()
         for live, whole in zip(model.parameters(), source.parameters(), strict=True):
             for mine, theirs in (
@@ -125,7 +107,7 @@ def test_a_sharded_model_takes_its_part(trained: Path, rank: int) -> None:
 
 def test_what_the_source_lacks_starts_fresh_and_is_told(tmp_path: Path) -> None:
     model, optimizer, scheduler = fresh()
-    report = start(
+    report = import_into(
         save(tmp_path / "w.pt", **training()[0].state_dict()), stack_of(model, optimizer, scheduler)
     )
     assert report.missing == [
@@ -142,7 +124,7 @@ def test_what_the_source_lacks_starts_fresh_and_is_told(tmp_path: Path) -> None:
 def test_marks_of_wrappers_are_seen_through_and_that_is_said(tmp_path: Path, prefix: str) -> None:
     weights = {prefix + name: value for name, value in training()[0].state_dict().items()}
     model, optimizer, _ = fresh()
-    report = start(save(tmp_path / "w.pt", model=weights), stack_of(model, optimizer))
+    report = import_into(save(tmp_path / "w.pt", model=weights), stack_of(model, optimizer))
     assert same_state(model.state_dict(), training()[0].state_dict())
     assert any(f"names in the source lose {prefix}" in note for note in report.notes)
 
@@ -154,7 +136,7 @@ def test_marks_inside_names_and_live_models_that_have_them(tmp_path: Path) -> No
         model={name.replace("1.", "1._orig_mod."): value for name, value in weights.items()},
     )
     model, optimizer, _ = fresh()
-    start(inner, stack_of(model, optimizer))
+    import_into(inner, stack_of(model, optimizer))
     assert same_state(model.state_dict(), weights)
 
     class Outer(nn.Module):
@@ -163,7 +145,7 @@ def test_marks_inside_names_and_live_models_that_have_them(tmp_path: Path) -> No
             self.model = inner
 
     model, optimizer, _ = fresh()
-    report = start(save(tmp_path / "w.pt", model=weights), stack_of(Outer(model), optimizer))
+    report = import_into(save(tmp_path / "w.pt", model=weights), stack_of(Outer(model), optimizer))
     assert same_state(model.state_dict(), weights) and any(
         "live names lose model." in note for note in report.notes
     )
@@ -176,7 +158,7 @@ def test_a_real_child_called_module_keeps_its_name(tmp_path: Path) -> None:
             self.module = nn.Linear(2, 2)
 
     source, live = WithChild(), WithChild()
-    report = start(
+    report = import_into(
         save(tmp_path / "w.pt", **source.state_dict()),
         stack_of(live, torch.optim.SGD(live.parameters(), lr=1)),
     )
@@ -198,7 +180,7 @@ def test_all_misfits_are_one_error_and_nothing_is_touched(trained: Path, tmp_pat
     random.seed(4)
     drawn = random.getstate()
     with pytest.raises(LayoutMismatch) as error:
-        start(save(tmp_path / "b.pt", **state), stack_of(model, optimizer, scheduler))
+        import_into(save(tmp_path / "b.pt", **state), stack_of(model, optimizer, scheduler))
     found = error.value
     assert (found.missing, found.unexpected) == (("1.weight",), ("2.weight",))
     told = str(found)
@@ -221,7 +203,7 @@ def test_all_misfits_are_one_error_and_nothing_is_touched(trained: Path, tmp_pat
 def test_casting_and_partial_loads_on_request_only(tmp_path: Path) -> None:
     weights = {name: value.bfloat16() for name, value in training()[0].state_dict().items()}
     model, optimizer, _ = fresh()
-    start(save(tmp_path / "b.pt", model=weights), stack_of(model, optimizer), cast=True)
+    import_into(save(tmp_path / "b.pt", model=weights), stack_of(model, optimizer), cast=True)
     assert torch.equal(model[0].weight, weights["0.weight"].float())
     model, optimizer, _ = fresh()
     kept = model[0].weight.clone()
@@ -229,7 +211,7 @@ def test_casting_and_partial_loads_on_request_only(tmp_path: Path) -> None:
         tmp_path / "p.pt",
         model={"0.bias": torch.full((8,), 5.0), "other": torch.ones(1), "1.bias": torch.ones(7)},
     )
-    report = start(part, stack_of(model, optimizer), strict=False)
+    report = import_into(part, stack_of(model, optimizer), strict=False)
     assert model[0].bias.tolist() == [5] * 8 and torch.equal(model[0].weight, kept)
     assert (
         report.left_over == ["other"]
@@ -237,7 +219,7 @@ def test_casting_and_partial_loads_on_request_only(tmp_path: Path) -> None:
         and any("1.bias: float32[7]" in note for note in report.notes)
     )
     with pytest.raises(LayoutMismatch, match="no name in the source is one of the live model's"):
-        start(
+        import_into(
             save(tmp_path / "n.pt", model={"nothing": torch.ones(1)}),
             stack_of(model, optimizer),
             strict=False,
@@ -258,14 +240,14 @@ def test_tied_weights_need_one_of_their_names_and_may_not_differ(tmp_path: Path)
         {"a.weight": torch.ones(2, 2), "b.weight": torch.ones(2, 2)},
     ):
         live = Tied()
-        start(
+        import_into(
             save(tmp_path / "t.pt", model=weights),
             stack_of(live, torch.optim.SGD(live.parameters(), lr=1)),
         )
         assert live.a.weight.tolist() == [[1, 1], [1, 1]]
     other = {"a.weight": torch.ones(2, 2), "b.weight": torch.zeros(2, 2)}
     with pytest.raises(LayoutMismatch, match=r"b\.weight: is one tensor with a\.weight here"):
-        start(
+        import_into(
             save(tmp_path / "t.pt", model=other),
             stack_of(live, torch.optim.SGD(live.parameters(), lr=1)),
         )
@@ -284,7 +266,7 @@ def test_optimizer_state_goes_by_name_where_there_are_names(tmp_path: Path) -> N
     listed = {**state, "param_groups": [state["param_groups"][0] | {"param_names": names}]}
     for number, saved in enumerate((named, listed)):
         live, other, _ = fresh(order=(3, 0, 2, 1))
-        report = start(
+        report = import_into(
             save(tmp_path / f"{number}.pt", model=model.state_dict(), optimizer=saved),
             stack_of(live, other),
         )
@@ -355,9 +337,9 @@ def test_optimizer_state_that_does_not_fit_is_refused_in_words(
     before = other.state_dict()
     path = save(tmp_path / "a.pt", model=model.state_dict(), optimizer=state)
     with pytest.raises(LayoutMismatch) as error:
-        start(path, stack_of(live, other))
+        import_into(path, stack_of(live, other))
     assert words in str(error.value) and other.state_dict() == before
-    report = start(path, stack_of(live, other), take=["model"])
+    report = import_into(path, stack_of(live, other), take=["model"])
     assert (
         report.taken == ["weights (4 tensors)"]
         and "optimizer state (not asked for)" in report.left_over
@@ -369,7 +351,7 @@ def test_how_to_compute_stays_the_scripts_and_what_is_overridden_is_told(tmp_pat
     state = optimizer.state_dict()
     state["param_groups"][0] |= {"foreach": True, "lr": 0.5}
     live, other, _ = fresh()
-    report = start(
+    report = import_into(
         save(tmp_path / "a.pt", model=model.state_dict(), optimizer=state), stack_of(live, other)
     )
     assert (other.param_groups[0]["foreach"], other.param_groups[0]["lr"]) == (None, 0.5)
@@ -389,7 +371,7 @@ def test_a_trainers_folder_brings_its_random_state_to_the_rank_that_it_is_of(
         random.seed(8)
         np.random.seed(8)
         model, optimizer, scheduler = fresh()
-        report = start(folder, stack_of(model, optimizer, scheduler), rank)
+        report = import_into(folder, stack_of(model, optimizer, scheduler), rank)
         assert same_state(optimizer.state_dict(), training()[1].state_dict())
         is_mine = random.random() == expected[0] and np.random.rand() == expected[1]
         assert is_mine == (rank == 0) == ("random state" in report.taken)
@@ -406,29 +388,29 @@ def test_a_trainers_folder_brings_its_random_state_to_the_rank_that_it_is_of(
         with pytest.raises(
             LayoutMismatch, match=f"random state of rank 0: {part}: is not a .*state"
         ):
-            start(folder, stack_of(*fresh()))
+            import_into(folder, stack_of(*fresh()))
 
 
 def test_a_lightning_file_and_a_loss_scaler(tmp_path: Path) -> None:
     model, optimizer, scheduler = fresh()
-    report = start(lightning_file(tmp_path / "a.ckpt"), stack_of(model, optimizer, scheduler))
+    report = import_into(lightning_file(tmp_path / "a.ckpt"), stack_of(model, optimizer, scheduler))
     assert same_state(model.state_dict(), training()[0].state_dict()) and scheduler.last_epoch == 2
     assert report.taken == ["weights (4 tensors)", "optimizer state (4 of 4)", "scheduler"]
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
     saved = scaler.state_dict() | {"scale": 256.0, "_growth_tracker": 7}
     path = save(tmp_path / "s.pt", model=training()[0].state_dict(), scaler=saved)
-    start(path, stack_of(model, optimizer, scaler=scaler))
+    import_into(path, stack_of(model, optimizer, scaler=scaler))
     assert scaler.state_dict() == saved
     for change in ({"scale": "x"}, {5: 1}, {None: 1}):
         path = save(tmp_path / "s.pt", model=training()[0].state_dict(), scaler=saved | change)
         with pytest.raises(LayoutMismatch, match="scaler: "):
-            start(path, stack_of(model, optimizer, scaler=scaler))
+            import_into(path, stack_of(model, optimizer, scaler=scaler))
 
 
 def test_names_in_the_report_cannot_move_a_terminals_cursor(tmp_path: Path) -> None:
     model, optimizer, _ = fresh()
     path = save(tmp_path / "a.pt", **{"model": training()[0].state_dict(), "\x1b[2Jgone": 1})
-    assert not any("\x1b" in line for line in start(path, stack_of(model, optimizer)).lines())
+    assert not any("\x1b" in line for line in import_into(path, stack_of(model, optimizer)).lines())
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,12 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.rigs.order_digests import expected_digests
 from unbroken.core.errors import Damaged, LayoutMismatch, NewerFormat
 from unbroken.core.order.ledger import (
     ORDER_VERSION,
     check_same,
     describe,
-    digests,
     parse,
     unit_digest,
 )
@@ -39,18 +39,13 @@ def changed(**facts: Any) -> dict[str, Any]:
     return OPTIONS | {"data": DATA | facts}
 
 
-def expected(options, step):
-    order = parse(options)
-    return None if order is None else digests(order, step)
-
-
 def test_golden_digests_never_change() -> None:
     assert unit_digest(np.array([3, 1, 2])) == "b627dbc99f1a3664d5ae5b945e9e6e60"
     assert (
         unit_digest(np.array([3, 1, 2]))
         == blake3(b"".join(i.to_bytes(8, "little") for i in (3, 1, 2))).hexdigest()[:32]
     )
-    assert expected(OPTIONS, 13) == (
+    assert expected_digests(OPTIONS, 13) == (
         "9922d1e0b1fdffc8a9bcee2b45f99a50",
         "1e377099c5fc92c1cd6ea7267ea6861d",
         "edc3a4d311bb2411b8ea134d99453902",
@@ -69,14 +64,14 @@ def test_facts_describe_the_order_they_came_from() -> None:
     facts = describe("batches", order)
     assert facts == DATA and json.loads(json.dumps(facts)) == facts
     for step in (1, 13, 2**50):
-        assert expected(OPTIONS, step) == tuple(
+        assert expected_digests(OPTIONS, step) == tuple(
             unit_digest(order.unit_ids(step, unit)) for unit in range(4)
         )
 
 
 def test_nobody_may_have_computed_a_step_beyond_the_end() -> None:
-    assert len(expected(changed(epochs=1), 13) or ()) == 4
-    assert expected(changed(epochs=1), 14) == ()
+    assert len(expected_digests(changed(epochs=1), 13) or ()) == 4
+    assert expected_digests(changed(epochs=1), 14) == ()
 
 
 @pytest.mark.parametrize(
@@ -84,7 +79,7 @@ def test_nobody_may_have_computed_a_step_beyond_the_end() -> None:
     [{}, {"data": None}, {"units": 4, "data": {"kind": "foreign", "loader": "X", "world_size": 2}}],
 )
 def test_an_order_of_others_is_not_recomputed(options: dict[str, Any]) -> None:
-    assert expected(options, 1) is None
+    assert expected_digests(options, 1) is None
 
 
 @pytest.mark.parametrize(

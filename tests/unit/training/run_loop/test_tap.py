@@ -5,7 +5,7 @@ import threading
 import pytest
 import torch
 
-from tests.unit.training.run_loop.step.test_sharded import stack_of
+from tests.rigs.step_rank import adamw_stack_of
 from unbroken.training.integrity.digests import combined, tensor_fingerprints
 from unbroken.training.run_loop.verification import tap
 
@@ -29,7 +29,7 @@ def test_a_gradient_is_hashed_while_backward_continues(model, monkeypatch):
         may_finish.set()
 
     monkeypatch.setattr(tap, "tensor_fingerprints", held_back)
-    watcher = tap.GradientTap(stack_of(model), None)
+    watcher = tap.GradientTap(adamw_stack_of(model), None)
     watcher.open()
     hidden = model[0](torch.ones(8))
     hidden.register_hook(in_first_layer)
@@ -44,7 +44,7 @@ def test_a_gradient_is_hashed_while_backward_continues(model, monkeypatch):
     ["second backward", "in place", "replaced", "through .data after the script's own backward"],
 )
 def test_the_digest_is_that_of_the_final_gradients(model, change):
-    watcher, weight = tap.GradientTap(stack_of(model), None), model[1].weight
+    watcher, weight = tap.GradientTap(adamw_stack_of(model), None), model[1].weight
     watcher.open()
     (loss := model(torch.ones(8)).sum()).backward()
     before = watcher.read(loss)

@@ -20,11 +20,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.rigs.fake_world import fake_world
-from tests.rigs.step_rank import CPU
+from tests.rigs.step_rank import CPU, adamw_stack_of
 from unbroken.core.errors import Refused
 from unbroken.core.order.schedule import Schedule
-from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.run_loop.step.clipping import scratch_bytes
 from unbroken.training.run_loop.step.fsdp import OrderedReduceScatter, Round
@@ -45,11 +43,6 @@ class Two(nn.Module):
 
     def forward(self, x: torch.Tensor, both: bool = True) -> torch.Tensor:
         return self.b(self.a(x)) if both else self.a(x)
-
-
-def stack_of(model: nn.Module, scaler: Any = None, **options: Any) -> TrainingState:
-    optimizer = torch.optim.AdamW(model.parameters(), **options)
-    return TrainingState(Parts({"": model}, {"": optimizer}, scaler=scaler), RngState(1, CPU))
 
 
 def split(kind: str) -> nn.Module:
@@ -77,7 +70,7 @@ def split(kind: str) -> nn.Module:
 )
 def test_who_computes_which_units_follows_from_the_meshes(kind: str, expected: Roles) -> None:
     with fake_world(3, 4):
-        stack = stack_of(split(kind))
+        stack = adamw_stack_of(split(kind))
         roles = roles_of(stack, Exchange(CPU))
         assert roles == expected
         assert roles.members(3) == ([1, 3] if "tp" in kind else [0, 1, 2, 3])
@@ -92,7 +85,7 @@ def test_other_orders_of_ranks_are_refused(ranks: list[int]) -> None:
             Refused,
             match=r"a.weight lies on the mesh of ranks .*Run takes meshes of all ranks in order",
         ):
-            roles_of(stack_of(model), Exchange(CPU))
+            roles_of(adamw_stack_of(model), Exchange(CPU))
 
 
 def test_a_mesh_with_tensor_parallelism_outermost_is_refused() -> None:
@@ -100,7 +93,7 @@ def test_a_mesh_with_tensor_parallelism_outermost_is_refused() -> None:
         mesh, model = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp")), Two()
         parallelize_module(model, mesh["tp"], {"a": ColwiseParallel(), "b": RowwiseParallel()})
         with pytest.raises(Refused, match="with the tensor-parallel dimension last"):
-            roles_of(stack_of(model), Exchange(CPU))
+            roles_of(adamw_stack_of(model), Exchange(CPU))
 
 
 @pytest.mark.parametrize(
@@ -118,7 +111,7 @@ def test_what_would_not_be_exact_is_refused(
     make: Callable[[nn.Module], nn.Module], options: dict[str, Any], text: str
 ) -> None:
     with fake_world(0, 4), pytest.raises(Refused, match=text):
-        require_known_sharding(stack_of(make(Two()), **options))
+        require_known_sharding(adamw_stack_of(make(Two()), **options))
 
 
 def test_added_memory_follows_the_shard_and_the_largest_module_and_ignores_frozen_parameters() -> (
@@ -174,7 +167,7 @@ def test_accumulated_gradients_stay_sharded_and_within_the_stated_memory() -> No
             for _ in range(4):
                 model(torch.ones(256)).sum().backward()
         made = ShardedUpdate(
-            stack_of(model), 32, Exchange(CPU), roles=Roles(0, 8), interleave=8, per_host=4
+            adamw_stack_of(model), 32, Exchange(CPU), roles=Roles(0, 8), interleave=8, per_host=4
         )
         made.begin()
         with PeakMemory() as ordered:
@@ -207,7 +200,7 @@ def update() -> Iterator[ShardedUpdate]:
         with mock.patch.object(
             Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0)
         ):
-            made = ShardedUpdate(stack_of(model), 4, exchange, roles=Roles(0, 2))
+            made = ShardedUpdate(adamw_stack_of(model), 4, exchange, roles=Roles(0, 2))
             made.begin()
             yield made
             made.close()
@@ -244,7 +237,7 @@ def test_so_is_one_of_a_module_that_others_have_gradients_in(rows: int) -> None:
     with fake_world(0, 2):
         model = Either()
         fully_shard(model)
-        made = ShardedUpdate(stack_of(model), 4, Exchange(CPU), roles=Roles(0, 2))
+        made = ShardedUpdate(adamw_stack_of(model), 4, Exchange(CPU), roles=Roles(0, 2))
         made.begin()
         told = mock.patch.object(
             Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0)

@@ -1,0 +1,14 @@
+"""A loop's variables without a running frame."""
+
+
+class Variables(dict):
+    """Stands in for a stack of one frame."""
+
+    def read(self):
+        return [dict(self)]
+
+    def cursors(self):
+        return ()
+
+    def write(self, assigned):
+        self.update(assigned[0])
