@@ -4,6 +4,7 @@ process has loaded by then.
 
 import json
 import os
+import runpy
 import sys
 
 SLOW = ("torch", "unbroken.cli.app", "unbroken.cluster.launch")
@@ -25,4 +26,5 @@ def note(event, arguments):
         os.write(LOG, json.dumps([kind, loaded]).encode() + b"\n")
 
 
+runpy.run_path(os.path.join(os.path.dirname(__file__), "../../rigs/gloo_exit.py"))["install"]()
 sys.addaudithook(note)

@@ -20,11 +20,13 @@ import functools
 import gc
 import hashlib
 import os
+import runpy
 import signal
 import sys
 import time
 
 builtins.SABOTEUR = True
+runpy.run_path(os.path.join(os.path.dirname(__file__), "../../../rigs/gloo_exit.py"))["install"]()
 
 # Collections slow down the import of a trainer. Benchmarks pay that.
 if "PYTEST_CURRENT_TEST" in os.environ:
