@@ -1,12 +1,16 @@
 """Launch `rescued_job`, and read what its failures have cost."""
 
+import contextlib
 import json
+import re
+from pathlib import Path
 from typing import NamedTuple
 
 from tests.rigs.journals import journal
 from tests.rigs.launch import run_job
 from tests.rigs.paths import SCRIPTS
 from tests.rigs.tiny_run import end_agent
+from unbroken.agent.rescue.record_file import RecordFile
 
 SCRIPT = SCRIPTS / "rescued_job.py"
 PRELOAD = (
@@ -54,6 +58,19 @@ def restarts(directory):
         elif record.get("name") in ("rescued", "not_rescued"):
             events.append(record)
     return found
+
+
+def recorded_steps(node):
+    """Return the step of each rank's record in a node's agent, which also guards another node's."""
+    steps = {}
+    for agent in node.agents():
+        for link in Path(f"/proc/{agent.pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # closed since it was listed
+                if name := re.search(r"unbroken-record-(\d+)", str(link.readlink())):
+                    with link.open("rb") as file:
+                        if record := RecordFile(file.fileno()).read():
+                            steps[int(name[1])] = record.step_part().step
+    return steps
 
 
 def plan(folder, failures):

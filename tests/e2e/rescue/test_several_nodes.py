@@ -1,15 +1,40 @@
 """A node stands in for the ranks of the other one that have no replica there."""
 
-import time
-
 import pytest
 
 import unbroken
+from tests.rigs.journals import journal
 from tests.rigs.nodes import Cluster
-from tests.rigs.rescues import PRELOAD, RESCUE_ALONE, SCRIPT, launch, plan, restarts, results
+from tests.rigs.rescues import (
+    PRELOAD,
+    RESCUE_ALONE,
+    SCRIPT,
+    launch,
+    plan,
+    recorded_steps,
+    restarts,
+    results,
+)
 from tests.scripts.rescued_job import Failure
+from unbroken.reporting.clocks import memory_clock
+from unbroken.store.logs.lease import read_lease
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
+
+
+def has_all_records(node, step):
+    return recorded_steps(node) == dict.fromkeys(range(4), step)
+
+
+def has_peer_copies(run):
+    """Return True if a peer holds a snapshot of each rank, from after step 0."""
+    lease = read_lease(str(run))
+    copies = memory_clock(lease, "peer") if lease else []
+    return sum(one.last_rank + 1 - one.first_rank for one in copies if one.step > 0) == 4
+
+
+def is_journalled(run, step):
+    return any(record["type"] == "step" and record["step"] == step for record in journal(run))
 
 
 def test_I18_a_lost_node_costs_no_finished_step(tmp_path):
@@ -20,6 +45,7 @@ def test_I18_a_lost_node_costs_no_finished_step(tmp_path):
     ) as cluster:
         first, second = cluster.start(0, *PRELOAD), cluster.start(1, *PRELOAD)
         cluster.until((folder / "waiting").exists, "rank 3 is inside step 4")
+        cluster.until(lambda: has_all_records(first, 3), "node 0 has the records of step 3")
         second.kill()
         replacement = cluster.start(1, *PRELOAD)
         assert (first.wait(), replacement.wait()) == (0, 0)
@@ -73,7 +99,11 @@ def test_I15_the_loss_of_node_0_costs_what_any_other_nodes_does(tmp_path, layout
     with Cluster(tmp_path, [SCRIPT, folder, layout, 2], backend="static", env=env) as cluster:
         first, second = cluster.start(0, *PRELOAD), cluster.start(1, *PRELOAD)
         cluster.until((folder / "waiting").exists, "rank 0 is inside step 4")
-        time.sleep(2)
+        cluster.until(lambda: is_journalled(folder / "run", 3), "step 3 is in the journal")
+        if layout == "ddp":
+            cluster.until(lambda: has_all_records(second, 3), "node 1 has the records of step 3")
+        else:
+            cluster.until(lambda: has_peer_copies(folder / "run"), "the peer has its copy")
         first.kill()
         replacement = cluster.start(0, *PRELOAD)
         assert (second.wait(), replacement.wait()) == (0, 0)
