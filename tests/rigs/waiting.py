@@ -73,9 +73,32 @@ class Gate:
         imports = "from tests.rigs.waiting import Gate; from unbroken.core.ports import arm"
         return f"{imports}; arm({failpoint!r}, Gate({str(self._folder)!r}).hold)"
 
+    def holding(self):
+        """Return the source code that holds the process that runs it at this gate."""
+        return f"from tests.rigs.waiting import Gate; Gate({str(self._folder)!r}).hold()"
+
     def hold(self):
+        if (self._folder / "gate.sigterm").exists():
+            self._hold_until_sigterm()
+            return
         (self._folder / "gate.reached").touch()
         wait_until((self._folder / "gate.released").exists, "the test releases the gate", HOLD_S)
+
+    def open_on_sigterm(self):
+        """Let the held process go on when SIGTERM has reached it, in place of `release`.
+
+        A launcher announces a signal before it passes it on, so its output does not show that.
+        Call this before the process's main thread reaches the gate.
+        """
+        (self._folder / "gate.sigterm").touch()
+
+    def _hold_until_sigterm(self):
+        with open(self._folder / "gate.sigterm", "wb") as signals:
+            os.set_blocking(signals.fileno(), False)
+            previous = signal.set_wakeup_fd(signals.fileno())  # the handlers stay as they are
+            (self._folder / "gate.reached").touch()
+            wait_until(lambda: signal.SIGTERM in Path(signals.name).read_bytes(), "SIGTERM", HOLD_S)
+            signal.set_wakeup_fd(previous)
 
     def is_reached(self):
         return (self._folder / "gate.reached").exists()

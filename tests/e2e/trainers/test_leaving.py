@@ -14,6 +14,7 @@ import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.forked_ranks import engine
 from tests.rigs.paths import SCRIPTS
+from tests.rigs.waiting import Gate
 from unbroken.web.watcher import Options, read_history
 
 pytestmark = [pytest.mark.long, pytest.mark.warm]
@@ -36,11 +37,11 @@ def base(tmp_path_factory):
 
 
 def stop_at(step, folder, command, path=()):
+    Gate(folder).open_on_sigterm()
     job = Job(folder, command, attach=[], kills=f"step:{step}:0:hold", env=DEFAULTS, path=path)
     job.wait_until_held()
     job.process.terminate()
     job.wait_for(lambda: "SIGTERM" in job.errors, "the signal is passed on")
-    job.release()
     assert "Finished" not in job.finish().errors
     return unbroken.open(job.run).steps()[-1].step
 

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from tests.rigs.waiting import wait_until
+from tests.rigs.waiting import Gate, wait_until
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.hang_judge import HangJudge
 from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.agent.watchdog import Watchdog
 from unbroken.core.errors import StoreError, UnbrokenError
-from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.host.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import HEARTBEAT_S, MIN_HANG_TIMEOUT_S
 from unbroken.core.ports import SystemClock
@@ -194,14 +194,25 @@ def test_a_process_that_does_not_end_by_itself_is_killed(bench: Bench) -> None:
 
 
 @pytest.mark.long
-def test_a_rank_that_goes_on_while_its_stacks_are_taken_down_is_left_alone(bench: Bench) -> None:
-    bench.rank(
-        0,
-        1,
-        "heartbeat.mark(Phase.UNIT); time.sleep(1.4)\nwhile True: heartbeat.mark(Phase.UNIT); "
-        "time.sleep(0.01)",
-    )
-    bench.look_for(2.5)
+def test_a_rank_that_goes_on_while_its_stacks_are_taken_down_is_left_alone(
+    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate, dumps = Gate(tmp_path), []
+    bench.rank(0, 1, f"heartbeat.mark(Phase.UNIT); {gate.holding()}; {STUCK}")
+    gate.wait_until_reached()
+    page = bench.dog._watched[0].page
+    marks = page.read().marks
+
+    def ask_and_let_go_on(pid: int) -> None:
+        ask_for_stacks(pid)
+        dump = wait_until(page.stacks, "the rank writes its stacks")
+        gate.release()
+        wait_until(lambda: page.read().marks > marks, "the rank goes on")
+        dumps.append(dump)
+
+    monkeypatch.setattr("unbroken.agent.watchdog.ask_for_stacks", ask_and_let_go_on)
+    bench.look_until(lambda: dumps and bench.dog._sounding is None)
+    assert len(dumps) == 1
     assert bench.codes == [None]
     assert bench.registry.events == []
 
