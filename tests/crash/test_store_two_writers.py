@@ -5,13 +5,14 @@ them be seen.
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.rigs.store_child import in_child
+from tests.rigs.store_child import hear_child, start_child
 from tests.rigs.store_run import load, newest_good, start, state
 from unbroken.core.errors import Damaged, Fenced, NoCheckpoint, Transient
 from unbroken.core.host.os import boot_id, hostname
@@ -46,22 +47,14 @@ def two_jobs(root: Path, use_lease: bool) -> tuple[list[str], set[int]]:
     """What the two jobs said, and every value that a third party saw while they ran; a load is one
     value or an error.
     """
-    said: list[str] = []
     seen: set[int] = set()
-    threads = [
-        threading.Thread(
-            target=lambda v=v: said.extend(
-                in_child(lambda say: job(str(root), v, use_lease, say))[0]
-            )
-        )
-        for v in (1, 2)
-    ]
-    for thread in threads:
-        thread.start()
-    while any(thread.is_alive() for thread in threads):
-        look(root, seen)
+    children = [start_child(partial(job, str(root), value, use_lease)) for value in (1, 2)]
+    with ThreadPoolExecutor() as pool:
+        endings = [pool.submit(hear_child, *child) for child in children]
+        while not all(ending.done() for ending in endings):
+            look(root, seen)
     look(root, seen)
-    return said, seen
+    return [line for ending in endings for line in ending.result()[0]], seen
 
 
 def look(root: Path, seen: set[int]) -> None:

@@ -22,12 +22,25 @@ def in_child(
 
     With `kill_after_s` it gets SIGKILL so long after its first line.
     """
+    return hear_child(*start_child(act), kill_after_s)
+
+
+def start_child(act: Callable[[Callable[[str], None]], None]) -> tuple[int, int]:
+    """Fork a child for `act(say)`, and return the arguments for `hear_child`.
+
+    No other thread may be at work, because the child would inherit its locks and never get them.
+    """
     read_fd, write_fd = os.pipe()
     sys.stdout.flush()
     pid = os.fork()
     if pid == 0:
         _child(act, read_fd, write_fd)
     os.close(write_fd)
+    return pid, read_fd
+
+
+def hear_child(pid: int, read_fd: int, kill_after_s: float | None = None) -> tuple[list[str], int]:
+    """Wait for a child's exit, and return its lines and its wait status."""
     said, deadline = b"", None
     with os.fdopen(read_fd, "rb", buffering=0) as pipe:
         while True:
