@@ -77,6 +77,12 @@ def test_I9_an_agent_killed_before_a_run_is_closed_after_break_costs_nothing(
     end_agent(directory)
 
 
+def freeze_agent(pid: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the timeout only now, because a healthy agent on a busy machine can miss it."""
+    os.kill(pid, signal.SIGSTOP)
+    monkeypatch.setattr(agent_client, "REPLY_TIMEOUT_S", 2.0)
+
+
 @pytest.mark.real
 def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
     tmp_path: Path,
@@ -86,7 +92,6 @@ def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
 ) -> None:
     directory = tmp_path / "run"
     monkeypatch.setattr(agent_client, "WAIT_NEWS_S", 0.2)
-    monkeypatch.setattr(agent_client, "REPLY_TIMEOUT_S", 2.0)
     run = open_run(directory, total_steps=3, lose_at_most="100 steps")
     pid = 0
     with pytest.warns(
@@ -98,7 +103,7 @@ def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
             assert run.step()
             if run.completed == 3:
                 pid = agent_pid(directory) or 0
-                os.kill(pid, signal.SIGSTOP)
+                freeze_agent(pid, monkeypatch)
     assert "older checkpoints are untouched" in str(told[-1].message)
     words = (
         "waiting until the checkpoint of step 3 is durable, for at most 1800 s (2 s if the node "
@@ -109,15 +114,13 @@ def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
     wait_until(
         lambda: [commit.step for commit in commits(directory)][-1:] == [3],
         "the agent goes on and writes what it has",
-        20,
     )
-    wait_until(lambda: agent_pid(directory) is None, "it ends", 20)
+    wait_until(lambda: agent_pid(directory) is None, "it ends")
 
 
 def test_during_a_stop_only_the_launcher_names_a_time_limit(tmp_path, runtime, monkeypatch, capfd):
     """Its grace period is far shorter than the worker's own wait."""
     monkeypatch.setattr(agent_client, "WAIT_NEWS_S", 0.2)
-    monkeypatch.setattr(agent_client, "REPLY_TIMEOUT_S", 2.0)
     run = open_run(tmp_path / "run", total_steps=3, lose_at_most="100 steps")
     monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", str(tmp_path / "launcher"))
     pid = agent_pid(tmp_path / "run")
@@ -128,7 +131,7 @@ def test_during_a_stop_only_the_launcher_names_a_time_limit(tmp_path, runtime, m
                     micro.backward(loss_of(run.model, micro))
                 signal.raise_signal(signal.SIGTERM)
                 assert run.step()
-                os.kill(pid, signal.SIGSTOP)
+                freeze_agent(pid, monkeypatch)
     finally:
         os.kill(pid, signal.SIGCONT)
     assert "waiting until" not in capfd.readouterr().err

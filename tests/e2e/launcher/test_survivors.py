@@ -200,7 +200,7 @@ def test_of_ranks_that_wait_for_one_that_hangs_only_that_one_is_ended(tmp_path: 
 def test_a_request_to_stop_while_a_rank_is_replaced_ends_at_once_because_nobody_has_a_step_to_finish(  # noqa: E501
     tmp_path: Path,
 ) -> None:
-    more = die(1) + "def before():\n    if ATTEMPT == 1: mark('again'); time.sleep(1)\n"
+    more = die(1) + "def before():\n    if ATTEMPT == 1: mark('again'); time.sleep(600)\n"
     script = TRAIN.format(more=more).replace("total_steps=20", "total_steps=100000")
     with launched(tmp_path, script, "--nproc-per-node", "3", *WARM, env=STAY) as job:
         job.wait_for_marks("again", 1)

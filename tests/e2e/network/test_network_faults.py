@@ -159,30 +159,27 @@ def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_t
 
         def ports():
             """Those of the workers belong to Gloo."""
-            with contextlib.suppress(psutil.NoSuchProcess):
-                ours = {
-                    one
-                    for node in nodes
-                    for one in node.processes()
-                    if SCRIPT not in str(one.cmdline())
-                }
-                ours |= {psutil.Process(node.process.pid) for node in nodes}
-                return {
-                    found.laddr
-                    for one in ours
-                    for found in one.net_connections("tcp")
-                    if found.status == psutil.CONN_LISTEN
-                }
-            return set()
+            addresses = set()
+            for process in (one for node in nodes for one in node.processes()):
+                with contextlib.suppress(psutil.NoSuchProcess):  # it has exited since it was listed
+                    is_launcher = process.pid in (node.process.pid for node in nodes)
+                    if is_launcher or SCRIPT not in str(process.cmdline()):
+                        addresses |= {
+                            found.laddr
+                            for found in process.net_connections("tcp")
+                            if found.status == psutil.CONN_LISTEN
+                        }
+            return addresses
 
         cluster.until(
             lambda: len(ports()) >= 9,
             "2 stores, 1 coordinator, and a launcher, an agent and a monitor on each node",
         )
-        assert [address.ip for address in ports()] == ["127.0.0.1"] * 9, (
+        addresses = ports()
+        assert [address.ip for address in addresses] == ["127.0.0.1"] * 9, (
             "SECURITY.md lists every port"
         )
-        for address in ports():
+        for address in addresses:
             for request in BAD_REQUESTS:
                 assert (
                     len(answer := answer_to(address, request)) <= MAX_GREETING_BYTES

@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 
 import unbroken
 from tests.rigs.tiny_run import commits, flip, own_pack
+from tests.rigs.waiting import wait_for_output
 from unbroken.checkpoint import replication
 from unbroken.cli.app import app
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint, Permanent, Refused, SaveFailed
@@ -279,7 +280,7 @@ from unbroken.store.logs.lease import WriterLease
 copy, folder = sys.argv[1:]
 lease = WriterLease.acquire(folder, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
 print("held", flush=True)
-time.sleep(1)
+sys.stdin.read()
 shutil.copytree(copy, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("writer.json"))
 print("filled", flush=True)
 time.sleep(60)
@@ -293,24 +294,29 @@ def test_of_two_ranks_that_come_at_the_same_moment_one_waits_for_the_other(
     url: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+    capfd: pytest.CaptureFixture[str],
 ) -> None:
+    def fill_once_we_wait() -> None:
+        with other.stdin:
+            wait_for_output(waiting, 2)
+
+    waiting = f"waiting for that process, because the copy in {url} is needed"
     saved(folder, url, 1, 2)
     shutil.rmtree(folder)
     monkeypatch.setattr(replication, "WAIT_NEWS_S", 0.1)
     with subprocess.Popen(
         [sys.executable, "-c", OTHER_RANK, tmp_path / "copy", folder],
+        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
     ) as other:
         try:
             assert other.stdout is not None and other.stdout.readline() == "held\n"
+            threading.Thread(target=fill_once_we_wait, daemon=True).start()
             assert unbroken.Store(folder, copy_to=url).load()["k"] == 2
         finally:
             other.kill()
-    assert (
-        f"waiting for that process, because the copy in {url} is needed" in capsys.readouterr().err
-    )
+    assert waiting in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(
