@@ -36,6 +36,7 @@ def assert_prepared(move):
 
 
 @pytest.mark.parametrize(("stack", "below"), [("loop", "shell"), ("trainer", "torchrun")])
+@pytest.mark.deadline
 def test_I19_a_drain_and_three_notices_lose_no_step(tmp_path, stack, below):
     with moving_job(tmp_path, stack, "--set-up=30", STEP, below=below) as job:
         job.add()

@@ -207,6 +207,7 @@ def test_a_killed_preparation_is_no_success_and_the_remedy_works(
     assert weights(shell(tmp_path, *lines).finish()) == {"weights-1": plain["weights-1"]}
 
 
+@pytest.mark.deadline
 def test_a_launcher_inside_the_script_has_time_to_restart_after_a_hang(tmp_path, plain):
     # The restart's set-up lasts longer than hung workers get to exit.
     set_up = f"if ls waits-*; then touch go; sleep {2.5 * WEDGED_S}; fi"

@@ -32,6 +32,7 @@ def stop_at_step_5(folder, line, stop):
 
 
 @pytest.mark.parametrize("command", ["", f"-- {sys.executable} -m torch.distributed.run"])
+@pytest.mark.deadline
 def test_ctrl_c_commits_and_ends_the_shells_loop(tmp_path, runtime, command):
     line = f"for _ in 1 2; do {RUN} {command} {SCRIPT} && touch uploaded; touch went-on; done"
     code, said = stop_at_step_5(tmp_path, line, lambda terminal, _: terminal.press_ctrl_c())
@@ -40,6 +41,7 @@ def test_ctrl_c_commits_and_ends_the_shells_loop(tmp_path, runtime, command):
     assert unbroken.open(tmp_path / "run").steps()[-1].step >= 6
 
 
+@pytest.mark.deadline
 def test_a_programs_sigint_to_a_foreground_job_keeps_exit_code_0(tmp_path, runtime):
     line = f"{RUN} {SCRIPT} && touch uploaded"
     code, said = stop_at_step_5(tmp_path, line, lambda _, job: job.send_signal(signal.SIGINT))

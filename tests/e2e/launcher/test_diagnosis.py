@@ -34,6 +34,7 @@ pytestmark = pytest.mark.long
     ],
     ids=lambda job: job.stack,
 )
+@pytest.mark.deadline
 def test_I20_the_rank_and_line_are_named_and_no_device_is_evicted(tmp_path, job):
     outcome = job.run(tmp_path)
     assert (outcome["exit_code"], outcome["evicted"]) == (0, []), outcome
@@ -41,6 +42,7 @@ def test_I20_the_rank_and_line_are_named_and_no_device_is_evicted(tmp_path, job)
     assert unbroken.open(tmp_path / "run").certify().certified
 
 
+@pytest.mark.deadline
 def test_a_script_whose_loop_is_not_found_has_its_error_and_its_hang_named(tmp_path):
     job = diagnosis.Job("not found", 3, 1, [("exception", 1), ("forward", 2)])
     outcome = job.run(tmp_path)
@@ -94,6 +96,7 @@ def test_an_error_that_repeats_is_printed_once_and_shown_everywhere(tmp_path):
     assert unbroken.open(str(tmp_path / "run")).verify().ok
 
 
+@pytest.mark.deadline
 def test_a_script_that_only_uses_the_launcher_has_its_hang_named_at_the_timeout(tmp_path):
     script = """
 import datetime, torch.distributed as dist
@@ -112,6 +115,7 @@ dist.barrier(group)
     assert cause.text.endswith("(fetch_shard). Ranks 0 and 2 wait for it in barrier.")
 
 
+@pytest.mark.deadline
 def test_status_says_who_is_late_while_the_job_runs(tmp_path):
     fail = (
         "def fail(step):\n    if (step, RANK) == (1, 1): wait_for(lambda: os.path.exists(FOLDER + "

@@ -75,6 +75,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> str:
         ("stop", 0, "in <lambda>"),
     ],
 )
+@pytest.mark.deadline
 def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(
     tmp_path: Path, root: str, how: str, rank: int, frame: str
 ) -> None:
@@ -110,6 +111,7 @@ def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(
     assert unbroken.open(str(directory)).verify().ok
 
 
+@pytest.mark.deadline
 def test_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(
     tmp_path: Path, root: str
 ) -> None:
@@ -132,6 +134,7 @@ def test_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(
     assert json.loads(out.splitlines()[-2])["root"] == root
 
 
+@pytest.mark.deadline
 def test_a_slow_first_step_save_or_evaluation_is_no_hang(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     places = {"unit": 1, "save": 3, "eval": 5}
@@ -147,6 +150,7 @@ def test_a_slow_first_step_save_or_evaluation_is_no_hang(tmp_path: Path, root: s
     assert not (directory / "hangs").exists()
 
 
+@pytest.mark.deadline
 def test_under_plain_python_the_process_ends_itself_and_says_why(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     code, _, err = finish(start(directory, how="lock", rank=0, places={"unit": 4}, timeout="1s"))
@@ -160,6 +164,7 @@ def test_under_plain_python_the_process_ends_itself_and_says_why(tmp_path: Path,
     assert json.loads(out.splitlines()[-1])["root"] == root, "whoever supervises it starts it again"
 
 
+@pytest.mark.deadline
 def test_somebody_at_a_debuggers_prompt_is_no_hang(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     process = start(directory, how="pdb", rank=0, places={"unit": 4}, timeout="1s")
@@ -177,6 +182,7 @@ def finish_with(process: subprocess.Popen[str], text: str) -> tuple[int, str, st
     return process.returncode, out, err
 
 
+@pytest.mark.deadline
 def test_a_job_that_was_stopped_as_a_whole_goes_on_when_it_is_continued(
     tmp_path: Path, root: str
 ) -> None:

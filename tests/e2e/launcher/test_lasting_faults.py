@@ -236,6 +236,7 @@ def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(
 
 
 @pytest.mark.usefixtures("can_mount")
+@pytest.mark.deadline
 def test_a_hang_on_a_hard_mount_is_an_outage(tmp_path, expected):
     (export := tmp_path / "server").mkdir()
     env = ENV | {"DATA": str(tmp_path / "mount" / "rows"), "UNBROKEN_HANG_TIMEOUT": "5s"}

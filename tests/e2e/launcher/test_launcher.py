@@ -188,7 +188,7 @@ raise Wrong("units=3")
 @pytest.mark.parametrize(
     ("script", "code"),
     [
-        (MISTAKE, 1),
+        pytest.param(MISTAKE, 1, marks=pytest.mark.deadline),
         ("import no_such_module", 1),
         ("def f(:", 1),
         ("open('no such file')", 1),

@@ -179,6 +179,7 @@ def setting_in(output):
 
 
 @pytest.mark.long
+@pytest.mark.deadline
 def test_more_time_for_the_watchdog(tmp_path):
     script = "def fail(step):\n    time.sleep(8 * (step == 7))\n" + TRAINING_SCRIPT
     code, output = launch_toy(tmp_path, script, UNBROKEN_HANG_TIMEOUT="1s")
@@ -188,6 +189,7 @@ def test_more_time_for_the_watchdog(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.deadline
 def test_a_device_that_hung_is_repaired(tmp_path):
     script = """
 from unbroken.diagnosis import evidence
@@ -265,6 +267,7 @@ def test_more_time_for_the_process_group(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.deadline
 def test_all_ranks_call_the_same_collectives(tmp_path):
     extra = "if (step, rank) == (5, 1): dist.barrier()\n    "
     average = "dist.all_reduce(torch.ones(1))"

@@ -189,6 +189,7 @@ def test_where_the_script_meets_other_ranks_by_itself_all_are_started_again(
     assert started[1] in (2, 3)
 
 
+@pytest.mark.deadline
 def test_of_ranks_that_wait_for_one_that_hangs_only_that_one_is_ended(tmp_path: Path) -> None:
     hang = "def at(step):\n    if step == 13 and RANK == 1 and ATTEMPT == 0: time.sleep(1000)\n"
     job = train(tmp_path, hang, UNBROKEN_HANG_TIMEOUT="3s")

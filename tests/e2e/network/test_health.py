@@ -55,6 +55,7 @@ def blamed(run, rule):
     ]
 
 
+@pytest.mark.deadline
 def test_a_straggler_is_named_and_causes_one_snapshot_and_a_crash_keeps_its_telemetry(
     tmp_path, directory
 ):
@@ -118,6 +119,7 @@ def test_preflight_passes_on_this_machine_and_runs_no_script():
 
 @needs_fabric
 @pytest.mark.parametrize("fault", [pytest.param("lossy", marks=pytest.mark.slow), "slow"])
+@pytest.mark.deadline
 def test_snapshot_copies_leave_a_degraded_interface_and_its_node_is_named(tmp_path, fault):
     def has_moved():
         before = fabric.transferred(2)
@@ -149,6 +151,7 @@ def test_snapshot_copies_leave_a_degraded_interface_and_its_node_is_named(tmp_pa
 
 
 @needs_fabric
+@pytest.mark.deadline
 def test_preflight_names_the_node_with_a_slow_link():
     with Fabric() as fabric:
         fabric.degrade(1, 1, "slow")
@@ -178,6 +181,7 @@ def test_preflight_names_the_node_with_a_slow_link():
             assert process.returncode == 1
 
 
+@pytest.mark.deadline
 def test_a_healthy_job_under_full_cpu_load_raises_no_alert(tmp_path):
     run, reviews = tmp_path / "run", set()
     with Cluster(

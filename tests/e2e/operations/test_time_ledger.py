@@ -19,6 +19,7 @@ SCRIPT = (SCRIPTS / "timed_kills.py").read_text()
 
 
 @pytest.mark.checkpoints_only
+@pytest.mark.deadline
 def test_the_ledger_agrees_with_a_stopwatch(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     began_s = time.monotonic()

@@ -34,6 +34,7 @@ def test_I18_replicas_stand_in_for_a_killed_rank_unless_the_update_has_begun(tmp
     )
 
 
+@pytest.mark.deadline
 def test_I18_after_an_exception_or_a_hang_a_rank_gives_its_own_shards(tmp_path):
     failures = [Failure(1, 4, action="raise"), Failure(2, 8, action="hang"), Failure(0, 10)]
     struck = launch(

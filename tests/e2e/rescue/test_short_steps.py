@@ -25,6 +25,7 @@ def weights(job):
     return sorted(re.findall(r"weights \d \w+", job.finish().output))
 
 
+@pytest.mark.deadline
 def test_a_second_kill_before_the_root_and_a_flipped_bit_end_in_the_plain_bits(tmp_path):
     job = Job(tmp_path / "hit", COMMAND, attach=["--loops"], env={"UNBROKEN_LOSE_AT_MOST": "1h"})
     dice, killed = random.Random(0), set()
@@ -63,6 +64,7 @@ def test_a_second_kill_before_the_root_and_a_flipped_bit_end_in_the_plain_bits(t
     assert unbroken.open(job.run).certify().grade == "sequence", job.errors
 
 
+@pytest.mark.deadline
 def test_kills_and_a_nan_between_meetings_end_in_the_plain_bits(tmp_path):
     command = [*COMMAND[:3], UNMODIFIED / "uneven_job.py", 1000]
     variables = {"UNBROKEN_LOSE_AT_MOST": None, "STEP_S": "0.01"}

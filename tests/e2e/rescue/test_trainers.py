@@ -15,6 +15,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("integration", ["hugging_face", "lightning", "accelerate"])
+@pytest.mark.deadline
 def test_I18_replicas_stand_in_for_a_rank_that_is_killed_from_outside(tmp_path, integration):
     # Rare snapshots leave most steps to a rescue. Without any, the ranks would never compare the
     # teacher, which first changes in step 3, and none could stand in for another.

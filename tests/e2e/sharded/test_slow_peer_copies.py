@@ -19,6 +19,7 @@ WIDTH = "--width=180000"
 SETTINGS = {"UNBROKEN_PEER_MB_PER_S": "1", "UNBROKEN_SNAPSHOT_EVERY": "1 steps"}
 
 
+@pytest.mark.deadline
 def test_I15_a_killed_worker_does_not_go_back_to_the_last_peer_copy(tmp_path):
     chance = random.Random(0)
     with moving_job(tmp_path, "trainer", f"--step={STEP_S}", WIDTH, env=SETTINGS) as job:

@@ -59,6 +59,7 @@ def test_only_saves_and_closing_persist_a_snapshot(directory):
 
 
 @pytest.mark.long
+@pytest.mark.deadline
 def test_I13_by_default_a_killed_worker_resumes_from_a_recent_step(tmp_path):
     reference(tmp_path / "whole", 40)
     kill = {"at": "step.forward", "step": 38, "rank": 1, "generation": 0, "action": "kill"}

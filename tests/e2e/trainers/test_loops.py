@@ -83,6 +83,7 @@ def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, ca
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 @pytest.mark.warm
+@pytest.mark.deadline
 def test_a_spare_replaces_the_first_node(tmp_path, kind):
     torchrun = ["python", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 3]
     plain = Job(tmp_path / "plain", [*torchrun, GPT, "out", kind]).finish()

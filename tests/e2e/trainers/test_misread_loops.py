@@ -76,6 +76,7 @@ def with_left_out_batch(folder, lose_at_most):
     return Job(folder, [*THREE_RANKS, LEAVES_OUT], attach=["--loops"], env=env).finish()
 
 
+@pytest.mark.deadline
 def test_ranks_at_different_batches_go_back_to_before_they_parted(tmp_path):
     job = with_left_out_batch(tmp_path / "job", "4 steps")
     assert "rank 1 has left out 1 batch" in job.errors and "from step 12" in job.errors
@@ -83,6 +84,7 @@ def test_ranks_at_different_batches_go_back_to_before_they_parted(tmp_path):
     assert unbroken.open(job.run).certify().grade != "inexact"
 
 
+@pytest.mark.deadline
 def test_without_a_checkpoint_from_before_that_the_other_ranks_catch_up(tmp_path):
     job = with_left_out_batch(tmp_path / "job", "1 step")
     assert "the other ranks leave out as many" in job.errors

@@ -29,6 +29,7 @@ def test_a_save_of_rank_0_alone_causes_one_checkpoint_and_the_logs_none(tmp_path
     assert EVENT_STEP <= after_save < EVENT_STEP + 50
 
 
+@pytest.mark.deadline
 def test_a_stop_waits_for_two_overdue_steps_and_not_for_the_planned_meeting(tmp_path):
     job = start(tmp_path, "slow")
     job.process.wait(300)

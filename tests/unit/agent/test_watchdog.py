@@ -134,6 +134,7 @@ WAITING = "heartbeat.mark(Phase.COLLECTIVE); time.sleep(1000)"
 
 
 @pytest.mark.long
+@pytest.mark.deadline
 def test_the_stuck_rank_is_named_everywhere_before_all_are_ended(bench: Bench) -> None:
     bench.rank(0, 2, WAITING)
     bench.rank(1, 2, STUCK, aloud=True)

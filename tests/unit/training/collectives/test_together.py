@@ -86,6 +86,7 @@ def test_an_exit_code_survives_the_way_to_the_other_ranks() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.deadline
 def test_in_turn_nobody_waits_in_a_collective_while_another_works(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
