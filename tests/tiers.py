@@ -1,7 +1,7 @@
 """A pytest plugin that sorts the tests into tiers and areas. CONTRIBUTING.md describes them.
 
-A test without a tier's marker runs in process: its agents are threads, and it fails if it starts a
-process or sleeps.
+A test without a tier's marker runs in process: its agents are threads, its runs measure their costs
+on `rigs/cost_clock.py`, and it fails if it starts a process or sleeps.
 """
 
 import gc
@@ -16,11 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs import threaded_agents
+from tests.rigs import cost_clock, threaded_agents
+from tests.rigs.turns import taking_turns
 from tests.rigs.warm import start_agent
 
 TESTS = Path(__file__).resolve().parent
 PRODUCT = TESTS.with_name("unbroken")
+TURNS = TESTS.with_name("build") / "turns"
 
 AREAS = {
     "storage": ("unit/checkpoint", "unit/store", "golden"),
@@ -97,6 +99,12 @@ def tests_shutdown(item):
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=("in-process", "real", "long"), help="Run one tier only.")
     parser.addoption("--area", choices=all_areas(), help="Run one area only.")
+    parser.addoption(
+        "--clock-speed",
+        type=float,
+        default=1.0,
+        help="Let the time of in-process runs pass this many times faster.",
+    )
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -259,6 +267,15 @@ def pytest_configure():
     ignore_late_resource_warnings()
 
 
+@pytest.hookimpl(wrapper=True, tryfirst=True, specname="pytest_runtest_protocol")
+def pytest_runtest_in_turn(item):
+    """Run a test with a `deadline` alone. This comes first, so that its timeout begins later."""
+    if tier_of(item) == "in-process":
+        return (yield)
+    with taking_turns(TURNS, is_alone=item.get_closest_marker("deadline") is not None):
+        return (yield)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     """Set up the tier here and not in a fixture, so that it also holds for the fixtures that a
@@ -277,6 +294,7 @@ def pytest_runtest_protocol(item):
             # time.
             patch.setattr(os, "fsync", os.fstat)
             threaded_agents.use(patch)
+            cost_clock.use(patch, item.config.option.clock_speed)
         return (yield)
 
 

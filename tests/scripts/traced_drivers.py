@@ -21,7 +21,7 @@ import torch.distributed as dist
 import unbroken
 from tests.rigs.waiting import wait_until
 from unbroken.agent.client import AgentClient
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import COST_CLOCK, SystemClock
 from unbroken.core.protocol.messages import Journal, Ready, Status
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.training.collectives.exchange import Exchange
@@ -44,6 +44,7 @@ class Trace(contextlib.ExitStack):
         self._faults = {STOP} if dist.is_initialized() else {STOP, CRASH}
         clock = SystemClock()
         clock.monotonic = lambda: self._now_s
+        self.enter_context(mock.patch.object(COST_CLOCK, "monotonic", clock.monotonic))
         for driver in ("own_loops.own_loop", "run_loop.run"):
             self.enter_context(mock.patch(f"unbroken.training.{driver}.SystemClock", lambda: clock))
         self._watch(AgentClient, "send", self._sent)

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -24,7 +23,7 @@ from unbroken.core.host.interfaces import named_interface
 from unbroken.core.host.os import hostname, yield_to_others
 from unbroken.core.journal.events import PEER_COPY_FAILED
 from unbroken.core.journal.records import STAGED_ONCE, EventRecord
-from unbroken.core.ports import Clock, environment
+from unbroken.core.ports import COST_CLOCK, Clock, environment
 from unbroken.core.protocol.messages import Join, SnapshotPart
 from unbroken.health.network.routes import Routes
 from unbroken.snapshot.memory_source import MemorySource, name_of
@@ -237,9 +236,9 @@ class NodeMemory:
         if order.total:
             # The process's time includes serving this node's part, which another node copies
             # meanwhile.
-            began_s = time.process_time()
+            began_s = COST_CLOCK.process_time()
             self._fetch(order, found)
-            self._copies_cpu_s.append(time.process_time() - began_s)
+            self._copies_cpu_s.append(COST_CLOCK.process_time() - began_s)
         found.num_orders_done += 1
         found.is_copy_done = found.num_orders_done >= order.total
         self._has_news = True

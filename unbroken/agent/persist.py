@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -43,7 +42,7 @@ from unbroken.core.journal.events import (
     EventType,
     Reason,
 )
-from unbroken.core.ports import failpoint
+from unbroken.core.ports import COST_CLOCK, failpoint
 from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.core.tensors.ownership import disagreements
 from unbroken.snapshot.memory_source import Diverged, first_few
@@ -177,7 +176,7 @@ class Persister:
 
     def _persist(self, job: PersistJob) -> Outcome:
         start_s = self._folder.clock.monotonic()
-        start_cpu_s = time.process_time()  # the write has threads of its own
+        start_cpu_s = COST_CLOCK.process_time()  # the write has threads of its own
         try:
             state_root = persist(job, self._folder, self._writer_of(job.repository))
         except Exception as error:  # noqa: BLE001
@@ -197,7 +196,7 @@ class Persister:
                 is_diverged=isinstance(error, (Diverged, DivergedOnNode)),
             )
         seconds = self._folder.clock.monotonic() - start_s
-        return Outcome(job.cut, seconds, state_root, cpu_s=time.process_time() - start_cpu_s)
+        return Outcome(job.cut, seconds, state_root, cpu_s=COST_CLOCK.process_time() - start_cpu_s)
 
 
 def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:

@@ -13,7 +13,6 @@ import errno
 import os
 import signal
 import socket
-import time
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -35,7 +34,7 @@ from unbroken.core.host.os import hostname, is_alive
 from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.interpreter.optional_part import TURNED_OFF, OptionalPart
 from unbroken.core.limits import COPY_TIMEOUT_S, LINGER_S, PERSIST_TIMEOUT_S
-from unbroken.core.ports import SystemClock, SystemNonces
+from unbroken.core.ports import COST_CLOCK, SystemClock, SystemNonces
 from unbroken.core.protocol import messages as m
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 
@@ -271,7 +270,7 @@ class NodeAgent(ABC):
             )
 
     def _answer(self, client: Client, message: m.Message) -> None:
-        began_s = time.thread_time()
+        began_s = COST_CLOCK.thread_time()
         try:
             if isinstance(message, m.Hello):
                 self._hello(client, message)
@@ -287,7 +286,7 @@ class NodeAgent(ABC):
             # The client is told and may end; the agent must outlive any request (I9).
             client.send(self._refusal(client, message, error))
         if isinstance(message, m.Ready):
-            self._table.charge(time.thread_time() - began_s)
+            self._table.charge(COST_CLOCK.thread_time() - began_s)
 
     def _refusal(self, client: Client, message: m.Message, error: Exception) -> m.Error:
         if not isinstance(error, (UnbrokenError, ValueError, TypeError, OSError)):

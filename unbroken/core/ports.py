@@ -48,6 +48,20 @@ class SystemClock:
         time.sleep(seconds)
 
 
+class CostClock(SystemClock):
+    """Times the training and our work in it, from which a run decides what it can afford.
+
+    The schedules, the budgets and the meter read this clock. Timeouts and the journal's times never
+    do, so a test can replace it and get the same snapshots on every machine.
+    """
+
+    thread_time = staticmethod(time.thread_time)
+    process_time = staticmethod(time.process_time)
+
+
+COST_CLOCK = CostClock()
+
+
 def unix_time(clock: Clock) -> float:
     """Return the wall time in seconds since 1970."""
     return parse_time(clock.utc()).timestamp()

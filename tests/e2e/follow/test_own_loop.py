@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import unbroken
 from tests.rigs.struck import kills, launch
-from tests.rigs.tiny_run import Tiny, units_by_step
+from tests.rigs.tiny_run import Tiny, end_agent, units_by_step
 from tests.scripts.followed_run import follow, train
 from unbroken.agent.client import AgentClient
 from unbroken.training.own_loops import own_data
@@ -129,7 +129,8 @@ def test_what_was_left_half_way_is_not_saved(tmp_path: Path) -> None:
     run.begin()
     with pytest.warns(unbroken.SaveWarning, match="step 2 was interrupted"):
         run.close()
-    assert newest(tmp_path / "run") == 0, "step 1 was not due, and step 2 is not whole"
+    end_agent(tmp_path / "run")  # it commits the rescued step behind `close`
+    assert newest(tmp_path / "run") == 1, "step 1 is rescued, and step 2 is not whole"
 
 
 @pytest.mark.parametrize(("poison_at", "steps"), [(6, 6), (3, 5000)])

@@ -7,11 +7,13 @@ from itertools import count
 import pytest
 import torch
 
+from tests.rigs import cost_clock
 from tests.rigs.scripts_in_process import Script
 from tests.rigs.short_steps import count_as_short, meet_every
 from tests.rigs.trailed_job import train
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.interpreter.optional_part import PACKAGE
+from unbroken.core.ports import COST_CLOCK
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.snapshots.free_cores import FreeCores
 
@@ -30,8 +32,12 @@ class Calls:
         self.unmetered = Counter()
 
     def __call__(self, frame, event, _):
-        self.total += event in ("call", "c_call")
         code = frame.f_code
+        # A reading of the tests' clock counts once, like the call into C that it stands for.
+        caller = frame.f_back if event == "call" else frame
+        if caller is not None and caller.f_code.co_filename == cost_clock.__file__:
+            return
+        self.total += event in ("call", "c_call")
         is_ours = event == "call" and code.co_filename.startswith(PACKAGE)
         if is_ours and METER.began_s is None:
             self.unmetered[code.co_filename.removeprefix(PACKAGE)] += 1
@@ -165,7 +171,7 @@ def test_the_write_of_a_checkpoint_counts_only_without_a_free_core(
     directory, monkeypatch, has_free_core
 ):
     monkeypatch.setattr(FreeCores, "exist", lambda _: has_free_core)
-    monkeypatch.setattr("unbroken.agent.persist.time.process_time", count(step=1e6).__next__)
+    monkeypatch.setattr(COST_CLOCK, "process_time", count(step=1e6).__next__)
     before_s = METER.snapshots_s
     train(directory, after=lambda job, step: job.run.save(wait=True) if step == 2 else None)
     assert (METER.snapshots_s - before_s < 1000) == has_free_core

@@ -13,9 +13,10 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Callable
-from time import monotonic, thread_time
 from types import FunctionType, MethodType
 from typing import Any, ParamSpec, TypeVar
+
+from unbroken.core.ports import COST_CLOCK
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,12 +38,12 @@ class CostMeter(threading.local):
 
     def stall(self, work: Callable[[], T]) -> T:
         """Run the part of a hook that takes a snapshot, or waits for one."""
-        cpu_s = thread_time()
-        began_s = monotonic()
+        cpu_s = COST_CLOCK.thread_time()
+        began_s = COST_CLOCK.monotonic()
         result = work()
-        self.snapshots_s += monotonic() - began_s
+        self.snapshots_s += COST_CLOCK.monotonic() - began_s
         if self.began_s is not None:
-            self.began_s += thread_time() - cpu_s
+            self.began_s += COST_CLOCK.thread_time() - cpu_s
         return result
 
     def add(self, seconds: float) -> None:
@@ -60,12 +61,12 @@ def metered(hook: Callable[P, T]) -> Callable[P, T]:
     def measured(*args: P.args, **kwargs: P.kwargs) -> T:
         if METER.began_s is not None:
             return hook(*args, **kwargs)
-        METER.began_s = thread_time()
+        METER.began_s = COST_CLOCK.thread_time()
         try:
             return hook(*args, **kwargs)
         finally:
             if METER.began_s is not None:  # a KeyboardInterrupt may have cut `unmetered` short
-                METER.steps_s += thread_time() - METER.began_s
+                METER.steps_s += COST_CLOCK.thread_time() - METER.began_s
                 METER.began_s = None
 
     return measured
@@ -78,12 +79,12 @@ def unmetered(function: Callable[P, T]) -> Callable[P, T]:
     def left_out(*args: P.args, **kwargs: P.kwargs) -> T:
         if METER.began_s is None:
             return function(*args, **kwargs)
-        METER.steps_s += thread_time() - METER.began_s
+        METER.steps_s += COST_CLOCK.thread_time() - METER.began_s
         METER.began_s = None
         try:
             return function(*args, **kwargs)
         finally:
-            METER.began_s = thread_time()
+            METER.began_s = COST_CLOCK.thread_time()
 
     return left_out
 

@@ -17,7 +17,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from unbroken.core.interpreter.meter import metered, unmetered_next
 from unbroken.core.log import logger
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import COST_CLOCK
 from unbroken.data.failed import loaded
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.integrations.loops import frames
@@ -41,7 +41,6 @@ MAX_COUNTER = 10**9
 
 _MAX_MEMBERS = 200
 _END = object()
-_clock = SystemClock()
 
 
 class Turns(NamedTuple):
@@ -187,11 +186,11 @@ class Cursor:
         before = {} if self._fetches else streams.read()
         maker = None if self.goal or self._fetches else self.maker
         arguments = maker.read_arguments(self.count) if maker and not self.count % STRIDE else {}
-        began_s = _clock.monotonic()
+        began_s = COST_CLOCK.monotonic()
         # A pass leaves out the loader's time itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
         if self.count:
-            self.reading_s += _clock.monotonic() - began_s
+            self.reading_s += COST_CLOCK.monotonic() - began_s
         # Else the loader's tracker records all this.
         if LOADERS.num_fetches == fetches and not self._fetches:
             self._digest = batch_digest(item)

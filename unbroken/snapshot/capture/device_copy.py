@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from itertools import accumulate, chain
@@ -18,6 +17,7 @@ from unbroken.core.errors import SaveFailed
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.journal.records import Piece
 from unbroken.core.limits import PERSIST_TIMEOUT_S
+from unbroken.core.ports import COST_CLOCK
 from unbroken.snapshot.capture import row_sums, staging
 from unbroken.snapshot.capture.row_sums import copy_of_range, flat_bytes, is_dense
 from unbroken.snapshot.capture.staging import Ring, Transfer
@@ -192,7 +192,7 @@ class BackgroundCopy:
         self.step = step
         self.copied = copied
         self.device_s = self.delay_s = self.cpu_s = 0.0
-        began_s = time.monotonic()
+        began_s = COST_CLOCK.monotonic()
         self.result: Future[None] = Future()
 
         def run() -> None:
@@ -202,9 +202,9 @@ class BackgroundCopy:
                 # computes as many itself.
                 with side_stream(device).use(wait=True):
                     pass
-                self.device_s = 2 * (time.monotonic() - began_s)
+                self.device_s = 2 * (COST_CLOCK.monotonic() - began_s)
                 finish()
-                self.cpu_s = time.thread_time()
+                self.cpu_s = COST_CLOCK.thread_time()
             except Exception as error:  # noqa: BLE001  the training thread reports it
                 copied.set()
                 self.result.set_exception(error)
@@ -225,9 +225,9 @@ def _pending_copies() -> list[BackgroundCopy]:
 
     def wait() -> None:
         while pending:
-            copy, began_s = pending.pop(), time.monotonic()
+            copy, began_s = pending.pop(), COST_CLOCK.monotonic()
             copy.copied.wait(PERSIST_TIMEOUT_S)
-            copy.delay_s += time.monotonic() - began_s
+            copy.delay_s += COST_CLOCK.monotonic() - began_s
 
     def metered_wait(*_: object) -> None:
         if pending:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 from collections.abc import Generator, Sequence, Set
 from concurrent.futures import Future, wait
 from functools import partial
@@ -21,6 +20,7 @@ from xxhash import xxh3_128, xxh3_128_digest
 
 from unbroken.core.host.os import memory_file, yield_to_others
 from unbroken.core.journal.records import Piece
+from unbroken.core.ports import COST_CLOCK
 from unbroken.snapshot.capture import huge_pages
 from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.capture.slot_writer import SlotWriter, Target
@@ -87,7 +87,7 @@ class Reading:
 
         Raises OSError, RuntimeError or ValueError if the script has freed or resized one.
         """
-        began_s = time.thread_time()
+        began_s = COST_CLOCK.thread_time()
         small = []
         large = []
         on_device = []
@@ -109,7 +109,7 @@ class Reading:
             self._capture = self._begin(on_device, targets)
         self.unchecked = self._capture.unchecked
         self._read_small(small)
-        self.python_s = time.thread_time() - began_s
+        self.python_s = COST_CLOCK.thread_time() - began_s
         yield False
 
         if large:
@@ -211,11 +211,11 @@ class TrailingThread:
 
         if not is_behind():
             return
-        began_s = time.monotonic()
+        began_s = COST_CLOCK.monotonic()
         with self._turnstile, self._working:
             while is_behind():
                 self._advance()
-        self.delay_s += time.monotonic() - began_s
+        self.delay_s += COST_CLOCK.monotonic() - began_s
 
     def cancel(self, timeout_s: float) -> bool:
         """End the work where it is.
@@ -244,7 +244,7 @@ class TrailingThread:
                 pass
             with self._working:
                 self._advance()
-                self.cpu_s = time.thread_time()
+                self.cpu_s = COST_CLOCK.thread_time()
 
     def _advance(self) -> None:
         if self.result.done():

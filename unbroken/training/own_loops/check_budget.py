@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Iterator
 
-from unbroken.core.ports import Clock
+from unbroken.core.ports import COST_CLOCK, Clock
 
 CHECK_SHARE = 0.001
 """Their part of the 1 % that all our work may take."""
@@ -38,6 +37,6 @@ class CheckBudget:
     @contextlib.contextmanager
     def spending(self, device_bytes: int = 0) -> Iterator[None]:
         """Charge the block's CPU time, and that of an accelerator for reading so many bytes."""
-        began_s = time.thread_time()
+        began_s = COST_CLOCK.thread_time()
         yield
-        self._left_s -= time.thread_time() - began_s + device_bytes / DEVICE_BYTES_PER_S
+        self._left_s -= COST_CLOCK.thread_time() - began_s + device_bytes / DEVICE_BYTES_PER_S

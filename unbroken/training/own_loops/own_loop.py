@@ -32,7 +32,7 @@ from typing_extensions import Unpack
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import SaveWarning
 from unbroken.core.interpreter.meter import METER
-from unbroken.core.ports import SystemClock, failpoint, position
+from unbroken.core.ports import COST_CLOCK, SystemClock, failpoint, position
 from unbroken.data.failed import FailedBatch
 from unbroken.data.foreign import num_samples
 from unbroken.diagnosis import batch
@@ -136,7 +136,7 @@ class OwnLoop:
         data.origin = dict(origin or {})
 
         # These look at the script's own values, so they come before the restore.
-        self.state = LoopState(parts, data, config, self._clock, wrapped=wrapped, holds=holds)
+        self.state = LoopState(parts, data, config, COST_CLOCK, wrapped=wrapped, holds=holds)
         if job is not None:
             self.state.identify(job, directory, has_loaded=has_loaded and bool(origin))
         self.streams = self.state.training.streams

@@ -21,6 +21,7 @@ from unbroken.core.codec.losses import NO_LOSS
 from unbroken.core.errors import StepLost
 from unbroken.core.journal.corruption import SILENT_CORRUPTION
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
+from unbroken.core.ports import COST_CLOCK
 from unbroken.state.finite import first_poison
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_connection_lost, as_step_lost
@@ -70,7 +71,7 @@ class StepChecks:
         self._operators = OperatorCheck(session, self._anomalies.spikes.repeated_step)
         exchange = session.exchange
         self._device = exchange.device
-        self.budget = CheckBudget(session.context.settings.clock)
+        self.budget = CheckBudget(COST_CLOCK)
         self.may_check = True
         self._norm = GradientNorm(self._live.state, exchange.rank, exchange.world_size, self.budget)
         if self._anomalies.is_watching:

@@ -30,7 +30,7 @@ from unbroken.core.interpreter.meter import METER, unmetered
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import CATCH_UP_S, RESCUE_S
 from unbroken.core.log import logger
-from unbroken.core.ports import Clock, failpoint
+from unbroken.core.ports import COST_CLOCK, failpoint
 from unbroken.core.protocol.messages import Hello, Plan
 from unbroken.core.protocol.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
 from unbroken.snapshot.capture.reserve import Reserve, reserve_of
@@ -76,10 +76,10 @@ class Rescuer:
     No failure of it ends training (I9).
     """
 
-    def __init__(self, connections: Connections, live: LiveState, clock: Clock) -> None:
+    def __init__(self, connections: Connections, live: LiveState) -> None:
         self._connections = connections
         self._live = live
-        self._budget = Budget(clock)
+        self._budget = Budget(COST_CLOCK)
         self._last_step = 0
         self._gate = threading.Condition()
         self._client: _RescueClient | None = None
@@ -95,7 +95,7 @@ class Rescuer:
         self._budget.has_replicas = connections.exchange.world_size > 1 and not is_sharded
         address = None
         if config.rescue and config.replay is None and config.trial is None:
-            recorder = Recorder(self._live, settings.clock, self._budget)
+            recorder = Recorder(self._live, COST_CLOCK, self._budget)
             try:
                 self._client = _RescueClient(settings, connections, plan, recorder, self._gate)
                 address = self._client.address

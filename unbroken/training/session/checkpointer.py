@@ -30,7 +30,7 @@ from unbroken.core.journal.records import EventRecord
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
-from unbroken.core.ports import position
+from unbroken.core.ports import COST_CLOCK, position
 from unbroken.core.protocol.messages import Plan
 from unbroken.state.tree import Item
 from unbroken.state.walks import unchanging
@@ -92,7 +92,6 @@ class Checkpointer:
         counters = generation.counters
         self._context = context
         self._counters = counters
-        self._clock = settings.clock
         self._is_first_rank = context.exchange.rank == 0
 
         self.journal = StepJournal(context, generation)
@@ -213,10 +212,10 @@ class Checkpointer:
 
         # The terms take a pass over the fingerprints if these are new, which is part of the last
         # snapshot's cost.
-        began_s = self._clock.monotonic()
+        began_s = COST_CLOCK.monotonic()
         snapshot_sum, replica_sum = self.integrity.terms(self.snapshots.fingerprints)
         hidden = self.snapshots.take_hidden_cost()
-        terms_s = self._clock.monotonic() - began_s
+        terms_s = COST_CLOCK.monotonic() - began_s
         self._memory.add_hidden(hidden.delay_s + terms_s, hidden.cpu_s)
 
         steering = self.tuner.steering
@@ -243,7 +242,7 @@ class Checkpointer:
     def _has_own_save(self) -> bool:
         """A save is held back during a write, because training would wait for a slot."""
         return (
-            self._clock.monotonic() - self._schedule.saved_s >= OWN_SAVE_GAP_S
+            COST_CLOCK.monotonic() - self._schedule.saved_s >= OWN_SAVE_GAP_S
             and recorded_launch.has_newer_save(self._weight_bytes)
             and not self.snapshots.slots.is_writing()
         )
@@ -494,7 +493,7 @@ class Checkpointer:
         # The checkpoint covers the journal up to its snapshot, and retention may need the step's
         # metrics.
         self.journal.flush_metrics()
-        began_s = self._clock.monotonic()
+        began_s = COST_CLOCK.monotonic()
         num_unsaved = self.num_unsaved
         is_cautious = not overlap and not self.integrity.is_compared
         # A walk would take as long as several short steps.
@@ -564,7 +563,7 @@ class Checkpointer:
 
     def _account(self, taken: Taken, began_s: float) -> None:
         """Journal a snapshot, and charge its stall, which includes the walk over the state."""
-        stall_s = self._clock.monotonic() - began_s
+        stall_s = COST_CLOCK.monotonic() - began_s
         self.journal.captured(replace(taken, stall_s=stall_s))
         if taken.size_bytes:  # else a memory snapshot of this step was promoted, at no cost
             self._memory.schedule.took(taken.step, stall_s - taken.setup_s)
@@ -589,7 +588,7 @@ class Checkpointer:
         self.persistence.settle(wait=True)
         if self.persistence.has_saved_step or point == self._memory.point:
             return
-        began_s = self._clock.monotonic()
+        began_s = COST_CLOCK.monotonic()
         self.journal.flush_metrics()
         self._collect_trailed()
         self._memory.begin(point)
@@ -605,7 +604,7 @@ class Checkpointer:
         is_polite = self._memory.cores.exist()
         try:
             if self.snapshots.trail(recorded, digest, is_polite=is_polite, early=point.early):
-                self._memory.began_trailing(self._clock.monotonic() - began_s)
+                self._memory.began_trailing(COST_CLOCK.monotonic() - began_s)
         except AgentLost:  # the next step reports it
             pass
         except (UnbrokenError, torch.OutOfMemoryError) as error:
@@ -635,7 +634,7 @@ class Checkpointer:
         if taken is None:
             self._memory.missed(self.snapshots.error)
             return
-        stall_s = self._clock.monotonic() - began_s
+        stall_s = COST_CLOCK.monotonic() - began_s
         self.journal.captured(replace(taken, stall_s=stall_s))
         self._memory.took(stall_s - taken.setup_s)
 
@@ -704,7 +703,7 @@ class Checkpointer:
             self.journal.backlog(),
             self.snapshots.saved_step,
             self._schedule.saved_s,
-            self._clock.monotonic(),
+            COST_CLOCK.monotonic(),
             boot_id(),
         )
 
@@ -718,7 +717,7 @@ class Checkpointer:
         # Times from another host count from another moment.
         shift_s = 0.0
         if handover.boot_id != boot_id():
-            shift_s = self._clock.monotonic() - handover.now_s
+            shift_s = COST_CLOCK.monotonic() - handover.now_s
 
         self.journal.detach(handover.backlog_shifted(shift_s))
         self.has_slots = False
@@ -779,7 +778,7 @@ def _snapshotter_for(context: RunContext, plan: Plan) -> Snapshotter:
         persists_all=settings.config.keep_best is not None,
         unwritten_step=restored if is_unwritten else -1,
     )
-    snapshots = Snapshotter(slots, settings.clock, context.exchange.world_size)
+    snapshots = Snapshotter(slots, COST_CLOCK, context.exchange.world_size)
     if plan.source == "memory":
         snapshots.expect(restored)
     elif plan.source != "fresh":

@@ -14,6 +14,7 @@ from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.log import logger
 from unbroken.core.options.intervals import Interval
+from unbroken.core.ports import COST_CLOCK
 from unbroken.core.protocol.messages import Committed, Plan
 from unbroken.core.readable.wear import Wear
 from unbroken.planner.quantities import duration
@@ -90,7 +91,7 @@ class IntervalTuner:
         self._settings = settings
         self._connections = connections
         self._counters = counters
-        self.schedule = CheckpointSchedule(config.interval, settings.clock, counters.step)
+        self.schedule = CheckpointSchedule(config.interval, COST_CLOCK, counters.step)
         self.evaluations = LongEvaluations()
         self.grace = GraceCheck()
         self._journal = journal
@@ -194,13 +195,13 @@ class IntervalTuner:
         """Return how much longer the newest write may take before the storage counts as slow."""
         if self.write_s > SLOW_WRITE_S:
             return 0.0
-        return max(0.0, self.schedule.saved_s + SLOW_WRITE_S - self._settings.clock.monotonic())
+        return max(0.0, self.schedule.saved_s + SLOW_WRITE_S - COST_CLOCK.monotonic())
 
     def _is_slow(self, *, is_writing: bool) -> bool:
         """Return True if the default interval applies and the storage is slow, judging also by the
         write in progress.
         """
-        writing_s = self._settings.clock.monotonic() - self.schedule.saved_s if is_writing else 0.0
+        writing_s = COST_CLOCK.monotonic() - self.schedule.saved_s if is_writing else 0.0
         return self._settings.config.is_paced and max(self.write_s, writing_s) > SLOW_WRITE_S
 
     def _must_wait(self, *, is_writing: bool) -> bool:
@@ -208,7 +209,7 @@ class IntervalTuner:
         none waits in a queue.
         """
         # Its outcome may have been lost.
-        is_overdue = self._settings.clock.monotonic() - self.schedule.saved_s > PERSIST_TIMEOUT_S
+        is_overdue = COST_CLOCK.monotonic() - self.schedule.saved_s > PERSIST_TIMEOUT_S
         return self._is_pacing and is_writing and not is_overdue
 
     def pace(self, generation: int) -> None:

@@ -28,7 +28,7 @@ from unbroken.core.launch.faults import arm_from_environment
 from unbroken.core.limits import EXIT_TIMEOUT_S, LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
 from unbroken.core.options.policy_options import WITHOUT_RUN
-from unbroken.core.ports import environment, position
+from unbroken.core.ports import COST_CLOCK, environment, position
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.scheduler.scheduler_job import with_stop_cause
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
@@ -111,7 +111,7 @@ class Session:
         self._owes_device_report = False
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
-        self.rescuer = Rescuer(context.connections, context.live, context.settings.clock)
+        self.rescuer = Rescuer(context.connections, context.live)
         self._pace = PaceMeter(self.heartbeat, context.settings.clock)
         self._stages = Stages(context)
         self._compiled = CompileCaches(context.settings.directory, context.settings.clock)
@@ -346,9 +346,9 @@ class Session:
     @contextmanager
     def evaluating(self, boundary: int) -> Iterator[None]:
         """Run an evaluation that follows the boundary of step `boundary`. See `Run.eval`."""
-        state, clock = self.context.live.state, self.context.settings.clock
+        state = self.context.live.state
         obeying = self.stop.evaluating(lambda: self.checkpointer.num_unsaved)
-        began_s = clock.monotonic()
+        began_s = COST_CLOCK.monotonic()
         with (
             obeying,
             self.heartbeat.within(Phase.EVAL),
@@ -358,7 +358,7 @@ class Session:
         ):
             yield
         self.heartbeat.has_paused = True
-        self.checkpointer.tuner.evaluations.took(clock.monotonic() - began_s, boundary)
+        self.checkpointer.tuner.evaluations.took(COST_CLOCK.monotonic() - began_s, boundary)
 
     def stop_if_requested(self) -> None:
         """Exit if any rank has a stop request.

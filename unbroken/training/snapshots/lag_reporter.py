@@ -11,10 +11,10 @@ from msgspec.structs import asdict
 from unbroken.agent.client import AgentLost
 from unbroken.core.limits import MAX_REASON_CHARS
 from unbroken.core.log import logger
+from unbroken.core.ports import COST_CLOCK
 from unbroken.core.protocol.lag import LAG, Lag, LagCause
 from unbroken.core.protocol.messages import Note
 from unbroken.training.connections import Connections
-from unbroken.training.settings import RunSettings
 
 LAG_S = 30.0
 LAG_STEPS = 3
@@ -35,10 +35,9 @@ class _Gap:
 class LagReporter:
     """Sends a message only when the cause changes. Uses no collectives."""
 
-    def __init__(self, settings: RunSettings, connections: Connections, step: int) -> None:
-        self._settings = settings
+    def __init__(self, connections: Connections, step: int) -> None:
         self._connections = connections
-        self._snapshots = self._records = _Gap(step, settings.clock.monotonic())
+        self._snapshots = self._records = _Gap(step, COST_CLOCK.monotonic())
         self._snapshot_lag: Lag | None = None
         self._sent: tuple[int, LagCause] | None = None
         self._logged: set[LagCause] = set()
@@ -61,7 +60,7 @@ class LagReporter:
             obstacle: What keeps this rank from taking the next, if anything does.
             refusal: Why this boundary has no step record, or "".
         """
-        now_s = self._settings.clock.monotonic()
+        now_s = COST_CLOCK.monotonic()
         is_long = self._snapshots.is_long(step, now_s)
         if snapshot_step > self._snapshots.step:
             self._snapshots = _Gap(snapshot_step, now_s)

@@ -8,6 +8,7 @@ from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.log import logger
+from unbroken.core.ports import COST_CLOCK
 from unbroken.core.protocol.lag import LagCause
 from unbroken.training.connections import Connections
 from unbroken.training.settings import RunSettings
@@ -65,13 +66,13 @@ class MemoryPolicy:
         on_accelerator = settings.device.type != "cpu"
         threads_per_rank = ACCELERATOR_THREADS if on_accelerator else torch.get_num_threads()
         self.cores = FreeCores(
-            settings.clock,
+            COST_CLOCK,
             busy_threads=max(map(len, nodes)) * threads_per_rank,
             on_accelerator=on_accelerator,
         )
         self.schedule = MemorySchedule(
             every,
-            settings.clock,
+            COST_CLOCK,
             num_nodes=len(nodes),
             cores=self.cores.unclaimed,
             has_replicas=connections.exchange.world_size > 1 and not is_sharded,
@@ -81,7 +82,6 @@ class MemoryPolicy:
         self.point = StepPoint(-1)
         self.are_steps_short = False
         self._snapshots = snapshots
-        self._clock = settings.clock
         self._is_automatic = every is None
         self._is_off = every == "off"
 
@@ -95,7 +95,7 @@ class MemoryPolicy:
         self._paused_until_s = 0.0
 
         # What the user is told.
-        self._lag = LagReporter(settings, connections, step)
+        self._lag = LagReporter(connections, step)
         self._obstacle: tuple[LagCause, str] | None = None
         self._failure = ""  # of the last attempt
         self._has_warned = False
@@ -174,7 +174,7 @@ class MemoryPolicy:
 
     def could_not_trail(self, error: BaseException) -> None:
         self._note_failure(self.point.step, error)
-        self._paused_until_s = self._clock.monotonic() + PAUSE_S
+        self._paused_until_s = COST_CLOCK.monotonic() + PAUSE_S
 
     def trailed(self, trailing: TrailingSnapshot) -> Taken | None:
         """Account for a trailing snapshot that has ended. Returns None if it was discarded."""
@@ -194,7 +194,7 @@ class MemoryPolicy:
         self.is_missing = True
         self._num_discards += 1
         if self._num_discards >= MAX_DISCARDS:
-            self._paused_until_s = self._clock.monotonic() + PAUSE_S
+            self._paused_until_s = COST_CLOCK.monotonic() + PAUSE_S
         return None
 
     def _charge(self, stall_s: float, *, trails: bool) -> None:
@@ -219,7 +219,7 @@ class MemoryPolicy:
     def _why_not_trailing(self) -> str:
         if not self._was_recorded:
             return self._refusal or "the steps have no usable record"
-        if self._clock.monotonic() < self._paused_until_s:
+        if COST_CLOCK.monotonic() < self._paused_until_s:
             return "copies in the background have failed"
         return "no CPU core is idle"
 
@@ -239,6 +239,6 @@ class MemoryPolicy:
 
     def _may_trail(self) -> bool:
         """On busy cores, a copy in the background would cost more than one at the boundary."""
-        is_paused = self._clock.monotonic() < self._paused_until_s
+        is_paused = COST_CLOCK.monotonic() < self._paused_until_s
         has_cores = self.cores.exist() or self.cores.are_lent()
         return not is_paused and (has_cores or not self._is_automatic)

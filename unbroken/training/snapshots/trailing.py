@@ -10,7 +10,6 @@ evidence.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
@@ -18,7 +17,7 @@ from msgspec import structs
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.records import Piece
-from unbroken.core.ports import failpoint
+from unbroken.core.ports import COST_CLOCK, failpoint
 from unbroken.snapshot.capture.copying import SlotLayout, is_frozen
 from unbroken.snapshot.capture.device_copy import differs_in_spots
 from unbroken.snapshot.capture.frozen_checks import FrozenChecks
@@ -118,17 +117,17 @@ class TrailingSnapshot:
         self._layout_for = layout_for
         self._publish = publish
         self._digest = digest
-        self._began_s = time.monotonic()
+        self._began_s = COST_CLOCK.monotonic()
         list_items = recorded.keep()
         follow_training(slots.device)  # after `keep`, which queues copies
         self.work = TrailingThread(self._take(list_items), slots.device, is_polite=is_polite)
 
     def _take(self, list_items: Callable[[], list[Item]]) -> Work:
         failpoint("trail.begin")
-        began_s = time.thread_time()
+        began_s = COST_CLOCK.thread_time()
         items = list_items()
         layout = self._layout_for(items)
-        self.python_s += time.thread_time() - began_s
+        self.python_s += COST_CLOCK.thread_time() - began_s
 
         staged: dict[Piece, Hashes] | None = {}
         of_others: dict[Piece, bytes] = {}
@@ -186,7 +185,7 @@ class TrailingSnapshot:
         # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
         writer.finish({piece: (checksums[piece], found) for piece, found in complete.items()})
         self._publish(writer, complete)
-        self.capture_s = time.monotonic() - self._began_s
+        self.capture_s = COST_CLOCK.monotonic() - self._began_s
         if not self.early:  # the ranks compare one snapshot of each step
             self._digest(complete)
         if self._device is None:
@@ -219,10 +218,10 @@ class TrailingSnapshot:
         self._recorded.require_unchanged(touched, {**copied, **constant})
 
     def _touched(self) -> set[str]:
-        began_s = time.thread_time()
+        began_s = COST_CLOCK.thread_time()
         with beside_training(self._device):
             touched = self._recorded.touched()
-        self.python_s += time.thread_time() - began_s
+        self.python_s += COST_CLOCK.thread_time() - began_s
         return touched
 
     def _read(self, reading: Reading) -> Work:

@@ -142,7 +142,7 @@ for batch in itertools.islice(batches(result), 30):
 def slow_items(monkeypatch):
     """Each item seems to take a minute."""
     monkeypatch.setattr(
-        cursors, "_clock", SimpleNamespace(monotonic=itertools.count(0, 60).__next__)
+        cursors, "COST_CLOCK", SimpleNamespace(monotonic=itertools.count(0, 60).__next__)
     )
 
 

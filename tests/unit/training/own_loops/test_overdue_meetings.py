@@ -12,7 +12,7 @@ from torch.distributed import HashStore
 import unbroken
 from tests.rigs.journals import events
 from tests.rigs.short_steps import meet_every
-from unbroken.core.ports import SystemClock
+from unbroken.core.ports import COST_CLOCK, SystemClock
 from unbroken.training.own_loops import step_queue
 from unbroken.training.own_loops.overdue_meeting import OverdueMeeting
 from unbroken.training.session import interval_tuner
@@ -85,6 +85,7 @@ def train(directory, monkeypatch):
     monkeypatch.setattr(step_queue, "OVERDUE_S", limits[1])
     clock = TickingClock()
     monkeypatch.setattr("unbroken.training.own_loops.own_loop.SystemClock", lambda: clock)
+    monkeypatch.setattr(COST_CLOCK, "monotonic", clock.monotonic)
 
     def run_steps(step_s, stop_in=0):
         model = torch.nn.Linear(2, 2)

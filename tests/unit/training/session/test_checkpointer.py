@@ -14,6 +14,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from tests.rigs.agent_end import AgentEnd, HandClock, Said
+from tests.rigs.cost_clock import CLOCK
 from tests.rigs.step_rank import CPU, stack_of
 from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.journal.events import STOPPED
@@ -667,12 +668,14 @@ def test_auto_lengthens_the_interval_and_journals_why(
 ) -> None:
     one = make_rig(interval="Auto", source="disk", step=10_000)  # two restarts in 10,000 s
     pieces = one.context.live.stored_pieces
+    monkeypatch.setattr(CLOCK, "reading_s", 0.0)
     monkeypatch.setattr(
-        one.context.live, "stored_pieces", lambda at, **_: one.clock.sleep(0.01) or pieces(at)
+        one.context.live, "stored_pieces", lambda at, **_: CLOCK.advance(0.01) or pieces(at)
     )
     taken = []
     for _ in range(40):
         flags = one.checkpointer.flags(False)
+        CLOCK.advance(1)
         one.clock.sleep(1)
         one.step()
         one.checkpointer.boundary(flags, last=False)

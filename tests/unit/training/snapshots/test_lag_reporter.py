@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from tests.rigs.agent_end import HandClock
+from tests.rigs.cost_clock import CLOCK
 from tests.rigs.trailed_job import train
 from tests.rigs.waiting import wait_until
 from unbroken.cli.app import app
@@ -24,12 +24,11 @@ from unbroken.web.watcher import Options, Watcher
 
 def shown(snapshots, *, step_s=2.0, unrecorded=(), new_agent_at=1000):
     """Return the steps at which the coordinator's view changes, and the number of messages."""
-    clock, table, notes, changes = HandClock(), LagTable(), [], [(0, None)]
+    table, notes, changes = LagTable(), [], [(0, None)]
     link = SimpleNamespace(
         lost=None, send=lambda note: notes.append(table.note(note.facts, generation))
     )
     reporter = LagReporter(
-        SimpleNamespace(clock=clock),
         SimpleNamespace(
             link=link,
             exchange=SimpleNamespace(rank=0),
@@ -38,7 +37,7 @@ def shown(snapshots, *, step_s=2.0, unrecorded=(), new_agent_at=1000):
         0,
     )
     for step in range(1, 100):
-        clock.sleep(step_s)
+        CLOCK.advance(step_s)
         generation, newest = (
             int(step >= new_agent_at),
             max(one for one in (0, *snapshots) if one < step),
