@@ -22,7 +22,8 @@ import torch
 from torch import nn
 
 import unbroken
-from tests.rigs.device import ACCELERATORS, Waits
+from tests.rigs.device import Waits
+from tests.rigs.device_kinds import ACCELERATORS, ANY_ACCELERATOR
 from tests.rigs.launch import finish
 from tests.rigs.paths import ROOT
 from tests.rigs.standin.install import install
@@ -278,7 +279,7 @@ def test_a_run_resumes_when_the_device_is_the_default_one(
     )
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 @pytest.mark.parametrize(
     ("sticky", "suspects"),
     [("device-side assert triggered", [3]), ("unspecified launch failure", [])],
@@ -302,7 +303,7 @@ def test_a_step_may_be_skipped_if_cublas_fails_after_an_assertion(
     assert found == suspects
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_no_worker_is_forked_from_a_process_that_has_touched_a_device(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,7 +313,7 @@ def test_no_worker_is_forked_from_a_process_that_has_touched_a_device(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_I8_I13_a_killed_rank_leaves_no_trace_in_the_bits(kind: str, tmp_path: Path) -> None:
     """Up to three ranks with a device each, against one.
 

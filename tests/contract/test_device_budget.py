@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from tests.rigs.attached import Job
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import STANDIN
 from tests.rigs.journals import events
 from tests.rigs.paths import SCRIPTS
 from tests.rigs.standin.collectives import BUFFER_BYTES
@@ -24,7 +24,7 @@ COMMAND = [*LAUNCHER, SCRIPTS / "device_budget.py"]
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+@pytest.mark.parametrize("kind", STANDIN)
 def test_I23_an_attached_job_gets_one_communicator_no_all_to_all_and_at_most_64_mb(kind, tmp_path):
     env = {"UNBROKEN_SNAPSHOT_EVERY": "3 steps", "UNBROKEN_LOSE_AT_MOST": "5 steps"}
     job = Job(
@@ -57,7 +57,7 @@ def test_I23_an_attached_job_gets_one_communicator_no_all_to_all_and_at_most_64_
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+@pytest.mark.parametrize("kind", STANDIN)
 def test_a_hot_standby_leaves_the_device_to_the_job_until_its_promotion(kind, tmp_path):
     (tmp_path / "hold").touch()
     job = Job(

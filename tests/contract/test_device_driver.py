@@ -12,12 +12,12 @@ import time
 import pytest
 
 from tests.rigs.attached import UNMODIFIED, Job
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import STANDIN
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(1800),
-    pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"]),
+    pytest.mark.parametrize("kind", STANDIN),
 ]
 
 KILLS, LATE_S = (10, 60) if os.environ.get("UNBROKEN_CAMPAIGN") else (2, 8)

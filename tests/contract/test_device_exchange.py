@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import STANDIN
 from unbroken.core.tensors.boxes import Box
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.routing import route
@@ -18,7 +18,7 @@ from unbroken.training.run_loop.step.gather import Place, ShardGatherer
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+@pytest.mark.parametrize("kind", STANDIN)
 def test_gradients_that_are_offloaded_to_the_host_are_clipped_through_the_devices(kind):
     store, whole = dist.HashStore(), torch.arange(6.0)
 
@@ -43,7 +43,7 @@ def test_gradients_that_are_offloaded_to_the_host_are_clipped_through_the_device
         )
 
 
-@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+@pytest.mark.parametrize("kind", STANDIN)
 def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     monkeypatch.setattr("unbroken.training.collectives.exchange.BROADCAST_BYTES", 1000)
@@ -66,7 +66,7 @@ def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
         assert list(pool.map(received, range(3))) == [[{2}, {3}], [{1}, {2}], [{2}, {3}]]
 
 
-@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+@pytest.mark.parametrize("kind", STANDIN)
 def test_the_log_entry_of_a_checkpoint_passes_through_the_devices(kind, monkeypatch):
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     store = dist.HashStore()
@@ -83,7 +83,7 @@ def test_the_log_entry_of_a_checkpoint_passes_through_the_devices(kind, monkeypa
         assert list(pool.map(received, range(3))) == [{1}] * 3
 
 
-@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+@pytest.mark.parametrize("kind", STANDIN)
 def test_the_parts_and_routes_of_a_light_exchange_of_18_ranks_add_no_communicator(
     kind, monkeypatch
 ):

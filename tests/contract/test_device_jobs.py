@@ -8,7 +8,7 @@ import json
 import pytest
 import torch
 
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import ACCELERATORS, ANY_ACCELERATOR, or_skipped
 from tests.rigs.launch import run_job
 from tests.rigs.paths import ROOT
 from tests.scripts.device_job import KILLED_AFTER
@@ -16,13 +16,9 @@ from tests.scripts.device_situations import SITUATIONS
 
 pytestmark = pytest.mark.long
 
-LIBRARIES = [
-    (kind, name)
-    for kind in ACCELERATORS
-    if kind != "standin"
-    for name, one in SITUATIONS.items()
-    if one.needs
-]
+REAL_DEVICES = or_skipped(
+    [kind for kind in ACCELERATORS if kind != "standin"], "a real accelerator"
+)
 
 
 def survive_a_kill(folder, name, ranks, least_ranks=1):
@@ -39,7 +35,7 @@ def survive_a_kill(folder, name, ranks, least_ranks=1):
 
 
 @pytest.mark.checkpoints_only
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_ddp_resumes_in_mid_epoch_within_the_memory_of_training(kind, tmp_path):
     for found in survive_a_kill(tmp_path, "ddp", 3):
         assert found["resumed_at"] == KILLED_AFTER
@@ -48,20 +44,21 @@ def test_ddp_resumes_in_mid_epoch_within_the_memory_of_training(kind, tmp_path):
         assert found["to_host"] < found["frozen_bytes"] / 4, found
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_the_trainer_resumes_under_ddp(kind, tmp_path):
     pytest.importorskip("transformers")
     for found in survive_a_kill(tmp_path, "trainer", 2, least_ranks=2):
         assert (found["device"], found["wrapper"]) == (kind, "DistributedDataParallel")
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 @pytest.mark.parametrize("driver", ["", "run:"], ids=["follow", "Run"])
 def test_fsdp2_resumes_with_cpu_offloading(kind, driver, tmp_path):
     survive_a_kill(tmp_path, f"{driver}offload", 2, least_ranks=2)
 
 
-@pytest.mark.parametrize(("kind", "name"), LIBRARIES)
+@pytest.mark.parametrize("name", [name for name, one in SITUATIONS.items() if one.needs])
+@pytest.mark.parametrize("kind", REAL_DEVICES)
 def test_gpu_libraries_and_cuda_graphs_resume(kind, name, tmp_path):
     situation = SITUATIONS[name]
     if missing := situation.missing(kind):

@@ -10,7 +10,7 @@ import pytest
 
 import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import STANDIN
 from tests.rigs.journals import events
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 KILLS = 10 if os.environ.get("UNBROKEN_CAMPAIGN") else 2
 
 
-@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+@pytest.mark.parametrize("kind", STANDIN)
 @pytest.mark.parametrize("driver", ["loops", "trainer"])
 def test_kills_raise_no_alarm_and_standbys_stay_away(kind, driver, tmp_path):
     env = {

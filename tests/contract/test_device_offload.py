@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import ANY_ACCELERATOR
 from unbroken.integrations.verl import worker
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 @pytest.mark.parametrize("offloads_weights", [False, True])
 @pytest.mark.parametrize("offloads_optimizer", [False, True])
 def test_restored_moments_go_where_verl_keeps_them(kind, offloads_weights, offloads_optimizer):

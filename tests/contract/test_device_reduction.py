@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import SEVERAL_DEVICES
 from tests.rigs.journals import journal
 from tests.rigs.launch import finish
 from tests.rigs.ranks import run_ranks
@@ -25,7 +25,7 @@ RANKS = min(3, torch.accelerator.device_count())
 STEPS = 6
 
 
-@pytest.fixture(scope="module", params=ACCELERATORS if RANKS > 1 else [])
+@pytest.fixture(scope="module", params=SEVERAL_DEVICES)
 def kind(request: pytest.FixtureRequest) -> str:
     return request.param
 

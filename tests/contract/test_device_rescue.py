@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import ANY_ACCELERATOR, SEVERAL_DEVICES, STANDIN
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
 from tests.scripts.rescued_job import Failure
 from unbroken.core.journal.records import Piece
@@ -18,9 +18,7 @@ from unbroken.state.flatten import Item
 from unbroken.training.stream_probe import stream_probe
 
 RANKS = min(3, torch.accelerator.device_count())
-SEVERAL = ACCELERATORS if RANKS > 1 else []
-STANDIN = [kind for kind in ACCELERATORS if kind == "standin"]
-CUDA = [kind for kind in SEVERAL if kind == "cuda"]
+CUDA = [kind for kind in SEVERAL_DEVICES if kind == "cuda"]
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
 
@@ -63,7 +61,7 @@ def strike(tmp_path, kind, plain):
     return outcome
 
 
-@pytest.mark.parametrize("kind", SEVERAL)
+@pytest.mark.parametrize("kind", SEVERAL_DEVICES)
 @pytest.mark.parametrize(("layout", "action"), [("ddp", "kill"), ("fsdp", "raise")])
 def test_I18_ranks_that_are_blocked_in_a_collective_give_their_state(strike, layout, action):
     """The stand-in then refuses new memory and streams.
@@ -75,7 +73,7 @@ def test_I18_ranks_that_are_blocked_in_a_collective_give_their_state(strike, lay
     ) == (3, 3, [])
 
 
-@pytest.mark.parametrize("kind", SEVERAL)
+@pytest.mark.parametrize("kind", SEVERAL_DEVICES)
 def test_the_watchdog_ends_the_survivors_only_after_their_rescue(strike):
     sockets = {
         "NCCL_P2P_DISABLE": "1",
@@ -108,7 +106,7 @@ def test_a_single_hardware_queue_costs_at_most_the_rescue(strike):
     assert resumed == 3 or any("did not answer" in reason for reason in reasons)
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_the_reserve_gives_the_bytes_and_hashes_of_an_ordinary_capture_without_allocating(kind):
     table = torch.randn(BLOCK_BYTES // 1024 + 3, 300).to(kind)
     odd = table.view(torch.uint8).view(-1)[1:70_000]

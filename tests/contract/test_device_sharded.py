@@ -7,12 +7,12 @@ import json
 import pytest
 import torch
 
-from tests.rigs.device import ACCELERATORS
+from tests.rigs.device_kinds import ANY_ACCELERATOR
 from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_I14_a_sharded_run_has_the_weights_of_plain_pytorch(kind, tmp_path):
     ranks = min(3, torch.accelerator.device_count())
     if ranks < 2:

@@ -22,7 +22,8 @@ import unbroken
 from bench.overhead.snapshot_counts import Counter
 from tests.rigs import trailed_job
 from tests.rigs.agent_end import WAIT_S, AgentEnd
-from tests.rigs.device import ACCELERATORS, Waits
+from tests.rigs.device import Waits
+from tests.rigs.device_kinds import ANY_ACCELERATOR
 from tests.rigs.snapshotters import snapshotter
 from unbroken.cli.selftest import rates
 from unbroken.core.errors import SaveWarning
@@ -38,7 +39,7 @@ from unbroken.state.tree import flatten, rebuild
 pytestmark = pytest.mark.usefixtures("runtime")
 
 
-@pytest.fixture(params=ACCELERATORS)
+@pytest.fixture(params=ANY_ACCELERATOR)
 def device(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> torch.device:
     monkeypatch.setattr(row_sums, "BLOCK_BYTES", 128 << 10)
     return torch.device(request.param, torch.accelerator.device_count() - 1)

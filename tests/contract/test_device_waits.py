@@ -8,7 +8,8 @@ import json
 import pytest
 import torch
 
-from tests.rigs.device import ACCELERATORS, Waits
+from tests.rigs.device import Waits
+from tests.rigs.device_kinds import ANY_ACCELERATOR, SEVERAL_DEVICES
 from tests.rigs.ranks import run_ranks
 from unbroken.training.integrity.known_answers import wrong_answers
 from unbroken.training.integrity.twice import Recomputation
@@ -18,7 +19,7 @@ pytestmark = [pytest.mark.usefixtures("runtime")]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ACCELERATORS if torch.accelerator.device_count() > 1 else [])
+@pytest.mark.parametrize("kind", SEVERAL_DEVICES)
 @pytest.mark.checkpoints_only  # a step record waits too
 def test_a_followed_ddp_step_with_36_buffers_waits_once(kind, tmp_path):
     for output in run_ranks(
@@ -27,7 +28,7 @@ def test_a_followed_ddp_step_with_36_buffers_waits_once(kind, tmp_path):
         assert json.loads(output.splitlines()[-1]) == {"gathered": [1] * 4, "added": [1] * 4}
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_a_batch_on_the_device_is_fingerprinted_without_a_wait(kind):
     batch = {"ids": torch.arange(6).view(2, 3).t(), "labels": [torch.ones(2), "text"]}
     moved = {"ids": batch["ids"].to(kind), "labels": [batch["labels"][0].to(kind), "text"]}
@@ -37,7 +38,7 @@ def test_a_batch_on_the_device_is_fingerprinted_without_a_wait(kind):
     assert (waits.num, str(digest)) == (0, content_digest(batch))
 
 
-@pytest.mark.parametrize("kind", ACCELERATORS)
+@pytest.mark.parametrize("kind", ANY_ACCELERATOR)
 def test_operators_are_checked_without_a_wait(kind):
     model = torch.nn.Linear(4, 4).to(kind)
     x = torch.ones(2, 4).to(kind)

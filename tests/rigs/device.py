@@ -44,9 +44,6 @@ def init_process_group():
     torch.distributed.init_process_group(torch.distributed.get_default_backend_for_device(DEVICE))
 
 
-ACCELERATORS = accelerators()
-
-
 class Waits(TorchDispatchMode):
     """Counts how often the host waits for the device: for a number, or for a copy between
     the two.

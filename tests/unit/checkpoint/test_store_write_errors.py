@@ -9,6 +9,7 @@ import os
 import secrets
 import warnings
 from collections.abc import Callable, Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -231,16 +232,18 @@ def trained(tier: MemoryTier, over: Any) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "pattern", ["manifests/*", "runs/main/log/*", "runs/main/journal/00000001.jsonl"]
+    ("kind", "pattern"),
+    [
+        *product(["transient", "applied", "short"], ["manifests/*", "runs/main/log/*"]),
+        # Half of an append is never made whole. That is an error: see test_retry.py.
+        *product(["transient", "applied"], ["runs/main/journal/00000001.jsonl"]),
+    ],
 )
-@pytest.mark.parametrize("kind", ["transient", "applied", "short"])
 def test_with_a_retry_the_save_has_the_bytes_of_a_clean_one_and_without_the_error_is_seen(
     pattern: str, kind: Any
 ) -> None:
     clean, failing, bare = MemoryTier(), MemoryTier(), MemoryTier()
     call: Any = "append" if "journal" in pattern else "create"
-    if (call, kind) == ("append", "short"):
-        pytest.skip("half of an append is never made whole: that is an error, see test_retry.py")
 
     def fault() -> Fault:
         return Fault(call=call, kind=kind, pattern=pattern)

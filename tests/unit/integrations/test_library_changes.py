@@ -1,6 +1,7 @@
 """The check for private names. tests/e2e/trainers/test_renamed_names.py has whole jobs."""
 
 import importlib
+import os
 import sys
 from types import SimpleNamespace
 
@@ -9,6 +10,7 @@ import torch
 from torch import nn
 
 import unbroken
+from tests.rigs.forked_ranks import engine
 from unbroken.compat import private_names
 from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
 from unbroken.integrations.follow import FollowedRun
@@ -35,10 +37,18 @@ MODULES = {
 }
 
 
+@pytest.fixture
+def kind(key, monkeypatch):
+    """The class that a key names. torchtitan is installed apart, and hidden again afterwards."""
+    if key.startswith("torchtitan."):
+        monkeypatch.syspath_prepend(engine("torchtitan").split(os.pathsep)[0])
+    yield getattr(importlib.import_module(MODULES[key]), key.partition(".")[2])
+    for name in [name for name in sys.modules if name.startswith("torchtitan")]:
+        del sys.modules[name]
+
+
 @pytest.mark.parametrize("key", BY_CLASS)
-def test_each_name_is_there_and_its_loss_is_noticed(key, monkeypatch):
-    pytest.importorskip(MODULES[key].partition(".")[0])
-    kind = getattr(importlib.import_module(MODULES[key]), key.partition(".")[2])
+def test_each_name_is_there_and_its_loss_is_noticed(key, kind, monkeypatch):
     assert private_names.missing_for([kind]) == []
     for table in (TORCH, BY_CLASS[key]):
         for owner, names in list(table.items()):
