@@ -6,107 +6,106 @@ Each changed file adds to the choice:
 2. Another file of `tests` or `examples` adds the test files that name it, directly or through
    the rigs and scripts that name it. If there are none, it adds those of the nearest folder above.
    The files of a stored run count as its folder.
-3. A source file adds the folder of `tests/unit` that mirrors its package, and the scenarios in the
-   longest row of `SCENARIOS` that its path begins with.
+3. A source file adds test files by `tests/coverage_record.py`. Each changed function adds the files
+   that have run it, but at most the `PER_FUNCTION` closest ones. A new function, a constant or a
+   field counts for its whole module. Comments, docstrings and imports do not count.
+4. A source file also adds the test files that are closest to it of all modules, and those that
+   have no record yet. So every long test can be chosen.
 
 The choice is a guess that saves hours. `make test-all` is the proof.
 """
 
 import argparse
+import ast
 import re
 import subprocess
 import sys
-from collections import defaultdict
-from pathlib import Path
+from collections import Counter, defaultdict
+from pathlib import Path, PurePosixPath
 
+from tests import coverage_record
 from tests.rigs.paths import ROOT, SCRIPTS
 
-CONTRACT = "e2e/trainers/test_adapter_contract.py"
-SCENARIOS = {
-    "": "e2e/run/test_exact.py e2e/follow/test_follow.py",
-    "agent/": "e2e/launcher/test_agent_dies.py e2e/cluster/test_nodes.py crash/test_agent_kill.py",
-    "agent/rescue/": "e2e/rescue",
-    "checkpoint/": "e2e/storage contract/test_dcp.py",
-    "checkpoint/certificate/": "e2e/storage/test_tamper.py e2e/storage/test_damaged_checkpoint.py",
-    "checkpoint/importing/": "e2e/state/test_start_from.py",
-    "cli/": "e2e/operations/test_manual.py",
-    "cli/check.py": "e2e/follow/test_check.py",
-    "cli/demo/": "e2e/operations/test_demo.py",
-    "cli/selftest/": "e2e/state/test_selftest.py",
-    "cluster/": "e2e/launcher/test_launcher*.py e2e/cluster/test_nodes.py sim",
-    "cluster/attached/": "e2e/cluster/test_attach.py e2e/launcher/test_below_a_shell.py generator",
-    "cluster/health/": "e2e/network/test_health.py e2e/cluster/test_drain.py",
-    "cluster/launcher/": "e2e/launcher sim",
-    "cluster/leader/": "e2e/cluster e2e/network/test_network_faults.py e2e/hosts sim "
-    "e2e/network/test_link_flaps.py",
-    "cluster/pool/": "e2e/launcher/test_launcher.py e2e/cluster/test_standby*.py",
-    "cluster/slurm.py": "e2e/network/test_slurm.py",
-    "core/codec/": "e2e/storage/test_incremental.py e2e/storage/test_quantised.py fuzz",
-    "core/order/": "e2e/data",
-    "data/": "e2e/data e2e/trainers/test_loader_draws.py",
-    "diagnosis/": "e2e/launcher/test_diagnosis.py e2e/launcher/test_hang.py",
-    "health/": "e2e/network/test_health.py",
-    "integrations/": f"{CONTRACT} e2e/follow/test_follow*.py e2e/trainers/test_accelerate.py",
-    "integrations/dcp/": "contract/test_dcp.py e2e/engines/test_*dcp*.py",
-    "integrations/deepspeed/": "e2e/deepspeed",
-    "integrations/huggingface/": f"{CONTRACT} e2e/trainers/test_huggingface.py "
-    "e2e/trainers/test_trainer_*.py e2e/trainers/test_evaluations.py",
-    "integrations/jax/": "e2e/engines/test_jax.py",
-    "integrations/lightning/": f"{CONTRACT} e2e/trainers/test_lightning*.py",
-    "integrations/loops/": "e2e/trainers/test_*loops*.py generator",
-    "integrations/megatron/": f"{CONTRACT} e2e/engines/test_megatron.py",
-    "integrations/ray/": "e2e/engines/test_ray.py",
-    "integrations/torchtitan/": f"{CONTRACT} e2e/engines/test_torchtitan.py",
-    "loggers/": "e2e/operations/test_log*.py",
-    "planner/": "e2e/operations/test_planned_command.py e2e/operations/test_time_ledger.py",
-    "reporting/": "e2e/operations/test_planned_command.py e2e/operations/test_time_ledger.py",
-    "same_training/": "e2e/trainers/test_changed_launch.py e2e/trainers/test_other_job.py "
-    "e2e/trainers/test_relaunches.py generator",
-    "snapshot/": "e2e/state/test_memory_snapshots.py e2e/state/test_shared_staging.py "
-    "contract/test_device_snapshots.py crash/test_slots_kill.py",
-    "state/": "e2e/state e2e/sharded/test_own_state.py",
-    "state/deepspeed/": "e2e/deepspeed",
-    "state/discovery/": "e2e/trainers/test_held_state.py e2e/trainers/test_state_kinds.py",
-    "store/": "e2e/storage crash fuzz golden",
-    "training/collectives/": "e2e/run/test_exact.py e2e/sharded contract/test_device_exchange.py",
-    "training/integrity/": "e2e/state/test_corruption.py e2e/state/test_wrong_numbers.py",
-    "training/launches/": "e2e/trainers/test_changed_launch.py e2e/trainers/test_other_job.py",
-    "training/own_loops/": f"{CONTRACT} e2e/follow e2e/rescue/test_short_steps.py",
-    "training/recovery/": "e2e/cluster/test_nodes.py e2e/storage/test_damaged_checkpoint.py",
-    "training/rescue/": "e2e/rescue",
-    "training/run_loop/": "e2e/run e2e/policies",
-    "training/snapshots/": "e2e/state/test_memory_snapshots.py e2e/rescue/test_short_steps.py "
-    "contract/test_device_snapshots.py",
-    "web/": "e2e/operations/test_dashboard*.py",
-    "worker/": "e2e/launcher/test_launcher*.py e2e/launcher/test_preempt.py",
-    "worker/attach/": "e2e/cluster/test_attach.py e2e/trainers/test_own_*.py generator",
-    "worker/job_files/": "e2e/trainers/test_same_job.py e2e/trainers/test_own_files.py generator",
-    "worker/record/": "e2e/trainers/test_same_job.py e2e/trainers/test_own_files.py generator",
-    "worker/standby/": "e2e/cluster/test_standby*.py",
-}
-"""For the start of a path in `unbroken`, the folders and files in `tests` that exercise it most."""
+PER_FUNCTION = 6
+"""Nearly every job runs the functions of a step, and a few jobs are enough to show their faults."""
+
+MODULE_LEVEL = "<module>"
+LONG_MARKS = r"mark\.(long|matrix|real\()"
 
 
 def is_test(path):
     return path.match("test_*.py")
 
 
-def expand(pattern):
-    """Return the test files for one word of `SCENARIOS`."""
-    found = []
-    for path in (ROOT / "tests").glob(pattern):
-        found += path.rglob("test_*.py") if path.is_dir() else [path]
-    return found
+def code_of(source):
+    """Return the syntax of each function, and that of all other statements under `MODULE_LEVEL`."""
+    tree = ast.parse(source)
+    for node in ast.walk(tree):
+        if isinstance(getattr(node, "body", None), list):
+            node.body = [statement for statement in node.body if has_effect(statement)]
+    code = defaultdict(list)
+    for name, function in list(coverage_record.functions_in(tree)):
+        code[name].append(ast.dump(function))  # a property and its setter share their name
+    for node in ast.walk(tree):
+        if isinstance(getattr(node, "body", None), list):
+            node.body = [one for one in node.body if not isinstance(one, coverage_record.FUNCTIONS)]
+    return {**code, MODULE_LEVEL: [ast.dump(tree)]}
 
 
-def for_source(path):
-    inside = path.relative_to(ROOT / "unbroken")
-    mirrors = (ROOT / "tests/unit" / folder for folder in inside.parents)
-    found = list(next(filter(Path.is_dir, mirrors)).glob("test_*.py"))
-    row = max((start for start in SCENARIOS if str(inside).startswith(start)), key=len)
-    for pattern in SCENARIOS[row].split():
-        found += expand(pattern)
-    return found
+def has_effect(statement):
+    is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+    return not is_docstring and not isinstance(statement, ast.Import | ast.ImportFrom)
+
+
+def changed_functions(before, after):
+    """Compare two texts of a module. The result may include `MODULE_LEVEL`."""
+    old, new = code_of(before), code_of(after)
+    return sorted(name for name in {*old, *new} if old.get(name) != new.get(name))
+
+
+class Coverage:
+    """Answers which recorded test files are about a function.
+
+    Each function has one point, which the files that run it share. A file is close to a module or
+    a package if it has many points there: it runs code that few others do.
+    """
+
+    def __init__(self, record):
+        self._runners = defaultdict(set)
+        for test, functions in record.items():
+            for function in functions:
+                self._runners[function].add(test)
+        self._points = defaultdict(Counter)
+        for function, tests in self._runners.items():
+            module = PurePosixPath(function.partition(":")[0])
+            for place in (module, *module.parents):
+                self._points[place].update(dict.fromkeys(tests, 1 / len(tests)))
+        modules = sorted(place for place in self._points if place.suffix)
+        self._closest_module = {
+            test: max(modules, key=lambda module: self._points[module][test])
+            for test, functions in record.items()
+            if functions
+        }
+
+    def tests_for(self, module, function):
+        """Return the test files for a change to a function. `module` is a path in `unbroken`."""
+        module = PurePosixPath(module)
+        places = [place for place in (module, *module.parents) if place in self._points]
+        candidates = self._runners.get(f"{module}:{function}") or self._points[places[0]]
+
+        def closeness(test):
+            # Files that run the same few functions of a module differ in its package.
+            return sum(self._points[place][test] / 10**up for up, place in enumerate(places[:2]))
+
+        closest = sorted(sorted(candidates), key=closeness, reverse=True)[:PER_FUNCTION]
+        return {*closest, *(test for test, own in self._closest_module.items() if own == module)}
+
+
+def for_source(path, before, coverage):
+    after = path.read_text(errors="replace") if path.exists() else ""
+    functions = changed_functions(before, after) if path.suffix == ".py" else [MODULE_LEVEL]
+    module = path.relative_to(ROOT / "unbroken")
+    return {ROOT / test for name in functions for test in coverage.tests_for(module, name)}
 
 
 def users_of(path, texts):
@@ -139,24 +138,30 @@ def for_helper(path, texts):
     return next(filter(None, (list(folder.glob("test_*.py")) for folder in folders)), [])
 
 
-def choose(changed):
-    """Return the test files to run, each with the changed files that have chosen it."""
+def choose(changed, record):
+    """Return the test files to run, each with the changed files that have chosen it.
+
+    `changed` has the earlier text of each changed file.
+    """
     texts = {path: path.read_text() for path in (ROOT / "tests").rglob("*.py")}
     del texts[Path(__file__).resolve()]
+    long_files = {path for path in filter(is_test, texts) if re.search(LONG_MARKS, texts[path])}
+    unrecorded = long_files - {ROOT / test for test in record}
+    coverage = Coverage(record)
     chosen = defaultdict(list)
-    for name in changed:
+    for name, before in changed.items():
         path = ROOT / name
         if name.startswith("unbroken/"):
-            found = for_source(path)
-        elif not name.startswith(("tests/", "examples/")):
+            found = for_source(path, before, coverage)
+            found |= unrecorded if found else set()
+        elif not name.startswith(("tests/", "examples/")) or path == coverage_record.PATH:
             continue
         elif is_test(path):
-            found = [path] if path.exists() else []
+            found = [path]
         else:
             found = for_helper(path, texts)
-        for test in set(found):
-            if re.search(r"mark\.(long|matrix|real)", texts[test]):
-                chosen[str(test.relative_to(ROOT))].append(name)
+        for test in long_files.intersection(found):
+            chosen[str(test.relative_to(ROOT))].append(name)
     return dict(sorted(chosen.items()))
 
 
@@ -168,9 +173,18 @@ def git(*words):
 
 
 def changed_since(base):
-    """Return the files that differ from the last commit in common with `base`, and the new ones."""
-    tracked = git("diff", "--name-only", "--no-renames", "--merge-base", base)
-    return tracked + git("ls-files", "--others", "--exclude-standard")
+    """Return the files that differ from the last commit in common with `base`, and the new ones.
+
+    A source file comes with its text at that commit.
+    """
+    (commit,) = git("merge-base", base, "HEAD")
+    names = git("diff", "--name-only", "--no-renames", commit)
+    names += git("ls-files", "--others", "--exclude-standard")
+    sources = set(git("ls-tree", "-r", "--name-only", commit, "unbroken"))
+    return {
+        name: "\n".join(git("show", f"{commit}:{name}")) if name in sources else ""
+        for name in names
+    }
 
 
 def main():
@@ -178,7 +192,7 @@ def main():
     parser.add_argument("base", help="the commit to compare with")
     parser.add_argument("pytest", nargs=argparse.REMAINDER, help="without it, only print")
     args = parser.parse_args()
-    chosen = choose(changed_since(args.base))
+    chosen = choose(changed_since(args.base), coverage_record.load())
     for test, causes in chosen.items():
         more = f" and {len(causes) - 1} more" if causes[1:] else ""
         print(f"{test}, for {causes[0]}{more}")

@@ -18,15 +18,17 @@ import pytest
 import typer.testing
 from hypothesis import HealthCheck, settings
 
-from tests.rigs.pinned import Pinned
-from tests.rigs.recovery_settings import PINNED_RECOVERY
-from tests.rigs.waiting import Gate
+pytest.register_assert_rewrite("tests.rigs")
+
+from tests.rigs.pinned import Pinned  # noqa: E402
+from tests.rigs.recovery_settings import PINNED_RECOVERY  # noqa: E402
+from tests.rigs.waiting import Gate  # noqa: E402
 
 if TYPE_CHECKING:
     from tests.rigs.s3_server import S3Server
     from unbroken.cluster.pool.links import WorkerLinks
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.tiers", "tests.recording"]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # torch looks up the name of each TCPStore address, and the resolver waits 5 s for an answer that

@@ -33,12 +33,13 @@ mount --bind "$2" /etc/hosts; mount --bind /dev/null /etc/resolv.conf; mount -t 
 echo up; read folder as_user; cd "$folder"; shift 2; exec $as_user "$@" >&2
 """  # noqa: E501
 CONFINE = """
-share=$1 logs=$2; shift 2
+share=$1 logs=$2 marks=$3; shift 3
 mkdir /run/old; mount --rbind / /run/old
 for folder in /tmp /var/tmp /root /home; do mount -t tmpfs none $folder; done
 mount -t tmpfs -o size=64m none /dev/shm; chmod 1777 /run
 for folder in "$@"; do mkdir -p "$folder"; mount --bind -o ro "/run/old$folder" "$folder"; done
-mkdir -p "$share" "$logs"; mount --bind "/run/old$logs" "$logs"; umount --lazy /run/old
+for folder in "$logs" $marks; do mkdir -p "$folder"; mount --bind "/run/old$folder" "$folder"; done
+mkdir -p "$share"; umount --lazy /run/old
 cat /proc/sys/kernel/random/uuid > /run/boot_id; mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 mount -o remount,bind,ro /
 """  # noqa: E501
@@ -87,6 +88,7 @@ class Host:
             "HOME": "/run",
             "XDG_RUNTIME_DIR": "/run",
             "OMP_NUM_THREADS": "1",
+            "PYTEST_XDIST_WORKER": os.environ.get("PYTEST_XDIST_WORKER", ""),
         }
         self._env |= {**recovery_settings(), **env}
         self._daemons: list[subprocess.Popen] = []
@@ -125,7 +127,8 @@ class Host:
         will have no privileges. Of the test's files it sees only the code and the network's logs.
         """
         code = sorted({CHECKOUT, sys.prefix, sys.base_prefix})
-        self.run("sh", "-ec", CONFINE, "sh", share, self._log.parent, *code)
+        marks = os.environ.get("COVERAGE_MARKS", "")  # of tests/recording.py
+        self.run("sh", "-ec", CONFINE, "sh", share, self._log.parent, marks, *code)
         self.user = USER
         os.chown(self._log, USER, USER)
 
