@@ -78,6 +78,6 @@ def command(
         if ledger.gave_up is not None:
             console().print(styled(ledger.gave_up.text, "bold red", f" {ledger.gave_up.remedy}"))
         planning.print_rows(summaries.cause_rows(ledger, cost))
-        planning.print_rows(summaries.incident_rows(ledger))
+        planning.print_rows(summaries.incident_rows(ledger, cost))
         if lines := [*(summaries.cost_lines(cost) if cost else []), *ledger.notes]:
             console().print("", *lines, sep="\n")

@@ -12,7 +12,7 @@ class Cost(Struct, frozen=True, kw_only=True):
     """What a run has spent and lost, and the forecast of its total.
 
     Amounts are in `currency`. The forecast assumes that the remaining steps cost as much as the
-    earlier ones, losses included.
+    earlier ones, losses included. `incidents` has the cost of each of the ledger's incidents.
     """
 
     currency: str
@@ -22,6 +22,7 @@ class Cost(Struct, frozen=True, kw_only=True):
     budget: float | None
     budget_ends_at_step: int | None
     warning: str | None
+    incidents: list[float] = []
 
 
 def common_currency(price: Money, budget: Money | None) -> str:
@@ -70,4 +71,5 @@ def cost_of(
         budget=budget.amount if budget else None,
         budget_ends_at_step=last_step,
         warning=warning,
+        incidents=[price.amount * incident.device_hours for incident in ledger.incidents],
     )

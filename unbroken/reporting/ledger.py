@@ -37,6 +37,7 @@ from unbroken.core.scheduler.scheduler_job import stop_in_words
 from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
+from unbroken.reporting.copied_times import is_site_change
 from unbroken.reporting.restarts import restart_notes, restart_stages
 from unbroken.reporting.spending import read_spending
 from unbroken.reporting.timeline import (
@@ -68,6 +69,7 @@ SLOW_FACTOR = 1.5
 """A step is slow if it takes this many times the median of its neighbours."""
 
 _NO_CAUSE = "cause not recorded"
+_SITE_LOST = "the site was lost, and its copy was resumed; work after the last copy is not known"
 _CORRUPTIONS_SHOWN = 10
 _SPIKES_SHOWN = 10
 _LINKS_SHOWN = 10
@@ -112,6 +114,10 @@ class Incident(Struct, frozen=True, kw_only=True):
     """Whether the job was stopped from outside or has ended, and a later launch went on from that
     very step. Pages and tables list it apart from the incidents.
     """
+    is_site_change: bool = False
+    """Whether training went on from a copy. `step` is then the last one that the copy knows."""
+    device_hours: float = 0.0
+    """The machine time of `lost_s`, which has none for queueing."""
 
     @property
     def text(self) -> str:
@@ -311,12 +317,18 @@ def _book_incident(
 ) -> Incident:
     """Book an interruption and the generation that follows it."""
     kind, detail = _classify(before, attempt)
+    has_moved = is_site_change(before, attempt)
+    if has_moved and detail == _NO_CAUSE:
+        detail = _SITE_LOST
     has_failed = kind in ("failure", "hang")
     at_s, totals = book.now_s, dict(book.totals)
+    hours = sum(book.device_hours.values())
     cause = book.interrupt(before, attempt, kind)
     book.start(attempt, cause)
     lost_s = {name: book.totals[name] - totals[name] for name in CAUSES}
-    lost_s["recomputed"] += book.discard_after(attempt.generation.base_step)
+    hours = sum(book.device_hours.values()) - hours
+    discarded_s, discarded_hours = book.discard_after(attempt.generation.base_step)
+    lost_s["recomputed"] += discarded_s
     warm_up_s = book.train(attempt, survives_to, cause)
     lost_s[cause] += warm_up_s
     stopped = before.events[STOPPED.name].facts if STOPPED.name in before.events else {}
@@ -340,6 +352,8 @@ def _book_incident(
         ranks=before.generation.world_size,
         stop_cause=str(stopped.get("cause", "")),
         is_pause=is_by_hand and before.last_step == attempt.generation.base_step,
+        is_site_change=has_moved,
+        device_hours=hours + discarded_hours + warm_up_s * attempt.generation.world_size / HOUR_S,
     )
 
 
@@ -358,7 +372,7 @@ class _Book:
         self._step_s = 0.0
         self._earlier_step_s = 0.0  # in a checkpoint-only folder
         # Steps that do not survive, until an incident is charged with them.
-        self._discarded: list[tuple[int, float]] = []
+        self._discarded: list[tuple[int, float, int]] = []
 
     def start(self, attempt: Attempt, cause: str) -> None:
         """Book the time until a generation is ready for its first step."""
@@ -430,7 +444,9 @@ class _Book:
         self._until(self.now_s + (attempt.number(CLOSED, "evaluation_s") or 0.0), "evaluation")
         self._until(attempt.moment(CLOSED, "end"), "snapshot")
         self._discarded += zip(
-            steps[is_discarded].tolist(), parts["recomputed"][is_discarded].tolist(), strict=True
+            steps[is_discarded].tolist(),
+            parts["recomputed"][is_discarded].tolist(),
+            itertools.repeat(self._ranks),
         )
         return float(parts[warm_up_cause].sum())
 
@@ -469,15 +485,20 @@ class _Book:
                 outage_s := self.survived[-1].outage_s + float(delays_s[index : index + 1].sum())
             ):
                 self.survived[-1] = structs.replace(
-                    self.survived[-1], outage_s=outage_s, lost_s={"restart": outage_s}
+                    self.survived[-1],
+                    outage_s=outage_s,
+                    lost_s={"restart": outage_s},
+                    device_hours=outage_s * self._ranks / HOUR_S,
                 )
 
-    def discard_after(self, step: int) -> float:
-        """Return the time of the steps that resuming from `step` throws away."""
-        seconds = 0.0
+    def discard_after(self, step: int) -> tuple[float, float]:
+        """Return the seconds and the device-hours that resuming from `step` throws away."""
+        seconds = hours = 0.0
         while self._discarded and self._discarded[-1][0] > step:
-            seconds += self._discarded.pop()[1]
-        return seconds
+            _, step_s, ranks = self._discarded.pop()
+            seconds += step_s
+            hours += step_s * ranks / HOUR_S
+        return seconds, hours
 
     def interrupt(self, before: Attempt, after: Attempt, kind: Kind) -> str:
         """Book the time until the next generation's processes are started.
@@ -489,6 +510,11 @@ class _Book:
         detected_s = before.moment(HANG, "alarm") or after.moment(RECOVERY, "detect")
         if detected_s is not None and detected_s > process_s:  # measured with another host's clock
             detected_s = None
+        if is_site_change(before, after):  # a restart there says nothing about this interruption
+            if kind != "stop":
+                self._until(min(self.now_s + self._step_s, launched_s or process_s), "recomputed")
+            self._until(launched_s or process_s, "queueing")
+            return "startup"
         # The moment of the failure is not recorded; up to one step was in progress.
         if kind != "stop":
             self._until(min(self.now_s + self._step_s, detected_s or process_s), "recomputed")

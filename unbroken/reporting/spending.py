@@ -17,7 +17,7 @@ from unbroken.core.journal.events import START
 from unbroken.core.ports import Tier
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import Money
-from unbroken.reporting.timeline import outline_of, to_utc
+from unbroken.reporting.timeline import outlines_between, to_utc
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.repository import Repository
 
@@ -88,8 +88,7 @@ def journalled_hours(repository: Repository, from_s: float, until_s: float) -> f
     Only the ends of each journal are read.
     """
     seconds = 0.0
-    for generation in reversed(repository.log.state.generations):
-        attempt = outline_of(repository, generation)
+    for attempt in reversed(outlines_between(repository, from_s, until_s)):
         if not (attempt.steps and attempt.offset_s):
             continue
         end_s = attempt.ends_s[-1] + attempt.offset_s
@@ -100,6 +99,7 @@ def journalled_hours(repository: Repository, from_s: float, until_s: float) -> f
             or attempt.moment(START, "process")
             or attempt.begin_s + attempt.offset_s
         )
-        seconds += generation.world_size * max(0.0, min(end_s, until_s) - max(began_s, from_s))
+        ranks = attempt.generation.world_size
+        seconds += ranks * max(0.0, min(end_s, until_s) - max(began_s, from_s))
         until_s = min(until_s, began_s)  # the generations of one launch have the same beginning
     return seconds / HOUR_S

@@ -28,10 +28,23 @@ def cause_rows(ledger: Ledger, cost: Cost | None) -> Rows:
     return rows
 
 
-def incident_rows(ledger: Ledger) -> Rows:
+def incident_rows(ledger: Ledger, cost: Cost | None = None) -> Rows:
     """Tabulate the incidents."""
-    rows = [["time (UTC)", "step", "resumed", "downtime", "lost", "incident"]]
-    for one in ledger.without_pauses:
+    rows = [
+        [
+            "time (UTC)",
+            "step",
+            "resumed",
+            "downtime",
+            "lost",
+            *(["cost"] if cost else []),
+            "incident",
+        ]
+    ]
+    for index, one in enumerate(ledger.incidents):
+        if one.is_pause:
+            continue
+        money = [str(Money(cost.incidents[index], cost.currency))] if cost else []
         times = map(duration, (one.outage_s, sum(one.lost_s.values())))
         resumed = "no" if one.is_final else str(one.resumed_step)
         rows.append(
@@ -40,6 +53,7 @@ def incident_rows(ledger: Ledger) -> Rows:
                 str(one.step),
                 resumed,
                 *times,
+                *money,
                 f"{one.kind}, {one.text}",
             ]
         )

@@ -2,6 +2,7 @@
 
 Journal times are monotonic, and each generation may run on another host. The log entry that opens a
 generation has the UTC time of its first journal line, which puts all generations on one axis.
+`copied_times` dates the generations whose entries a copy has written anew.
 """
 
 from __future__ import annotations
@@ -40,11 +41,13 @@ from unbroken.core.journal.records import (
     CommitEntry,
     EventRecord,
     Generation,
+    GenerationEntry,
     LogEntry,
     Record,
     StepRecord,
 )
 from unbroken.core.restarts.silence import LinkDown
+from unbroken.reporting.copied_times import own_offset_s, place_copied
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalTail, read_outline
 from unbroken.store.repository import Repository
@@ -75,6 +78,9 @@ class Attempt:
             was over.
         skipped: The steps that were left out because of an error or an anomaly.
         differences: What its restore has found changed, such as files and packages.
+        copied_s: When a copy wrote its log entry anew, as Unix time, or 0 if nothing shows that.
+        own_offset_s: For a copied one, the offset that its own records give, if any has a date.
+        follows_failover: It is the first generation that trained after a failover.
     """
 
     generation: Generation
@@ -92,6 +98,9 @@ class Attempt:
     links_down: dict[int, LinkDown] = field(default_factory=dict)
     skipped: list[int] = field(default_factory=list)
     differences: tuple[str, ...] = ()
+    copied_s: float = 0.0
+    own_offset_s: float | None = None
+    follows_failover: bool = False
 
     @property
     def last_step(self) -> int:
@@ -164,6 +173,13 @@ def has_steps(repository: Repository) -> bool:
     return "units" in repository.facts.options
 
 
+def _log_from(repository: Repository, first: int) -> Iterator[LogEntry]:
+    for number in range(first, repository.log.head + 1):
+        path = paths.log_entry(repository.lineage, number)
+        with contextlib.suppress(FileNotFoundError, Damaged):  # `unbroken verify` reports these
+            yield unseal("log", read_bounded(repository.tier, path), LogEntry, path)
+
+
 def entries_of(
     repository: Repository, generation: int, first: int | None = None
 ) -> Iterator[LogEntry]:
@@ -172,11 +188,8 @@ def entries_of(
     """
 
     def entries_from(first: int) -> Iterator[tuple[int, LogEntry]]:
-        for number in range(first, repository.log.head + 1):
-            path = paths.log_entry(repository.lineage, number)
-            with contextlib.suppress(FileNotFoundError, Damaged):  # `unbroken verify` reports these
-                entry = unseal("log", read_bounded(repository.tier, path), LogEntry, path)
-                yield max((one.number for one in entry.lineage), default=-1), entry
+        for entry in _log_from(repository, first):
+            yield max((one.number for one in entry.lineage), default=-1), entry
 
     if first is None:
         first = bisect.bisect_left(
@@ -190,11 +203,79 @@ def entries_of(
         yield entry
 
 
+class _CopiedEntries:
+    """Recognises the generations whose log entries a copy has written.
+
+    A copy writes the entries of its new generations, and then a commit that has kept its own time.
+    In an original log, that time lies between the opening of its generation and its own entry.
+    """
+
+    def __init__(self, repository: Repository) -> None:
+        self._repository = repository
+        self._next_commits: dict[int, LogEntry | None] = {}
+        self._proofs: dict[int, CommitEntry | None] = {}
+
+    def mark(self, attempt: Attempt, opening: LogEntry) -> None:
+        """Set `copied_s` and `own_offset_s` if the entry that opens a generation is a copy."""
+        if opening.n not in self._proofs and (line := self._next_commit(opening)):
+            self._proofs[opening.n] = self._proof(attempt.generation.number, opening, line)
+        if attempt.begin_s and (commit := self._proofs.get(opening.n)):
+            attempt.copied_s = to_unix(opening.time)
+            attempt.own_offset_s = own_offset_s(self._repository, attempt, commit)
+
+    def _proof(self, generation: int, opening: LogEntry, line: LogEntry) -> CommitEntry | None:
+        commit = line.entry
+        if not isinstance(commit, CommitEntry) or not commit.time:
+            return None
+        if commit.generation < generation:  # an ancestor may commit late
+            opening = next(entries_of(self._repository, commit.generation), opening)
+        is_original = to_unix(opening.time) <= to_unix(commit.time) <= to_unix(line.time)
+        return None if is_original else commit
+
+    def _next_commit(self, opening: LogEntry) -> LogEntry | None:
+        """Return the next commit, unless another writer comes first. No entry is read twice."""
+        passed, found = [opening.n], None
+        if opening.n in self._next_commits:
+            return self._next_commits[opening.n]
+        for line in _log_from(self._repository, opening.n + 1):
+            if line.writer != opening.writer:
+                break
+            if isinstance(line.entry, CommitEntry) or line.n in self._next_commits:
+                found = self._next_commits.get(line.n, line)
+                break
+            passed.append(line.n)
+        else:
+            return None  # it may still be written
+        self._next_commits |= dict.fromkeys(passed, found)
+        return found
+
+
 def outline_of(repository: Repository, generation: Generation) -> Attempt:
     """Return a generation with only its last steps and the last event of each name.
 
     This is fast at any length.
     """
+    attempt = _outline(repository, generation, _CopiedEntries(repository))
+    place_copied([attempt])
+    return attempt
+
+
+def outlines_between(repository: Repository, from_s: float, until_s: float) -> list[Attempt]:
+    """Return the outlines of the generations, oldest first, from the last one that had ended at the
+    Unix time `from_s`. Those that were copied are known to have ended by `until_s`.
+    """
+    attempts, copied = [], _CopiedEntries(repository)
+    for generation in reversed(repository.log.state.generations):
+        attempts.append(attempt := _outline(repository, generation, copied))
+        offset_s = attempt.own_offset_s if attempt.copied_s else attempt.offset_s
+        if attempt.steps and offset_s and attempt.ends_s[-1] + offset_s <= from_s:
+            break
+    attempts.reverse()
+    place_copied(attempts, until_s)
+    return attempts
+
+
+def _outline(repository: Repository, generation: Generation, copied: _CopiedEntries) -> Attempt:
     attempt = Attempt(generation)
     for record in read_outline(
         repository.tier, repository.lineage, generation.number, RECENT_STEPS
@@ -202,18 +283,17 @@ def outline_of(repository: Repository, generation: Generation) -> Attempt:
         attempt.add(record)
     if attempt.begin_s and (opening := next(entries_of(repository, generation.number), None)):
         attempt.offset_s = to_unix(opening.time) - attempt.begin_s
+        copied.mark(attempt, opening)
     return attempt
 
 
 def journal_end_s(repository: Repository, generation: int) -> float | None:
     """Return the Unix time of a journal's last step, without reading all of it."""
-    records = read_outline(repository.tier, repository.lineage, generation, 1)
-    begin = next((record for record in records if isinstance(record, BeginRecord)), None)
-    last = next((record for record in records if isinstance(record, StepRecord)), None)
-    opening = next(entries_of(repository, generation), None)
-    return (
-        to_unix(opening.time) + last.time_s - begin.time_s if opening and begin and last else None
-    )
+    found = (one for one in repository.log.state.generations if one.number == generation)
+    attempt = next((outline_of(repository, one) for one in found), None)
+    if attempt is None or not (attempt.steps and attempt.offset_s):
+        return None
+    return attempt.ends_s[-1] + attempt.offset_s
 
 
 @dataclass
@@ -252,6 +332,7 @@ class AttemptReader:
         self._finished: set[int] = set()
         self._offsets_s: dict[str, float] = {}
         self._notes: dict[int, str] = {}
+        self._copied = _CopiedEntries(repository)
 
     def read(self) -> bool:
         """Read the new records. Returns True if there were any."""
@@ -262,6 +343,8 @@ class AttemptReader:
                 has_news |= self._follow(journal) if journal else self._open(generation)
         # A journal's last lines can be written after the next one's first.
         self._finished.update(one.number for one in generations[:-2])
+        if has_news and any(journal.attempt.copied_s for journal in self._journals.values()):
+            place_copied(journal.attempt for _, journal in sorted(self._journals.items()))
         return has_news
 
     def journals(self) -> dict[int, Attempt]:
@@ -279,6 +362,8 @@ class AttemptReader:
         newest, is_copy = max(self._journals, default=None), False
         for number, journal in sorted(self._journals.items()):
             attempt = journal.attempt
+            if attempt.copied_s and attempt.begin_s + attempt.offset_s < self._since_s:
+                continue
             if not attempt.steps:
                 ends_s = array(
                     "d", (unix_s - attempt.offset_s for unix_s in journal.commits.values())
@@ -319,7 +404,13 @@ class AttemptReader:
         if opening is None or to_unix(opening.time) < self._since_s:
             return False
         tail = JournalTail(repository.tier, repository.lineage, number, generation.nonce)
-        self._journals[number] = _Journal(Attempt(generation), tail, opening)
+        attempt = Attempt(generation)
+        if before := self._journals.get(number - 1):
+            entry = before.opening.entry
+            is_failover = isinstance(entry, GenerationEntry) and entry.source == "failover"
+            is_pending = before.attempt.follows_failover and START.name not in before.attempt.events
+            attempt.follows_failover = is_failover or is_pending
+        self._journals[number] = _Journal(attempt, tail, opening)
         self._follow(self._journals[number])
         return True
 
@@ -334,7 +425,10 @@ class AttemptReader:
                     self._observe(number, line.record)
         except Damaged as error:
             self._notes[number] = f"Later steps of this journal are left out: {error}."
-        if not attempt.offset_s or attempt.begin_s != begin_s:
+        was_copied = bool(attempt.copied_s)
+        self._copied.mark(attempt, journal.opening)
+        has_news |= bool(attempt.copied_s) != was_copied
+        if not attempt.copied_s and (not attempt.offset_s or attempt.begin_s != begin_s):
             offset_s = to_unix(journal.opening.time) - attempt.begin_s
             boot = journal.opening.writer.boot_id
             if abs(self._offsets_s.get(boot, math.inf) - offset_s) <= _SAME_CLOCK_S:
@@ -351,7 +445,7 @@ class AttemptReader:
             if isinstance(entry.entry, CommitEntry) and entry.entry.step > next(
                 reversed(journal.commits), attempt.last_step
             ):
-                journal.commits[entry.entry.step] = to_unix(entry.time)
+                journal.commits[entry.entry.step] = to_unix(entry.entry.time or entry.time)
                 has_news = True
         return has_news
 
