@@ -1,5 +1,5 @@
 """A connection to a node agent: requests with one reply each, and asynchronous notifications, which
-only a worker takes in.
+only a worker takes in, apart from the news of the copy.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import CONNECT_TIMEOUT_S, PING_S, REPLY_TIMEOUT_S, WAIT_NEWS_S
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, SystemClock
+from unbroken.core.protocol.copy_failure import NEWS_KEY
 from unbroken.core.protocol.messages import (
     Bye,
     Committed,
@@ -439,6 +440,8 @@ class AgentClient:
         return message, list(fds)
 
     def _note(self, message: Message) -> None:
+        if isinstance(message, Note) and message.name == NEWS_KEY:
+            logger.warning("%s", message.facts.get("text"))
         if not self._is_worker:
             return
         if isinstance(message, Committed):
@@ -492,7 +495,9 @@ class AgentClient:
             )
 
 
-def ask_agent(run: tuple[str, str, int] | None, notes: Sequence[Note] = ()) -> StatusReply | None:
+def ask_agent(
+    run: tuple[str, str, int] | None, notes: Sequence[Note] = (), *, takes_news: bool = False
+) -> StatusReply | None:
     """Deliver `notes` to the agent of a folder, lineage and first rank.
 
     Returns its status, or None if none answers.
@@ -515,5 +520,5 @@ def ask_agent(run: tuple[str, str, int] | None, notes: Sequence[Note] = ()) -> S
         with contextlib.closing(client):
             for note in notes:
                 client.send(note)
-            return client.ask(Status(), StatusReply, STATUS_TIMEOUT_S)[0]
+            return client.ask(Status(takes_news=takes_news), StatusReply, STATUS_TIMEOUT_S)[0]
     return None

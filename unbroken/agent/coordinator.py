@@ -20,6 +20,7 @@ from msgspec import structs, to_builtins
 
 from unbroken.agent.arbiter import RetryArbiter
 from unbroken.agent.background import BackgroundTasks
+from unbroken.agent.copy_news import CopyNews
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.followers import Followers
 from unbroken.agent.hang_judge import HangJudge
@@ -36,10 +37,11 @@ from unbroken.agent.watchdog import Watchdog
 from unbroken.core.errors import Fenced, UnbrokenError
 from unbroken.core.host.hosts import own_node_name, require_job_size
 from unbroken.core.host.os import hostname
-from unbroken.core.journal.events import GAVE_UP, HEALTH, LINK_DOWN, UNPROTECTED
+from unbroken.core.journal.events import COPY_LEFT_FAILING, GAVE_UP, HEALTH, LINK_DOWN, UNPROTECTED
 from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.ports import SystemNonces
 from unbroken.core.protocol import messages as m
+from unbroken.core.protocol.copy_failure import NEWS_KEY
 from unbroken.core.protocol.lag import LAG
 from unbroken.core.protocol.vector_clock import ClockEntry
 
@@ -77,6 +79,7 @@ class Coordinator(NodeAgent):
         self._tasks = BackgroundTasks(server, clock, self._refusal)
         self._scrub = Scrub(clock, SystemNonces(), server.wake)
         self._copier = Copier(folder)
+        self._copy_news = CopyNews(clock)
         self._notes: deque[m.Note] = deque(maxlen=MAX_NOTES)
         self._failures: deque[str] = deque(maxlen=MAX_FAILURES)
         self._outcomes: deque[Outcome] = deque()
@@ -114,7 +117,8 @@ class Coordinator(NodeAgent):
         while self._outcomes:
             self._registry.drained(self._outcomes.popleft())
             self._copier.go_on()
-        self._registry.write_events([*self._copier.take_events(), *self._memory.take_events()])
+        self._hear_copier()
+        self._registry.write_events(self._memory.take_events())
         if self._memory.take_news():
             self._registry.settle()
         while self._local.obey(self._registry.local.order):
@@ -135,6 +139,13 @@ class Coordinator(NodeAgent):
         self._followers.publish(self._judge)
         self._review_shortages()
         self._folder.publish(facts | self._node_facts() | self._judge.facts() | self._troubles())
+
+    def _hear_copier(self) -> None:
+        events = self._copier.take_events()
+        self._registry.write_events(events)
+        if events or self._copy_news.failure is not None:
+            self._copy_news.hear(events, self._copier.facts())
+        self._copy_news.tell(self._server)
 
     def _review_shortages(self) -> None:
         """Tell the user once that checkpoints were deleted early."""
@@ -158,6 +169,8 @@ class Coordinator(NodeAgent):
             facts["shortages"] = list(self._shortages.values())
         if (wear := self._folder.space.wear) is not None:
             facts["wear"] = to_builtins(wear)
+        if self._copy_news.failure is not None:
+            facts["copy_failure"] = to_builtins(self._copy_news.failure)
         if self._board.waiting is not None:
             facts["board"] = to_builtins(self._board)
         return facts
@@ -283,6 +296,11 @@ class Coordinator(NodeAgent):
 
     def _close(self) -> int:
         self._copier.stop(SHORT_TICK_S)
+        self._hear_copier()
+        # `status` reads only the ends of a journal, and the failure may have begun long ago.
+        if (failure := self._copy_news.failure) is not None:
+            step = self._registry.last_applied or 0
+            self._registry.write_events([COPY_LEFT_FAILING.record(step, structs.asdict(failure))])
         self._registry.write_events(
             [_event(note, self._registry.last_applied or 0) for note in self._notes]
         )
@@ -425,6 +443,8 @@ class Coordinator(NodeAgent):
         }
         facts["rank_times"] = self._watchdog.rank_times()
         facts["copies_from"] = self._memory.copies_from
+        if message.takes_news:
+            facts[NEWS_KEY] = to_builtins(self._copy_news.take_for_alerts())
         client.send(
             m.StatusReply(
                 phase=self._registry.phase,

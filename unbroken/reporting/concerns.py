@@ -47,6 +47,10 @@ KINDS: dict[str, Level] = {
 """Every kind of concern with its level, most urgent first."""
 
 _PARTS_NAMED = 4
+_COPY_LATER = (
+    "The checkpoints are in the run folder. Once the cause is fixed, the next start or "
+    "`unbroken replicate` copies them."
+)
 
 
 class Concern(Struct, frozen=True):
@@ -75,6 +79,9 @@ def status_concerns(
     if problem := status.unprotected:
         text = f"The run is not protected since step {problem.since}: {problem.reason}."
         yield Concern("unprotected", text, f"{problem.remedy}.")
+    if failure := status.copy_failure:
+        remedy = failure.outlook if status.state in ("running", "recovering") else _COPY_LATER
+        yield Concern("copy_failed", failure.text, remedy)
     for shortage in status.shortages:
         yield Concern("shortage", shortage)
     if status.lag is not None:

@@ -12,9 +12,18 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.host.os import hostname, is_alive
-from unbroken.core.journal.events import CLOSED, COPIED, GAVE_UP, START, STOPPED, UNPROTECTED
+from unbroken.core.journal.events import (
+    CLOSED,
+    COPIED,
+    COPY_LEFT_FAILING,
+    GAVE_UP,
+    START,
+    STOPPED,
+    UNPROTECTED,
+)
 from unbroken.core.journal.records import EventRecord, Generation
 from unbroken.core.ports import Tier
+from unbroken.core.protocol.copy_failure import CopyFailure
 from unbroken.core.protocol.lag import Lag
 from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.core.readable.wear import Wear
@@ -70,6 +79,7 @@ class Status(Struct, frozen=True, kw_only=True):
             protection remains.
         wear: What a live job's checkpoints have lately written, scaled to a day.
         spending: What the launchers have counted, if the job has had a budget.
+        copy_failure: Why the copy to `copy_to` is failing, or was when the job ended.
     """
 
     state: State
@@ -97,6 +107,7 @@ class Status(Struct, frozen=True, kw_only=True):
     shortages: tuple[str, ...] = ()
     wear: Wear | None = None
     spending: Spending | None = None
+    copy_failure: CopyFailure | None = None
 
     @property
     def nearest_tier(self) -> TierStatus | None:
@@ -127,6 +138,7 @@ class _Progress(Struct):
     shortages: tuple[str, ...] = ()
     wear: Wear | None = None
     late: Late | None = None
+    copy_failure: CopyFailure | None = None
 
 
 def read_status(
@@ -306,6 +318,7 @@ def _read_run(
         gave_up=gave_up,
         shortages=progress.shortages,
         wear=progress.wear,
+        copy_failure=progress.copy_failure or _failure_left(events),
         spending=_spending(repository, stepped_s),
         finished=state == "stopped" and has_finished,
         job=_job(events.get(START.name)),
@@ -313,6 +326,14 @@ def _read_run(
         if state == "stopped" and STOPPED.name in events
         else "",
     )
+
+
+def _failure_left(events: dict[str, EventRecord]) -> CopyFailure | None:
+    """Return the copy's failure at the agent's exit, unless another agent has copied since."""
+    left, copied = events.get(COPY_LEFT_FAILING.name), events.get(COPIED.name)
+    if left is None or (copied is not None and copied.step > left.step):
+        return None
+    return parse(left.facts, CopyFailure)
 
 
 def _spending(repository: Repository, stepped_s: float | None) -> Spending | None:

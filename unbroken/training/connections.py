@@ -7,6 +7,7 @@ from functools import cached_property
 from unbroken.agent.client import AgentClient
 from unbroken.core.protocol.messages import Status, StatusReply
 from unbroken.training.collectives.exchange import Exchange
+from unbroken.training.copy_listener import CopyListener
 from unbroken.training.recovery.nodes import Nodes
 from unbroken.training.settings import RunSettings
 from unbroken.training.stream_probe import stream_probe
@@ -27,6 +28,7 @@ class Connections:
         self.watchdog = WatchdogClient(
             settings.config.hang_timeout, settings.clock, probe=stream_probe(settings.device)
         )
+        self.copy_listener = CopyListener(settings)
 
     @property
     def link(self) -> AgentClient:
@@ -61,5 +63,6 @@ class Connections:
     def close(self) -> None:
         """Close any connections to the agent and the other ranks."""
         self.watchdog.stop()
+        self.copy_listener.stop()
         self.close_link()
         self.exchange.abandon()

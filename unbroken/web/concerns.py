@@ -107,7 +107,7 @@ def _about_checkpoints(view: View) -> Iterator[Concern]:
             )
         elif event.name == DIVERGED.name:
             yield Concern("diverged", f"The run diverged at step {event.step:,}: {reason}.")
-        else:
+        elif view.status is None or view.status.copy_failure is None:
             yield Concern(
                 "copy_failed", f"The copy to {event.facts.get('to')} is failing: {reason}."
             )

@@ -1,13 +1,16 @@
-"""The form of the alerts about a job's course, and those about its recoveries."""
+"""The form of the alerts about a job's course, and those about its recoveries and its copy."""
 
 from __future__ import annotations
 
 import math
 from typing import Any
 
+from msgspec.structs import asdict
+
 from unbroken.cluster.alerts.delivery import Destination
 from unbroken.cluster.alerts.outbox import notify
 from unbroken.core.ports import Clock
+from unbroken.core.protocol.copy_failure import CopyFailure
 from unbroken.diagnosis.causes import Cause
 
 RECOVERY_GAP_S = 900.0
@@ -26,6 +29,15 @@ def event_alert(event: str, text: str, run: str | None, clock: Clock) -> dict[st
         "time": clock.utc(),
         "run": run,
     }
+
+
+def copy_alert(news: CopyFailure, run: str | None, clock: Clock) -> dict[str, Any]:
+    """Return the alert about a failure of the copy, which is a problem, or about its end."""
+    alert = event_alert("copy_recovered", str(news), run, clock) | {"copy_failure": asdict(news)}
+    if not news.is_over:
+        del alert["event"]
+        alert["severity"] = "failing" if news.is_refused else "suspect"
+    return alert
 
 
 class RecoveryAlerts:

@@ -15,6 +15,8 @@ import psutil
 from msgspec.structs import asdict, replace
 
 from unbroken.agent.client import ask_agent
+from unbroken.cluster.alerts.job_events import copy_alert
+from unbroken.cluster.alerts.outbox import notify
 from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.reviewer import LOST, Reviewer
 from unbroken.core.errors import MissingExtra
@@ -22,6 +24,7 @@ from unbroken.core.host.os import HANG_EXIT_CODE
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.protocol import unprotected
+from unbroken.core.protocol.copy_failure import NEWS_KEY, CopyFailure
 from unbroken.core.protocol.messages import StatusReply
 from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.core.restarts.failures import Failure
@@ -120,6 +123,7 @@ class NodeMonitor:
             self.close()
             self._join(placement)
             is_due = True
+        self._review_copy()
         try:
             if is_due:
                 self._sample()
@@ -140,6 +144,7 @@ class NodeMonitor:
         """Stop listening, and withdraw this node's report and routes."""
         if self._options.notify:  # the job may have ended since the last sample
             self._review_protection(ask_agent(self._placement.run))
+        self._review_copy()
         if self._prober is not None:
             self._prober.close()
         if self._placement.is_spare:
@@ -229,6 +234,17 @@ class NodeMonitor:
             self._reviewer.review_protection(
                 Unprotected.parse(status.facts.get(unprotected.STATUS_KEY))
             )
+
+    def _review_copy(self) -> None:
+        """Send an alert for each failure of the copy that is new, without waiting for a sample."""
+        options, placement = self._options, self._placement
+        if not options.notify or placement.index != 0:
+            return
+        if (status := ask_agent(placement.run, takes_news=True)) is None:
+            return
+        for news in msgspec.convert(status.facts.get(NEWS_KEY, []), list[CopyFailure]):
+            if options.wants_events or not news.is_over:
+                notify(options.destination, copy_alert(news, placement.folder or None, self._clock))
 
     def _publish(self) -> None:
         self._create(self._nodes)

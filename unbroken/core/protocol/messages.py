@@ -39,6 +39,7 @@ class Hello(Struct, frozen=True, kw_only=True, tag="hello"):
         keeper_pid: Another process that keeps the agent alive: the elastic agent that restarts this
             worker. 0 for none.
         stays: This worker could currently survive the replacement of others.
+        tells_user: This observer logs the news of the copy as it arrives.
     """
 
     role: Literal["worker", "launcher", "observer"]
@@ -47,6 +48,7 @@ class Hello(Struct, frozen=True, kw_only=True, tag="hello"):
     world_size: int = 1
     keeper_pid: int = 0
     stays: bool = False
+    tells_user: bool = False
 
 
 class Welcome(Struct, frozen=True, kw_only=True, tag="welcome"):
@@ -377,11 +379,14 @@ class Status(Struct, frozen=True, kw_only=True, tag="status"):
     """Request the agent's status.
 
     `ends` reports that the run has ended, so its newest checkpoint should be copied now.
+
+    `takes_news` fetches the news of the copy, which the agent hands out only once.
     """
 
     ends: bool = False
     awaits: bool = False
     """The sender waits for a checkpoint, which must then not yield to a restart."""
+    takes_news: bool = False
 
 
 class StatusReply(Struct, frozen=True, kw_only=True, tag="status_reply"):

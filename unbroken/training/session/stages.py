@@ -320,6 +320,8 @@ class Stages:
         )
         context.connections.nodes.open_generation(context.connections.link, plan, opened)
         context.connections.watchdog.start(context.connections.link)
+        if context.connections.exchange.rank == 0:
+            context.connections.copy_listener.start(context.connections.link.agent_id)
         if not cause.keeps_state:
             self._mark("rollback")
         if isinstance(cause, Rejoin | Rollback):

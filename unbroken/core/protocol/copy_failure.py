@@ -1,0 +1,42 @@
+"""A failure of the copy to `copy_to`. The output, `status` and the alerts use the same words."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+NEWS_KEY = "copy_news"
+"""Names the recent failures and recoveries in the agent's status, and the `Note` that tells one."""
+
+
+class CopyFailure(Struct, frozen=True, kw_only=True):
+    """Why checkpoints do not reach the copy.
+
+    Attributes:
+        to: The copy's URL.
+        time: When the failure was found, in UTC.
+        is_refused: The copy is not tried again until the job's next start.
+        is_over: Copying works again.
+    """
+
+    to: str
+    reason: str
+    time: str
+    is_refused: bool = False
+    is_over: bool = False
+
+    @property
+    def text(self) -> str:
+        """What has gone wrong."""
+        what = "was refused" if self.is_refused else "has failed"
+        return f"The copy to {self.to} {what}: {self.reason.rstrip('.')}."
+
+    @property
+    def outlook(self) -> str:
+        """What that means for a running job."""
+        retry = "not tried again until the next start" if self.is_refused else "tried again"
+        return f"Training goes on, and checkpoints stay in the run folder. The copy is {retry}."
+
+    def __str__(self) -> str:
+        if self.is_over:
+            return f"The copy to {self.to} works again."
+        return f"{self.text} {self.outlook}"
