@@ -40,14 +40,15 @@ def test_a_failing_copy_is_told_in_the_output_by_status_and_in_an_alert(tmp_path
         job.wait_for(lambda: "copy" in status()["tiers"], "a checkpoint is copied")
         assert not count("has failed") and status()["copy_failure"] is None
 
-        copy.rename(tmp_path / "away")
-        copy.write_text("in the way")
+        packs = copy / "packs"
+        packs.rename(tmp_path / "away")
+        packs.write_text("in the way")
         job.wait_for(lambda: count("has failed"), "the warning", 120)
         job.wait_for(lambda: status()["copy_failure"], "status shows it", 120)
         job.wait_for(alerts, "the alert", 120)
 
-        copy.unlink()
-        os.rename(tmp_path / "away", copy)
+        packs.unlink()
+        os.rename(tmp_path / "away", packs)
         job.wait_for(lambda: count("works again"), "the recovery is told", 120)
         job.wait_for(lambda: status()["copy_failure"] is None, "status is clean", 120)
     finally:

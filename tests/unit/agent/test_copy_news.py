@@ -85,12 +85,12 @@ class Training:
         self._batch = next(self._batches)  # the save is made at the boundary
 
     def block(self):
-        self.copy.rename(f"{self.copy}.away")
-        self.copy.write_text("in the way")
+        (self.copy / "packs").rename(f"{self.copy}.away")
+        (self.copy / "packs").write_text("in the way")
 
     def unblock(self):
-        self.copy.unlink()
-        os.rename(f"{self.copy}.away", self.copy)
+        (self.copy / "packs").unlink()
+        os.rename(f"{self.copy}.away", self.copy / "packs")
 
     def lines(self, words):
         self._errors += self._capsys.readouterr().err
