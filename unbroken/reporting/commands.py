@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from unbroken.core.journal.events import START
-from unbroken.reporting.timeline import Attempt
+from unbroken.reporting.attempt import Attempt
 
 _ARGUMENT = re.compile(r"--?[A-Za-z][^\s=]* (?!--?[A-Za-z-])\S+|\S+")
 """A flag with its value, or any other word."""

@@ -11,16 +11,13 @@ import bisect
 import itertools
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from unbroken.compat.python import parse_time
 from unbroken.core.journal.events import CLOSED, CONTINUED, RECOVERY, ROLLBACK, START
 from unbroken.core.journal.records import CommitEntry
+from unbroken.reporting.attempt import Attempt
 from unbroken.store import paths
 from unbroken.store.repository import Repository
-
-if TYPE_CHECKING:
-    from unbroken.reporting.timeline import Attempt
 
 _SAME_LAUNCH_S = 1.0
 """Workers compute their launcher's start from its age, so their values differ a little."""

@@ -23,10 +23,10 @@ from unbroken.core.journal.records import EventRecord, Generation
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.restarts.board import Board
 from unbroken.diagnosis.causes import Surrender
+from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.board import RENEW_S, advanced, current
 from unbroken.reporting.ledger import Ledger, account
 from unbroken.reporting.status import State, Status, with_board
-from unbroken.reporting.timeline import Attempt
 
 FOLDER = "launches"
 SAVE_INTERVAL_S = 30.0

@@ -37,17 +37,11 @@ from unbroken.core.scheduler.scheduler_job import stop_in_words
 from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
+from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.copied_times import is_site_change
 from unbroken.reporting.restarts import restart_notes, restart_stages
 from unbroken.reporting.spending import read_spending
-from unbroken.reporting.timeline import (
-    Attempt,
-    AttemptReader,
-    entries_of,
-    has_steps,
-    to_unix,
-    to_utc,
-)
+from unbroken.reporting.timeline import AttemptReader, entries_of, has_steps, to_unix, to_utc
 from unbroken.store.logs.ending import is_finished
 from unbroken.store.repository import Repository
 

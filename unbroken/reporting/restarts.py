@@ -8,7 +8,7 @@ from statistics import mean
 
 from unbroken.core.journal.events import RECOVERY, START
 from unbroken.planner.quantities import duration
-from unbroken.reporting.timeline import Attempt
+from unbroken.reporting.attempt import Attempt
 
 STAGES = {
     "respawn": "to stop and replace the workers",

@@ -32,11 +32,11 @@ from unbroken.core.restarts.failures import Move
 from unbroken.core.scheduler.scheduler_job import stop_in_words
 from unbroken.diagnosis.causes import Surrender, parse
 from unbroken.diagnosis.hangs import Late
+from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.board import current, read_board
 from unbroken.reporting.spending import Spending, read_spending
 from unbroken.reporting.timeline import (
     RECENT_STEPS,
-    Attempt,
     entries_of,
     has_steps,
     journal_end_s,

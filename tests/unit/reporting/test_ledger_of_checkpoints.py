@@ -7,8 +7,8 @@ from array import array
 import pytest
 
 from unbroken.core.journal.records import EventRecord, Generation
+from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.ledger import account
-from unbroken.reporting.timeline import Attempt
 
 
 def saves(number, base, times_s):

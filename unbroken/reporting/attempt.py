@@ -1,0 +1,121 @@
+"""What the journal says of one generation of a run."""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import Any
+
+from unbroken.core.journal import rescues
+from unbroken.core.journal.events import (
+    CAPTURED,
+    CORRUPTION,
+    CORRUPTION_TRACED,
+    EVALUATION,
+    LINK_DOWN,
+    RECOVERY,
+    REGROUPED,
+    SPIKE,
+    EventType,
+)
+from unbroken.core.journal.records import (
+    BeginRecord,
+    EventRecord,
+    Generation,
+    Record,
+    StepRecord,
+)
+from unbroken.core.restarts.silence import LinkDown
+
+
+@dataclass
+class Attempt:
+    """One generation. Add `offset_s` to its monotonic times to get Unix time.
+
+    Attributes:
+        steps: The completed steps, and `ends_s` when each one ended.
+        stalls_s: Snapshot stalls, by the step that they delayed. `evaluations_s` likewise.
+        regroups: The changes of the process group that training continued through, by the step that
+            they delayed.
+        events: The last event of each name, but the first `recovery`.
+        corruption_events: All events about silent data corruption.
+        spike_events: Those about spikes.
+        rescue_events: Those of the rescue after its failure.
+        links_down: The outages of links that training has outlasted, by the last step before each
+            was over.
+        skipped: The steps that were left out because of an error or an anomaly.
+        differences: What its restore has found changed, such as files and packages.
+        copied_s: When a copy wrote its log entry anew, as Unix time, or 0 if nothing shows that.
+        own_offset_s: For a copied one, the offset that its own records give, if any has a date.
+        follows_failover: It is the first generation that trained after a failover.
+    """
+
+    generation: Generation
+    begin_s: float = 0.0
+    offset_s: float = 0.0
+    steps: array[int] = field(default_factory=lambda: array("q"))
+    ends_s: array[float] = field(default_factory=lambda: array("d"))
+    stalls_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
+    evaluations_s: dict[int, float] = field(default_factory=lambda: defaultdict(float))
+    events: dict[str, EventRecord] = field(default_factory=dict)
+    regroups: dict[int, list[EventRecord]] = field(default_factory=dict)
+    corruption_events: list[EventRecord] = field(default_factory=list)
+    spike_events: list[EventRecord] = field(default_factory=list)
+    rescue_events: list[EventRecord] = field(default_factory=list)
+    links_down: dict[int, LinkDown] = field(default_factory=dict)
+    skipped: list[int] = field(default_factory=list)
+    differences: tuple[str, ...] = ()
+    copied_s: float = 0.0
+    own_offset_s: float | None = None
+    follows_failover: bool = False
+
+    @property
+    def last_step(self) -> int:
+        """The last completed step."""
+        return self.steps[-1] if self.steps else self.generation.base_step
+
+    def add(self, record: Record) -> None:
+        """Take in the next journal record."""
+        if isinstance(record, StepRecord):
+            self.steps.append(record.step)
+            self.ends_s.append(record.time_s)
+            if record.reason:
+                self.skipped.append(record.step)
+        elif isinstance(record, BeginRecord):
+            self.begin_s = record.time_s
+            self.differences = record.differences
+        elif isinstance(record, EventRecord):
+            if record.name != RECOVERY.name or (record.name not in self.events and not self.steps):
+                self.events[record.name] = record
+            if record.name in (CORRUPTION.name, CORRUPTION_TRACED.name):
+                self.corruption_events.append(record)
+            elif record.name == SPIKE.name:
+                self.spike_events.append(record)
+            elif record.name in rescues.EVENTS:
+                self.rescue_events.append(record)
+            elif record.name == CAPTURED.name:
+                self.stalls_s[record.step + 1] += self.number(CAPTURED, "stall_s") or 0.0
+            elif record.name == REGROUPED.name:
+                self.regroups.setdefault(record.step, []).append(record)
+            elif record.name == LINK_DOWN.name and (down := LinkDown.of(record)):
+                # The launcher and the watchdog may both have seen it, a step apart.
+                last = max(self.links_down, default=-2)
+                if down.after - 1 > last:
+                    self.links_down[record.step] = down
+                elif down.seconds > self.links_down[last].seconds:
+                    self.links_down[last] = down
+            elif record.name == EVALUATION.name:
+                self.evaluations_s[record.step] += self.number(EVALUATION, "seconds") or 0.0
+
+    def number(self, kind: EventType[Any], name: str) -> float | None:
+        """Return a numeric field of an event, if it was recorded."""
+        record = self.events.get(kind.name)
+        value = None if record is None else record.at.get(name, record.facts.get(name))
+        return value if isinstance(value, int | float) and 0 <= value < math.inf else None
+
+    def moment(self, kind: EventType[Any], name: str) -> float | None:
+        """Return a moment of an event as Unix time, if it was recorded."""
+        at_s = self.number(kind, name)
+        return None if at_s is None else at_s + self.offset_s
