@@ -16,7 +16,7 @@ from unbroken.core.errors import Permanent, StoreError
 from unbroken.core.ports import Tier
 from unbroken.store.tiers.into import reading
 from unbroken.store.tiers.probe import probe
-from unbroken.store.tiers.traits import sizes_in, traits_of
+from unbroken.store.tiers.traits import replace_object, sizes_in, traits_of
 
 ESCAPES = [
     "../x",
@@ -88,6 +88,20 @@ def test_an_object_is_the_concatenation_of_its_parts(tier: Tier) -> None:
     assert tier.create("a/b", [b"one", bytearray(b"two"), memoryview(b"three")]) == 11
     assert tier.read("a/b") == b"onetwothree"
     assert tier.size("a/b") == 11
+
+
+def test_an_object_is_replaced_and_stays_whole_until_then_where_it_says_so(tier: Tier) -> None:
+    def failing():
+        yield b"half"
+        raise ZeroDivisionError
+
+    tier.create("a/b", [b"old"])
+    if traits_of(tier).overwrites:
+        with pytest.raises(ZeroDivisionError):
+            replace_object(tier, "a/b", failing())
+        assert tier.read("a/b") == b"old"
+    assert replace_object(tier, "a/b", [b"new", b"er"]) == 5
+    assert tier.read("a/b") == b"newer"
 
 
 def test_a_listing_tells_sizes_where_it_says_so(tier: Tier) -> None:

@@ -71,3 +71,9 @@ def stop(directory=None):
         _serving.remove(agent)
         agent.stop()
     return bool(found)
+
+
+def coordinator_of(directory):
+    """Return the agent that serves a folder now."""
+    (agent,) = [one for one in _serving if one.directory == identity_of(str(directory))]
+    return agent._agent

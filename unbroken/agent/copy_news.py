@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from unbroken.agent.server import Client, Server
-from unbroken.core.journal.events import COPIED, COPY_FAILED, COPY_REFUSED
+from unbroken.core.journal.events import COPIED, COPY_FAILED, COPY_INCOMPLETE, COPY_REFUSED
 from unbroken.core.journal.records import EventRecord
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.copy_failure import NEWS_KEY, CopyFailure
@@ -43,6 +43,8 @@ class CopyNews:
         for event in events:
             if event.name in (COPY_FAILED.name, COPY_REFUSED.name):
                 self._failed(event)
+            elif event.name == COPY_INCOMPLETE.name:
+                self._add(self._news_of(event))
             elif event.name == COPIED.name:
                 self._may_be_over = True
         if self.failure is None:
@@ -81,17 +83,22 @@ class CopyNews:
 
     def _failed(self, event: EventRecord) -> None:
         self._may_be_over = False
-        failure = CopyFailure(
-            to=str(event.facts["to"]),
-            reason=str(event.facts["reason"]),
-            time=self._clock.utc(),
-            is_refused=event.name == COPY_REFUSED.name,
-        )
+        failure = self._news_of(event)
         # Each restart meets the same refusal.
         if self.failure is None or failure != replace(self.failure, time=failure.time):
             self._add(failure)
 
+    def _news_of(self, event: EventRecord) -> CopyFailure:
+        return CopyFailure(
+            to=str(event.facts["to"]),
+            reason=str(event.facts["reason"]),
+            time=self._clock.utc(),
+            is_refused=event.name == COPY_REFUSED.name,
+            is_incomplete=event.name == COPY_INCOMPLETE.name,
+        )
+
     def _add(self, news: CopyFailure) -> None:
-        self.failure = None if news.is_over else news
+        if not news.is_incomplete:
+            self.failure = None if news.is_over else news
         self._unalerted.append(news)
         self._untold.append(news)

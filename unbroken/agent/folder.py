@@ -40,7 +40,9 @@ from unbroken.store.commits.lineages import require_log
 from unbroken.store.commits.logged import born_with
 from unbroken.store.commits.quantise import in_words, why_not
 from unbroken.store.copies.archived import Archived, only_archived
+from unbroken.store.copies.archiver import Released
 from unbroken.store.copies.fetch import Found, fetch_archived
+from unbroken.store.copies.ownership import Guest, admit_guest, read_guest
 from unbroken.store.logs.lease import BucketLease, WriterLease, own_writer
 from unbroken.store.logs.log import is_exact, key_of, visible
 from unbroken.store.repository import Repository, naming
@@ -103,6 +105,8 @@ class RunFolder:
         self._lacking = ""
         self.rules = Rules()
         self.remover = Remover()
+        self.released = Released()
+        self._guest: Guest | None = None
         self.space = DiskSpace(directory)
         self.num_kept: int | None = None
         """How many of the newest checkpoints are left, while that is fewer than the rules
@@ -124,6 +128,11 @@ class RunFolder:
     def is_open(self) -> bool:
         """Is there a run, as far as this agent knows?"""
         return self._repository is not None
+
+    @property
+    def may_copy(self) -> bool:
+        """False until a job has been let in. A refused launch must not write to the copy (I35)."""
+        return bool(self.rules.copy_to) and self._live_journal is not None and self._guest is None
 
     @property
     def newest_generation(self) -> Generation:
@@ -162,13 +171,13 @@ class RunFolder:
     def looks_at_copy(self, request: Begin) -> bool:
         """Return True if startup should check `copy_to`.
 
-        If the run is already open here, the folder has its newest checkpoint.
+        If this agent has been writing that copy, the folder has its newest checkpoint.
         """
         return (
             request.from_copy
             and bool(request.rules.copy_to)
             and request.resume != "never"
-            and self._repository is None
+            and not (self.may_copy and request.rules.copy_to == self.rules.copy_to)
         )
 
     def archived_for(self, request: Begin) -> Archived | None:
@@ -216,6 +225,7 @@ class RunFolder:
         `last_applied` is the newest step of the generation that ended, None if this agent did not
         see it.
         """
+        self._guest = read_guest(self.directory, request.rules.copy_to)
         self.rules = request.rules
         self.is_untried = is_first_round() and not request.restart_count and not self._live_journal
         if request.world_size < 1:
@@ -336,16 +346,30 @@ class RunFolder:
         self.is_untried = False
         return journal
 
+    def admits_guest(self) -> bool:
+        """Return True once, when a guest has trained a step, and may write its copy."""
+        journal = self._live_journal
+        if self._guest is None or journal is None or self._is_starting:
+            return False
+        if journal.last_applied <= journal.generation.base_step:
+            return False
+        with suppress(OSError, UnbrokenError):  # the next start is then compared once more
+            admit_guest(self.directory)
+        self._guest = None
+        return True
+
     def withdraw(self, repository: Repository) -> None:
         """Withdraw old checkpoints, and leave their files to `remover`.
 
         Called in the persist thread, and skipped during startup.
         """
+        keep = self._keep(repository)
+        archived = self.released.confirm(repository, keep)
         with self._turn:
             if not self._is_starting:
                 self.remover.expect(
                     repository.withdraw(
-                        self._keep(repository), writer=self.writer, clock=self.clock
+                        keep, writer=self.writer, clock=self.clock, archived=archived
                     )
                 )
 
@@ -370,15 +394,15 @@ class RunFolder:
             self.num_kept = None
         for newest in range(num_stored - 1, 0, -1):
             self.remover.wait(REMOVAL_WAIT_S)
+            fewer = msgspec.structs.replace(keep, newest=newest)
+            archived = self.released.confirm(repository, fewer)
             with self._turn:
                 if self._is_starting or not self.space.is_short():
                     return
                 self.space.drop_ballast()
                 self.remover.expect(
                     repository.withdraw(
-                        msgspec.structs.replace(keep, newest=newest),
-                        writer=self.writer,
-                        clock=self.clock,
+                        fewer, writer=self.writer, clock=self.clock, archived=archived
                     )
                 )
             # The collection after the next commit tries again, and reports it.

@@ -25,6 +25,7 @@ from unbroken.core.journal.events import (
     COPIED,
     COPY_COLLECT_FAILED,
     COPY_FAILED,
+    COPY_INCOMPLETE,
     COPY_LOWER_LEVEL,
     COPY_REFUSED,
     Copied,
@@ -88,13 +89,12 @@ class Copier:
         been fixed.
         """
         self._is_refused = self._at_once = False
-        if self._folder.is_open:  # this generation may have other rules
-            self._folder.repository.archived = frozenset()
+        self._folder.released.entries = {}  # this generation may have other rules
         self.go_on()
 
     def go_on(self) -> None:
         """Wake the copier after a commit or another change."""
-        if not self._folder.rules.copy_to:
+        if not self._folder.rules.copy_to and self._route is None:
             return
         if self._thread.ident is None:
             self._thread.start()
@@ -143,6 +143,12 @@ class Copier:
 
     def _work(self) -> None:
         yield_to_others()
+        try:
+            self._serve()
+        finally:
+            self._leave_route()
+
+    def _serve(self) -> None:
         while True:
             with self._turn:
                 if self._error:  # back off from a failing tier, even if more checkpoints arrive
@@ -155,10 +161,12 @@ class Copier:
             if self._is_refused:
                 continue
             try:
-                while self._copy_next() | self._archive_next():
+                while (self._copy_next() or self._transfer_next()) | self._archive_next():
                     self._error = ""
                     self._pause_s = FIRST_PAUSE_S
                 self._error = ""
+                if self._at_once and self._route is not None:  # a second site need not wait
+                    self._route.release()
                 with self._turn:
                     self._is_settled = not self._woken
             except Abandoned:
@@ -171,11 +179,12 @@ class Copier:
 
     def _copy_next(self) -> bool:
         """Copy the checkpoint that is due; False when none is."""
-        # The run was removed, or is not to be copied any more.
-        if not self._folder.is_open or not self._folder.rules.copy_to:
+        if not self._folder.may_copy:
+            self._leave_route()
             return False
         rules, route = self._folder.rules, self._reach()
         commit = route.due(Cadence(rules.copy_steps, rules.copy_s), at_once=self._at_once)
+        self._tell_problems(route)
         if commit is None:
             self._last = route.newest
             return False
@@ -185,6 +194,14 @@ class Copier:
         if sent_bytes is not None:
             self._copied(route, commit, sent_bytes, self._clock.monotonic() - began_s)
         return True
+
+    def _transfer_next(self) -> bool:
+        """Bring a milestone from the archive at an earlier URL; False when none is left."""
+        if (route := self._route) is None:
+            return False
+        has_moved = route.transfer_archived(lambda: self._ending)
+        self._tell_problems(route)
+        return has_moved
 
     def _archive_next(self) -> bool:
         """Take a milestone to its next stage; False when none has one. Call after `_copy_next`."""
@@ -196,10 +213,11 @@ class Copier:
             scheme = cast(Scheme, rules.archive)
             lossy = Rules(weights=scheme, keep_exact=rules.copy_keep, milestones=True)
         try:
-            commit = route.archiver.advance(lossy, self._pause_archiving, self._damaged)
+            commit = route.archiver(self._folder.released).advance(
+                lossy, self._pause_archiving, self._damaged
+            )
         except _Interrupted:
             return True
-        route.repository.archived = route.archiver.released
         if commit is not None and (failure := route.prune(rules.copy_keep)):
             self._tell(COPY_COLLECT_FAILED, failure)
         return commit is not None
@@ -226,13 +244,24 @@ class Copier:
             or self._route.repository is not repository
             or self._route.url != url
         ):
+            self._leave_route()
             self._route = CopyRoute(
                 folder.directory, repository, url, writer=folder.writer, clock=folder.clock
             )
-            if self._route.note and url not in self._warned:
-                self._warned.add(url)
-                self._tell(COPY_LOWER_LEVEL, self._route.note)
         return self._route
+
+    def _leave_route(self) -> None:
+        self._folder.released.entries = {}
+        if self._route is not None:
+            self._route.release()
+            self._route = None
+
+    def _tell_problems(self, route: CopyRoute) -> None:
+        if route.note and route.url not in self._warned:
+            self._warned.add(route.url)
+            self._tell(COPY_LOWER_LEVEL, route.note)
+        while route.problems:
+            self._tell(COPY_INCOMPLETE, route.problems.pop(0)[:MAX_REASON_CHARS])
 
     def _copied(
         self, route: CopyRoute, commit: CommitEntry, sent_bytes: int, seconds: float
@@ -241,6 +270,7 @@ class Copier:
         if self._error:
             facts["failed_for_s"] = round(self._clock.monotonic() - self._failing_since_s, 1)
         self._last = commit
+        self._error = ""
         self._events.append(COPIED.record(commit.step, facts))
         if failure := route.prune(self._folder.rules.copy_keep):
             self._tell(COPY_COLLECT_FAILED, failure)
@@ -249,8 +279,11 @@ class Copier:
         if not isinstance(error, (OSError, UnbrokenError)):
             traceback.print_exc()
         text = describe(error)[:MAX_REASON_CHARS]
-        self._route = None  # the cached state of the destination may have caused the error
+        self._folder.released.entries = {}
+        if self._route is not None:
+            self._route.forget()
         if isinstance(error, Refused):
+            self._leave_route()
             self._is_refused = True
             self._error = text
             self._tell(COPY_REFUSED, text)

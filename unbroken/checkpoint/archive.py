@@ -28,9 +28,9 @@ from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
 from unbroken.store.commits.quantise import told
-from unbroken.store.copies.archived import holder_of, only_archived
+from unbroken.store.copies.archived import holder_of, only_archived, verify_archive
 from unbroken.store.heads import locate
-from unbroken.store.logs.log import key_of, replay_of
+from unbroken.store.logs.log import Log, key_of, replay_of
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository, VerifyReport, naming
@@ -424,7 +424,8 @@ class Archive(Maintenance):
     def verify(self, *others: str) -> VerifyReport:
         """Read all checkpoints once and verify their digests and roots.
 
-        Those already marked as damaged are skipped.
+        Archived milestones are read from their copy. Checkpoints that are already marked as damaged
+        are skipped.
 
         Args:
             *others: Further lineages to include. `lineages()` lists them.
@@ -432,7 +433,11 @@ class Archive(Maintenance):
         Returns:
             A report whose `bad` lists each damaged file.
         """
-        return self._repository.verify(*others)
+        report = self._repository.verify(*others)
+        for lineage in (self._repository.lineage, *others):
+            run = Repository(self._tier, self.facts, Log.open(self._tier, lineage))
+            report = verify_archive(run, report)
+        return report
 
     def certify(
         self, against: str | os.PathLike[str] | None = None, against_lineage: str = MAIN_LINEAGE

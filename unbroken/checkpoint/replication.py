@@ -130,7 +130,9 @@ class Copies:
             return
         if not self._place.is_ours:  # what is in the folder then is its newest
             found = self._in_turn(
-                lambda: bring_back(self._place, self.url, logger.warning, reports_wait=False),
+                lambda: bring_back(
+                    self._place, self.url, logger.warning, reports_wait=False, will_train=False
+                ),
                 TASK_TIMEOUT_S,
             )
             self.notes += found.notes
@@ -194,8 +196,15 @@ class Copies:
         with self._turn:
             self._is_queued, saving = False, self._saving
         assert saving is not None
+        route = self._route = self._route or CopyRoute(
+            self.directory,
+            saving.repository,
+            self.url,
+            writer=self._place.writer,
+            clock=self._clock,
+        )
+        note = route.note
         try:
-            route = self._reach(saving)
             while (commit := route.due(self._cadence, at_once=self._at_once)) is not None:
                 if route.copy(commit, lambda: self._is_given_up) is None:
                     continue
@@ -204,30 +213,25 @@ class Copies:
                         f"old checkpoints in {self.url} could not be removed ({failure}); the "
                         "next copy tries again"
                     )
+            while route.transfer_archived(lambda: self._is_given_up):
+                pass
         except Abandoned:
             return
         except Exception as error:  # noqa: BLE001
             # A copy that fails harms no save (I9); wait() and close() raise this.
+            route.forget()
             self._failed(saving, error)
         else:
             self._is_failing = False
             self._failures.clear()
-
-    def _reach(self, saving: CheckpointWriter) -> CopyRoute:
-        if self._route is None:
-            self._route = CopyRoute(
-                self.directory,
-                saving.repository,
-                self.url,
-                writer=self._place.writer,
-                clock=self._clock,
-            )
-            if self._route.note:
-                self.notes.append(f"{self.url}: {self._route.note}")
-        return self._route
+        finally:
+            self.notes += [f"{self.url}: {route.note}"] if route.note != note else []
+            self.notes += route.problems
+            route.problems.clear()
+            if self._at_once:
+                route.release()
 
     def _failed(self, saving: CheckpointWriter, error: Exception) -> None:
-        self._route = None  # the cached state of the destination may have caused the error
         last = saving.last
         step = last.step if last is not None else 0
         failure = save_failed(

@@ -14,8 +14,10 @@ from unbroken.checkpoint.prune import leased
 from unbroken.core.journal.records import MAIN_LINEAGE, Writer
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
+from unbroken.store.copies.archived import describe_archived, only_archived
 from unbroken.store.copies.copying import Carrier, facts_at, require_same_run
 from unbroken.store.copies.failover import has_diverged, keep_as_branch, promote, withdraw_deleted
+from unbroken.store.copies.ownership import revoke
 from unbroken.store.copies.replica import Replica
 from unbroken.store.logs.lease import BucketLease, own_writer
 from unbroken.store.logs.log import Log, newest_number
@@ -37,13 +39,14 @@ from unbroken.store.tiers.single_writer import settled
 
 class Promotion(Struct, frozen=True, kw_only=True):
     """The checkpoint that a promoted copy resumes from, its commit time (UTC), and the generation
-    that fences the old site.
+    that fences the old site. `left_out` names the milestones that are archived elsewhere.
     """
 
     step: int
     state_root: str
     time: str
     generation: int
+    left_out: str = ""
 
 
 def site_at(url: str, profile: str | None = None, timeout_s: float = TIMEOUT_S) -> Tier:
@@ -115,11 +118,13 @@ def fail_over(tier: Tier, lineage: str = MAIN_LINEAGE) -> Promotion:
         log.tier = _probed(tier)
         with _exclusive(tier, lineage) as writer:
             base = promote(log, writer=writer, clock=SystemClock(), nonces=SystemNonces())
+            revoke(log.tier)
     return Promotion(
         step=base.step,
         state_root=base.state_root,
         time=base.time,
         generation=newest_number(log.state),
+        left_out=describe_archived(only_archived(log)),
     )
 
 

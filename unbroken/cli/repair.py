@@ -67,4 +67,9 @@ def command(
                 verdict
                 + f": {len(report.faults)} objects were bad, {size(report.written_bytes)} written"
             )
+            if report.left_out:
+                console().print(
+                    f"Not checked: the archived {report.left_out}. `unbroken verify` reads them, "
+                    "and `unbroken repair` with the archive's URL repairs them from another copy."
+                )
     raise typer.Exit(0 if report.ok else 1)

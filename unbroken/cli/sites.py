@@ -150,6 +150,8 @@ def failover(
                 f"Promoted {directory} at step {promotion.step}{saved}. The old site can no "
                 "longer commit to it."
             )
+            if promotion.left_out:
+                console().print(f"It lacks the archived {promotion.left_out}.")
 
 
 def _describe(lag: Lag) -> str:
@@ -162,6 +164,7 @@ def _describe(lag: Lag) -> str:
         text += f", lag {lag.lag_steps} steps" + (
             "" if lag.lag_s is None else f" and {lag.lag_s:.1f} s"
         )
-    return f"{text}, {size(lag.sent_bytes)} sent." + (
-        f" Retrying: {lag.failure}" if lag.failure else ""
-    )
+    text += f", {size(lag.sent_bytes)} sent."
+    if lag.failure:
+        text += f" Retrying: {lag.failure}"
+    return f"{text} {lag.left_out}".rstrip()

@@ -22,7 +22,8 @@ def command(
 ) -> None:
     """Verify the checksums of all checkpoints.
 
-    Reads all their data, including that of branches. Exits with 1 if anything is damaged.
+    Reads all their data, including that of branches and of archived milestones. Exits with 1 if
+    anything is damaged, or if an archive cannot be read.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import open_lineage as open_run
@@ -39,8 +40,9 @@ def command(
                 console().print(f"condemned: step {step} of generation {generation}: {reason}")
             verdict = styled("all good", "green") if report.ok else styled("damaged", "red")
             lossy = f" ({report.num_quantised} of them quantised)" if report.num_quantised else ""
+            archived = f", {report.num_archived} of them archived" if report.num_archived else ""
             console().print(
-                verdict
-                + f": {report.num_checkpoints} checkpoints{lossy}, {report.num_chunks} chunks"
+                verdict + f": {report.num_checkpoints} checkpoints{lossy}{archived}, "
+                f"{report.num_chunks} chunks"
             )
     raise typer.Exit(0 if report.ok else 1)

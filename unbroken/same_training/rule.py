@@ -11,6 +11,9 @@ A restart or a requeue resumes with a warning, because nobody is there to answer
 stop any start: a split of the data that was drawn again, data of a very different length, and other
 hyperparameters in a run that the launcher has only guessed for a sweep's training.
 
+A folder that has read another folder's copy goes on only if nothing certain differs, whoever has
+started it. Otherwise a URL that is still exported would turn each new experiment into the old one.
+
 `training/launches/relaunch.py` collects the facts, and acts.
 """
 
@@ -83,12 +86,14 @@ class Start(Struct, frozen=True, kw_only=True):
         may_refuse: False for `follow` and `Run`, whose scripts may change anything on purpose while
             they have steps to train.
         is_guess: The launcher has guessed the run, for a program with other arguments.
+        is_guest: The run has come from another folder's copy, without `unbroken failover`.
     """
 
     reason: StartReason = StartReason.RELAUNCH
     allowed: Permissions = frozenset()
     may_refuse: bool = True
     is_guess: bool = False
+    is_guest: bool = False
 
     @property
     def accepts_changes(self) -> bool:
@@ -100,10 +105,19 @@ def decide(progress: Progress, differences: Sequence[Difference], start: Start) 
     """Return what a start does. The function is pure."""
     if not differences:
         return Action.RESUME
+    if is_stranger(differences, start):
+        return Action.REFUSE
     if progress is Progress.UNTRAINED:
         must_go_on = start.reason.is_automatic or start.accepts_changes
         return Action.WARN if must_go_on else Action.BEGIN_ANEW
     return Action.REFUSE if lacking(progress, differences, start) else Action.WARN
+
+
+def is_stranger(differences: Sequence[Difference], start: Start) -> bool:
+    """Return True for a guest that is another training. No permission helps it, because that may
+    be exported still, like the URL.
+    """
+    return start.is_guest and any(one.kind > Kind.DOUBTFUL for one in differences)
 
 
 def lacking(progress: Progress, differences: Sequence[Difference], start: Start) -> Permissions:

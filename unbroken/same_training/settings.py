@@ -24,6 +24,8 @@ PATH = f"{FOLDER}/settings.jsonl"
 
 BATCH_FACTORS = ("batch", "accumulation")
 _FOLLOWS_LENGTH = re.compile(r"^scheduler|warm|epoch|step|iter")
+_MAX_CHOSEN_SEED = 1 << 32
+"""An unseeded generator has a larger one."""
 
 
 class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -122,6 +124,34 @@ def command_differences(
         kind = Kind.COMMAND if is_certain else Kind.DOUBTFUL
         differences.append(Difference(kind, _describe(name, old, new)))
     return differences
+
+
+def other_program(before: LaunchSettings, now: LaunchSettings) -> list[Difference]:
+    """Find code that runs in place of the earlier launch's, and a seed that was set otherwise.
+
+    In its own folder, a job may rename its script. A new folder has only this to be judged by.
+    """
+    old, new = (
+        {version: name for name, version in one.inputs.items() if name.endswith(".py")}
+        for one in (before, now)
+    )
+    added = [name for version, name in new.items() if version not in old]
+    differences = []
+    if old.keys() - new.keys():
+        differences += [
+            Difference(Kind.COMMAND, f"{name} is new")
+            for name in added
+            if name not in before.inputs
+        ]
+    return differences + other_seed(before, now)
+
+
+def other_seed(before: LaunchSettings, now: LaunchSettings) -> list[Difference]:
+    """Compare the seeds of torch's generator, if both scripts have chosen one."""
+    is_chosen = now.seed is not None and max(now.seed, before.seed or 0) < _MAX_CHOSEN_SEED
+    if not is_chosen or now.seed == before.seed:
+        return []
+    return [Difference(Kind.HYPERPARAMETER, f"the seed {now.seed} (was {before.seed})", "ignored")]
 
 
 def has_other_start(before: LaunchSettings, now: LaunchSettings) -> bool:

@@ -16,6 +16,7 @@ from msgspec import Struct
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, Permanent
 from unbroken.store import paths
 from unbroken.store.commits.lineages import lineage_names
+from unbroken.store.copies.ownership import require_own_copy
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.choose import tier_at
 
@@ -88,8 +89,11 @@ def read_heads(directory: str, copy_to: str | None = None) -> Heads | None:
 def write_heads(directory: str, heads: Heads, copy_to: str | None = None) -> None:
     """Replace the record, also in the copy if one is given.
 
-    Raises Fenced if another launch does so at the same time.
+    Raises Fenced if another launch does so at the same time, and Refused if the copy is not this
+    folder's.
     """
+    if copy_to:
+        require_own_copy(directory, copy_to)
     for place in filter(None, (copy_to, directory)):
         register = TierRegister(tier_at(place), paths.HEADS)
         if not register.swap(register.read().version, msgspec.json.encode(heads)):

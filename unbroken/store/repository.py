@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
@@ -32,10 +32,10 @@ from unbroken.core.ports import Buffer, Clock, Nonces, SystemNonces, Tier
 from unbroken.store import paths
 from unbroken.store.commits.audit import VerifyReport, verify
 from unbroken.store.commits.catalog import Catalog, condemned_objects, manifests_of
-from unbroken.store.commits.collect import Collector, Removal
+from unbroken.store.commits.collect import Collector, Removal, spare, withdrawn
 from unbroken.store.commits.lineages import OtherLineages, require_lineage
 from unbroken.store.commits.logged import LoggedValues
-from unbroken.store.commits.retention import Values
+from unbroken.store.commits.retention import Values, without_milestones
 from unbroken.store.commits.writing import ShareWriter
 from unbroken.store.logs.fence import (
     Base,
@@ -113,8 +113,6 @@ class Repository:
         self.lineage = log.lineage
         self._catalog = Catalog(tier)
         self.holds = Holds()
-        self.archived: frozenset[Key] = frozenset()
-        """The milestones that the cold tier has, and which retention may therefore withdraw."""
         self._lock = threading.RLock()
         self._others = OtherLineages(tier, log.lineage)
         self._writing = ShareWriter(tier, nonces or SystemNonces(), self.holds, self._lock)
@@ -512,9 +510,19 @@ class Repository:
         later(lambda: plan().run())
         return []
 
-    def withdraw(self, keep: Keep, *, writer: Writer, clock: Clock) -> Callable[[], Removal]:
+    def unneeded_milestones(self, keep: Keep, archived: Container[Key]) -> list[Key]:
+        """Return the milestones that `withdraw` would take, if it were given `archived`."""
+        values = self._values(keep)
+        with self._lock:
+            state = without_milestones(self.log.state, archived)
+            going = withdrawn(state, keep, values, spare(self.holds.borrowed(), set()))
+        return [key_of(commit) for commit in going if key_of(commit) in archived]
+
+    def withdraw(
+        self, keep: Keep, *, writer: Writer, clock: Clock, archived: Container[Key] = ()
+    ) -> Callable[[], Removal]:
         """Withdraw the checkpoints that no rule keeps, and return a function that chooses the files
-        to delete.
+        to delete. Being a milestone keeps none that is `archived`.
 
         Call neither while another process writes a share for this one to commit. Raises Fenced
         unless this object opened the newest generation. `keep.best` reads new journal lines, at
@@ -531,7 +539,7 @@ class Repository:
                 self.tier, self.log, self._catalog, self._others, self.holds, opened=self._opened
             )
             collector.withdraw(
-                keep, values, in_grace, writer=writer, clock=clock, archived=self.archived
+                keep, values, in_grace, writer=writer, clock=clock, archived=archived
             )
         return lambda: self._plan_removal(collector)
 

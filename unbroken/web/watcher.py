@@ -31,20 +31,14 @@ from unbroken.core.ports import Clock, unix_time
 from unbroken.health.files import NODES
 from unbroken.health.job.reports import read_health
 from unbroken.planner.quantities import Money
+from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.budget import cost_of
 from unbroken.reporting.clocks import memory_clock
 from unbroken.reporting.commands import commands_of
 from unbroken.reporting.launches import Launch, launch_status, ledger_of, read_launches
 from unbroken.reporting.ledger import Ledger, ledger_from
 from unbroken.reporting.status import Status, read_status, status_before_run
-from unbroken.reporting.timeline import (
-    Attempt,
-    AttemptReader,
-    has_steps,
-    journal_end_s,
-    outline_of,
-    to_unix,
-)
+from unbroken.reporting.timeline import AttemptReader, has_steps, journal_end_s, outline_of, to_unix
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.logs.log import reach
 from unbroken.store.paths import RUN

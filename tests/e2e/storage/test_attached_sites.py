@@ -12,7 +12,10 @@ import time
 import pytest
 
 import unbroken
+from tests.generator.release import install
+from tests.rigs import threaded_agents
 from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.site_person import Person
 from tests.rigs.tiny_run import end_agent
 from unbroken.store.tiers.choose import tier_at
 
@@ -29,13 +32,16 @@ def url(s3, monkeypatch):
     return s3.place()
 
 
-def launch(site, command, **variables):
+def launch(site, command, programs=None, **variables):
     site.mkdir(exist_ok=True)
     shutil.copy(UNMODIFIED / "drawn_split.py", site / "train.py")
     (site / "settings.json").write_text(json.dumps({"lr": 1e-3, "password": SECRET}))
     env = {"UNBROKEN_LOSE_AT_MOST": None, "MY_TOKEN": SECRET, "SABOTAGE_DIR": str(site.parent)}
     env |= {f"UNBROKEN_{name.upper()}": value for name, value in variables.items()}
-    return Job(site, command.split(), attach=["--loops"], env=env)
+    if programs is None:
+        return Job(site, command.split(), attach=["--loops"], env=env)
+    env["PYTHONPATH"] = None  # or the release would import this checkout
+    return Job(site, command.split(), attach=["--loops"], env=env, programs=programs)
 
 
 def results(site):
@@ -131,3 +137,63 @@ def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3
         with pytest.warns(unbroken.CheckpointWarning, match="is quantised"):
             assert unbroken.open(job.run).load(one.step, ["model"], allow_lossy=True)
         assert one.loss.weights.rms < 0.01
+
+
+@pytest.mark.filterwarnings("ignore::unbroken.CheckpointWarning", "ignore::unbroken.SaveWarning")
+@pytest.mark.parametrize("seed", range(100, 112))
+def test_I35_a_person_loses_no_milestone_in_real_buckets(seed, tmp_path, url, monkeypatch):
+    threaded_agents.use(monkeypatch)
+    Person(tmp_path, [f"{url}/x", f"{url}/y"], seed, monkeypatch).live()
+
+
+def test_I35_the_exported_url_serves_one_training_and_each_remedy_works(tmp_path, url):
+    options = {"copy_to": url, "archive": "exact", "milestone_every": "5", "keep": "1"}
+    east, west = tmp_path / "east", tmp_path / "west"
+    east.mkdir()
+    (east / "slow-a").write_text("0.2")
+    first = launch(east, "python train.py a 300 8", **options)
+    first.wait_for(lambda: any(one.archived_in for one in steps_in(first.run)), "it archives")
+
+    refused = launch(west, "python train.py a 300 8", **options).finish(4)
+    assert f"is the copy of {first.run}" in refused.errors and not refused.steps()
+    os.kill(first.process.pid, signal.SIGTERM)
+    stopped_at = first.finish().outcome["committed"]
+    end_agent(first.run)
+
+    files = tier_at(url).list("")
+    other = launch(west, "python train.py a 40 16", **options).finish(4)
+    assert "is the copy of another training" in other.errors and tier_at(url).list("") == files
+    advice = re.search(r"This command trains anew:\n(.*)", other.errors)[1]
+    anew = Job(west, ["bash", "-c", advice], env={"UNBROKEN_COPY_TO": url}, name="anew").finish()
+    assert anew.output.startswith("step a 1 ") and steps_in(f"{url}.2")[-1].step == 40
+
+    second = launch(tmp_path / "north", "python train.py a 300 8", **options).finish()
+    assert 0 < int(second.output.split()[2]) - 1 <= stopped_at
+    assert [one.step for one in steps_in(second.run) if one.milestone] == list(range(5, 301, 5))
+    assert unbroken.open(second.run).verify().ok
+
+
+@pytest.mark.parametrize("place", ["east", "west"])
+def test_what_0_5_0_has_archived_and_stopped_goes_on_at_either_site(tmp_path, url, place):
+    options = {"copy_to": url, "archive": "exact", "milestone_every": "5", "keep": "1"}
+    east, command = tmp_path / "east", "python train.py a 60 8"
+    east.mkdir()
+    (east / "slow-a").write_text("0.2")
+    release = install("83dae3ea", tmp_path / "releases").parent
+    job = launch(east, command, programs=release, **options)
+    job.wait_for(lambda: len([one for one in steps_in(job.run) if one.archived_in]) > 1, "archived")
+    os.kill(job.process.pid, signal.SIGTERM)
+    job.finish()
+    end_agent(job.run)
+    (east / "slow-a").unlink()
+    assert not tier_at(url).list(".owner") and unbroken.open(job.run).verify().num_archived > 1
+
+    # A duplicate without a copy gives the expected bits, since the script draws its split.
+    expected = tmp_path / "expected"
+    shutil.copytree(east, expected)
+    launch(expected, command).finish()
+    job = launch(tmp_path / place, command, **options).finish()
+    assert not job.output.startswith("step a 1 ") and "WARNING" not in job.errors
+    assert (job.folder / "a.json").read_text() == (expected / "a.json").read_text()
+    assert [one.step for one in steps_in(job.run) if one.milestone] == list(range(5, 61, 5))
+    assert unbroken.open(job.run).verify().ok

@@ -92,6 +92,8 @@ def test_checkpoints_are_copied_and_the_journal_and_status_say_so(
         "runs",
         "manifests",
         "packs",
+        ".owner",
+        ".owner-lease",
     }
 
 

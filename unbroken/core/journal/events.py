@@ -209,6 +209,8 @@ RETUNED = EventType[Open]("retuned")
 COPIED = EventType[Copied]("copied")
 COPY_FAILED = EventType[CopyProblem]("copy_failed")
 COPY_REFUSED = EventType[CopyProblem]("copy_refused")
+COPY_INCOMPLETE = EventType[CopyProblem]("copy_incomplete")
+"""The copy has lost data, or lacks an archived milestone. New checkpoints still reach it."""
 COPY_LEFT_FAILING = EventType[Open]("copy_left_failing")
 """The agent has exited while the copy was failing. The fields of `CopyFailure`."""
 COPY_LOWER_LEVEL = EventType[CopyProblem]("copy_lower_level")

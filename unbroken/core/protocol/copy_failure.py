@@ -16,6 +16,7 @@ class CopyFailure(Struct, frozen=True, kw_only=True):
         time: When the failure was found, in UTC.
         is_refused: The copy is not tried again until the job's next start.
         is_over: Copying works again.
+        is_incomplete: Copying works, but something earlier is missing. This is told once.
     """
 
     to: str
@@ -23,6 +24,7 @@ class CopyFailure(Struct, frozen=True, kw_only=True):
     time: str
     is_refused: bool = False
     is_over: bool = False
+    is_incomplete: bool = False
 
     @property
     def text(self) -> str:
@@ -39,4 +41,6 @@ class CopyFailure(Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         if self.is_over:
             return f"The copy to {self.to} works again."
+        if self.is_incomplete:
+            return f"{self.reason.rstrip('.')}. New checkpoints are still copied."
         return f"{self.text} {self.outlook}"

@@ -31,7 +31,8 @@ class VerifyReport(Struct, frozen=True, kw_only=True):
 
     `condemned` lists (step, generation, reason) of commits already known to be corrupt, which are
     not checked. `num_chunks` counts the distinct chunks that verified. `num_quantised` counts the
-    checkpoints that only approximate the saved state.
+    checkpoints that only approximate the saved state. `num_archived` counts the milestones that
+    were looked for in the run's archive. `num_checkpoints` includes them.
     """
 
     ok: bool
@@ -40,6 +41,7 @@ class VerifyReport(Struct, frozen=True, kw_only=True):
     bad: list[tuple[str, str]]
     condemned: list[tuple[int, int, str]]
     num_quantised: int = 0
+    num_archived: int = 0
 
 
 def verify(tier: Tier, *lineages: str) -> VerifyReport:
@@ -58,6 +60,23 @@ def verify(tier: Tier, *lineages: str) -> VerifyReport:
         condemned=[line for one in reports for line in one.condemned],
         num_quantised=sum(one.num_quantised for one in reports),
     )
+
+
+class CommitVerifier:
+    """Verifies single checkpoints of one place. The objects that they share are read once."""
+
+    def __init__(self, tier: Tier, lineage: str) -> None:
+        self._read = _Read()
+        self._audit = _Audit(tier, lineage, self._read)
+
+    @property
+    def num_chunks(self) -> int:
+        return len(self._read.chunks)
+
+    def faults(self, commit: CommitEntry) -> dict[str, str]:
+        """Return the problem of each bad object."""
+        self._audit.commit(commit, f"Verifying step {commit.step}")
+        return self._audit.by_commit.get(key_of(commit), (commit, {}))[1]
 
 
 class _Read:

@@ -24,7 +24,7 @@ from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
 from unbroken.store.commits.lineages import OtherLineages
 from unbroken.store.commits.logged import LoggedValues
-from unbroken.store.commits.retention import Values, Verdict, judge
+from unbroken.store.commits.retention import Values, Verdict, judge, without_milestones
 from unbroken.store.logs.fence import check_collector
 from unbroken.store.logs.holds import Holds
 from unbroken.store.logs.log import Key, Log, key_of, newest_number
@@ -151,12 +151,8 @@ class Collector:
 
         def make(state: LogState) -> PruneEntry:
             check_collector(state, self.opened)
-            commits = tuple(
-                replace(one, milestone=False) if key_of(one) in archived else one
-                for one in state.commits
-            )
             spared = spare(self._holds.borrowed(), in_grace)
-            going = withdrawn(replace(state, commits=commits), keep, values, spared)
+            going = withdrawn(without_milestones(state, archived), keep, values, spared)
             self._named = self._objects(going)
             if not going:
                 raise _Nothing

@@ -17,9 +17,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from datetime import timezone
 from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from unbroken.compat.python import parse_time
 from unbroken.core.codec.metrics import check_name
@@ -84,6 +86,14 @@ def judge(
             )
             found.append(Verdict(commit, False, (lost,)))
     return tuple(found)
+
+
+def without_milestones(state: LogState, keys: Container[Key]) -> LogState:
+    """Return the state in which these milestones count as ordinary checkpoints."""
+    commits = (
+        replace(one, milestone=False) if key_of(one) in keys else one for one in state.commits
+    )
+    return replace(state, commits=tuple(commits))
 
 
 def _newest(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:

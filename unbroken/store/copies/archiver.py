@@ -4,24 +4,55 @@ Each milestone goes through these stages, and a kill between any two loses nothi
 
     copied -> read back -> listed in the folder -> released to retention -> quantised, on request
 
+A released milestone may stay in the folder for hours. So retention asks `Released.confirm` just
+before it goes, which opens the copy once more as a new reader would.
+
 The next stage follows from the two logs and the list, so a restarted agent goes on. Quantisation
 happens in the copy, so it never touches a checkpoint that the job could resume from.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from unbroken.core.errors import Damaged, Fenced
-from unbroken.core.journal.records import CommitEntry, Writer
+from unbroken.core.journal.records import CommitEntry, Keep, Writer
 from unbroken.core.ports import Clock, SystemNonces
 from unbroken.store.commits.quantise import Quantiser, Rules, choose
-from unbroken.store.copies.archived import Archived, add_archived, read_archived
+from unbroken.store.copies.archived import Archived, ArchiveReader, add_archived, read_archived
 from unbroken.store.copies.copying import Carrier, fault_of_pack
 from unbroken.store.logs.holds import Holds
 from unbroken.store.logs.log import Key, Log, key_of, newest_generation, visible
 from unbroken.store.packs.manifests import load_manifests
+from unbroken.store.repository import Repository
+
+CONFIRM_S = 5.0
+"""The time for each request of `Released.confirm`. The next checkpoint's write waits for it."""
+
+
+class Released:
+    """The milestones that retention may withdraw from the folder. Threads share one.
+
+    Attributes:
+        entries: Those that the archiver has read back and listed. It replaces the whole mapping.
+        doubted: Those that have failed `confirm` since. The archiver reads them back again.
+    """
+
+    def __init__(self) -> None:
+        self.entries: Mapping[Key, Archived] = {}
+        self.doubted: set[Key] = set()
+
+    def confirm(self, repository: Repository, keep: Keep) -> frozenset[Key]:
+        """Return the milestones that would leave the folder now, and that their copy restores."""
+        entries = {key: one for key, one in self.entries.items() if key not in self.doubted}
+        leaving = repository.unneeded_milestones(keep, entries) if entries else []
+        if not leaving:
+            return frozenset()
+        reader = ArchiveReader(repository.log, repository.facts.run_id, 0, CONFIRM_S)
+        confirmed = frozenset(key for key in leaving if not reader.why_unreadable(entries[key]))
+        self.doubted.update(key for key in leaving if key not in confirmed)
+        return confirmed
 
 
 class Archiver:
@@ -30,25 +61,29 @@ class Archiver:
     Args:
         source, there: The logs of the folder and of its copy.
         holds: Those of the copy's retention, which deletes what quantisation has replaced.
+        released: Gets each milestone that the folder need not keep.
     """
 
     def __init__(
-        self, source: Log, there: Log, url: str, holds: Holds, *, writer: Writer, clock: Clock
+        self,
+        source: Log,
+        there: Log,
+        url: str,
+        holds: Holds,
+        released: Released,
+        *,
+        writer: Writer,
+        clock: Clock,
     ) -> None:
         self._source = source
         self._there = there
         self._url = url
         self._holds = holds
+        self._released = released
         self._writer = writer
         self._clock = clock
         self._listed = read_archived(source.tier, source.lineage)
         self._sound_packs: set[str] = set()
-
-    @property
-    def released(self) -> frozenset[Key]:
-        """The milestones that the folder need not keep."""
-        there = {key_of(commit) for commit in self._milestones()}
-        return frozenset(key for key in there if self._is_listed(key))
 
     def advance(
         self, rules: Rules | None, pause: Callable[[], None], left_out: set[Key]
@@ -64,7 +99,7 @@ class Archiver:
             Damaged: That has happened. The folder keeps the milestone, if it still has it.
         """
         milestones = [one for one in self._milestones() if key_of(one) not in left_out]
-        unlisted = (one for one in milestones if self._listed.get(key_of(one)) != self._entry(one))
+        unlisted = (one for one in milestones if not self._is_listed(one))
         fates = () if rules is None else choose(self._there.state, rules, {})
         old = (fate.commit for fate in fates if fate.goes and fate.commit in milestones)
         try:
@@ -76,6 +111,9 @@ class Archiver:
             assert commit is not None
             left_out.add(key_of(commit))
             raise
+        finally:
+            listed = filter(self._is_listed, self._milestones())
+            self._released.entries = {key_of(one): self._entry(one) for one in listed}
         return commit
 
     def _milestones(self) -> list[CommitEntry]:
@@ -84,11 +122,15 @@ class Archiver:
     def _entry(self, commit: CommitEntry) -> Archived:
         return Archived(self._url, commit)
 
-    def _is_listed(self, key: Key) -> bool:
-        return key in self._listed and self._listed[key].url == self._url
+    def _is_listed(self, commit: CommitEntry) -> bool:
+        key = key_of(commit)
+        return self._listed.get(key) == self._entry(commit) and key not in self._released.doubted
 
     def _list(self, commit: CommitEntry, pause: Callable[[], None]) -> None:
-        is_here = key_of(commit) in map(key_of, self._source.state.commits)
+        key = key_of(commit)
+        if key in self._released.doubted:
+            self._sound_packs.clear()
+        is_here = key in map(key_of, self._source.state.commits)
         if is_here and not self._is_sound(commit, pause):
             self._sound_packs.clear()
             Carrier(
@@ -96,8 +138,10 @@ class Archiver:
             ).carry_objects(commit)
             if not self._is_sound(commit, pause):
                 raise Damaged(f"step {commit.step}", f"does not read back from {self._url}")
-        add_archived(self._source.tier, self._source.lineage, self._entry(commit))
-        self._listed[key_of(commit)] = self._entry(commit)
+        if self._listed.get(key) != self._entry(commit):
+            add_archived(self._source.tier, self._source.lineage, self._entry(commit))
+        self._listed[key] = self._entry(commit)
+        self._released.doubted.discard(key)
 
     def _is_sound(self, commit: CommitEntry, pause: Callable[[], None]) -> bool:
         """Read the milestone back. Packs that it shares with an earlier one are read once."""

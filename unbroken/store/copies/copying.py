@@ -9,6 +9,7 @@ The log is not mirrored, because a mirrored prune would delete the backup.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -44,6 +45,7 @@ from unbroken.store.packs.packs import PackParts, packed
 from unbroken.store.pipeline import side_by_side
 from unbroken.store.sealed import read_bounded, read_sealed
 from unbroken.store.tiers.choose import name_of
+from unbroken.store.tiers.traits import replace_object
 
 _TAIL_BYTES = 2 << 20
 """Tail that two copies of a journal must share.
@@ -169,6 +171,24 @@ def check_ahead(source: LogState, there: LogState, where: str) -> None:
             f"{where}: generation {newest_number(there)} was opened there by another job that "
             "resumed this run"
         )
+
+
+def require_known_milestones(source: Log, copy: Tier, state: LogState, new: Generation) -> None:
+    """Raise Fenced if a generation would hide a milestone of the copy that `source` has never had.
+
+    Retention deletes what is hidden, and the folder that has archived the milestone may have let
+    go of it. That folder was ahead of `source`, which is an old backup of it, or has downloaded
+    the run too early. A rollback hides milestones too, but its source has journalled their steps.
+    """
+    limits = reach(LogState(generations=(*state.generations, new)))
+    for commit in visible(state, lossy=True):
+        if commit.milestone and commit.step > limits.get(commit.generation, sys.maxsize):
+            journal = paths.journal(source.lineage, commit.generation)
+            if (size_of(copy, journal) or 0) > (size_of(source.tier, journal) or 0):
+                raise Fenced(
+                    f"{name_of(copy)} has the milestone of step {commit.step}, which "
+                    f"{name_of(source.tier)} lacks and would replace from step {new.base_step} on"
+                )
 
 
 @dataclass
@@ -311,15 +331,17 @@ class Carrier:
         if size is not None and not self.is_back:
             if size != self.source.tier.size(path):
                 raise _bad_there(tier, path)
-            return False
-        if size is not None and not fault_of_pack(tier, path, manifests):
+            if _answers_reads(tier, path):
+                return False
+        elif size is not None and not fault_of_pack(tier, path, manifests):
             return False
         parts = PackParts(self.source.tier, path, _BLOCKS_AT_ONCE if self.is_back else 1)
         _require_chunks(parts, path, manifests)
-        if size is not None:
+        if size is None:
+            self._create(path, _Paced(parts, self.pause))
+        else:
             _read_through(parts)  # the bad one goes only when there is a good one
-            tier.delete(path)
-        self._create(path, _Paced(parts, self.pause))
+            self._count(replace_object(tier, path, _Paced(parts, self.pause)))
         return True
 
     def carry_file(self, path: str, raw: bytes) -> bool:
@@ -382,9 +404,11 @@ class Carrier:
     def _create(self, path: str, parts: Iterable[Buffer]) -> None:
         # Names are unique, so an existing object has the same contents.
         with suppress(FileExistsError):
-            size = self.there.tier.create(path, parts)
-            with self._counting:
-                self.sent_bytes += size
+            self._count(self.there.tier.create(path, parts))
+
+    def _count(self, size_bytes: int) -> None:
+        with self._counting:
+            self.sent_bytes += size_bytes
 
     def _missing_generations(self) -> list[Generation]:
         known = {g.number for g in self.there.state.generations}
@@ -411,6 +435,8 @@ class Carrier:
         self._check_histories(state)
         if any(g.number == entry.generation.number for g in state.generations):
             raise Passed
+        if not self.is_back:
+            require_known_milestones(self.source, self.there.tier, state, entry.generation)
         return entry
 
     def _check(self, state: LogState, commit: CommitEntry) -> CommitEntry:
@@ -505,6 +531,17 @@ def fault_of_pack(tier: Tier, path: str, manifests: Iterable[Manifest]) -> str:
     except Damaged as error:
         return error.reason
     return ""
+
+
+def _answers_reads(tier: Tier, path: str) -> bool:
+    """New checkpoints share old packs, such as those of frozen weights. One that a lifecycle rule
+    has moved to Glacier still tells its size, but cannot be read.
+    """
+    try:
+        tier.read(path, 0, 1)
+    except Permanent:
+        return False
+    return True
 
 
 def _require_chunks(parts: PackParts, path: str, manifests: Iterable[Manifest]) -> None:

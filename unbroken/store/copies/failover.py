@@ -24,7 +24,7 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import is_begun, lineage_names, require_unmarked
 from unbroken.store.copies.copying import check_ahead, is_plausible, size_of
 from unbroken.store.logs.journal import clone_journal, durable_head
-from unbroken.store.logs.log import Log, branch_of, key_of, reach, visible
+from unbroken.store.logs.log import Log, branch_of, key_of, newest_generation, reach, visible
 from unbroken.store.tiers.choose import name_of
 
 _PROMOTION = "failover"
@@ -64,6 +64,13 @@ def check_not_promoted(copy: Log, origin: Log) -> None:
             f"accepts checkpoints from {name_of(origin.tier)}. To fail back, replicate in the "
             "other direction."
         )
+
+
+def is_promoted(copy: Log) -> bool:
+    """Return True if no job has resumed from a copy since its promotion."""
+    newest = newest_generation(copy.state)
+    opened = _generation_entries(copy)
+    return newest in opened and opened[newest][1].source == _PROMOTION
 
 
 def has_diverged(source: Log, destination: Log) -> bool:

@@ -21,10 +21,17 @@ from unbroken.core.errors import (
     UnbrokenError,
     describe,
 )
-from unbroken.core.journal.records import CommitEntry, RunFacts, Writer
+from unbroken.core.journal.records import CommitEntry, LogState, RunFacts, Writer
 from unbroken.core.ports import Clock, Tier
 from unbroken.store import paths
-from unbroken.store.copies.archived import Archived
+from unbroken.store.copies.archived import (
+    Archived,
+    ArchiveReader,
+    adopt_milestones,
+    commit_in,
+    describe_archived,
+    only_archived,
+)
 from unbroken.store.copies.copying import (
     Carrier,
     Passed,
@@ -34,13 +41,20 @@ from unbroken.store.copies.copying import (
     is_plausible,
     require_same_run,
 )
-from unbroken.store.copies.failover import check_not_promoted
+from unbroken.store.copies.failover import check_not_promoted, is_promoted
 from unbroken.store.copies.launch_files import has_launch_files, require_launch_files
+from unbroken.store.copies.ownership import (
+    Guest,
+    has_other_owner,
+    mark_guest,
+    read_guest,
+    require_writer_gone,
+)
 from unbroken.store.copies.repair import Repair
-from unbroken.store.logs.log import Log, visible
+from unbroken.store.logs.log import Log, reach, visible
 from unbroken.store.repository import Repository
 from unbroken.store.sealed import read_sealed
-from unbroken.store.tiers.choose import is_object, tier_at
+from unbroken.store.tiers.choose import is_object, name_of, tier_at
 
 RETRY_S = 5.0
 """Retry time beyond the client's own, kept short so that a dead server does not delay start-up."""
@@ -50,6 +64,9 @@ PROBE_S = 5.0
 
 Without one, the normal timeouts apply.
 """
+
+
+FENCED = "WARNING: this folder trains on without a copy, because another has taken over: {reason}"
 
 
 @dataclass
@@ -86,14 +103,22 @@ class _Local:
 
 
 def bring_back(
-    folder: Folder, url: str, say: Callable[[str], None], *, reports_wait: bool = True
+    folder: Folder,
+    url: str,
+    say: Callable[[str], None],
+    *,
+    reports_wait: bool = True,
+    will_train: bool = True,
 ) -> Found:
     """Restore the copy's newest intact checkpoint if the folder is behind.
 
-    Takes the lease only then; `say` reports progress.
+    Takes the folder's lease only then, and writes nothing to the copy. `say` reports progress.
+    Without `will_train`, the caller may only want to read, which it can beside the copy's writer.
 
-    Raises Refused if the copy belongs to another run. An unusable copy raises NoCheckpoint only if
-    the folder has no checkpoint either, because starting fresh could lose the run.
+    Raises:
+        Refused: The copy belongs to another run, or the folder is new and the copy's writer alive.
+        NoCheckpoint: The copy is unusable, and the folder has no checkpoint either. Starting fresh
+            could lose the run.
     """
     local = _look(folder)
     if reports_wait:
@@ -101,11 +126,13 @@ def bring_back(
     try:
         if local.newest is not None:
             _require_answer(url)
-        return _bring(folder, url, local, say)
+        found = _bring(folder, url, local, say, will_train=will_train)
+        found.notes += _archived_elsewhere(local.log, url)
+        return found
     except (OSError, UnbrokenError) as error:
-        if local.newest is not None and (
-            isinstance(error, Fenced) or not isinstance(error, Refused)
-        ):
+        if local.newest is not None and isinstance(error, Fenced):
+            return Found([FENCED.format(reason=error)])
+        if local.newest is not None and not isinstance(error, Refused):
             return Found(
                 [
                     f"the copy in {url} could not be checked, step {local.newest.step} is here: "
@@ -126,14 +153,11 @@ def fetch_archived(folder: Folder, archived: Archived, say: Callable[[str], None
     step, url = archived.commit.step, archived.url
     say(f"fetching step {step} from the archive in {url}")
     try:
-        copy = Log.open(tier_at(url, RETRY_S), folder.lineage)
-        here = Log.open(tier_at(folder.directory), folder.lineage)
-        carrier = Carrier(copy, here, folder.writer, folder.clock, is_back=True)
-        commit = next((one for one in visible(copy.state, lossy=True) if one.step == step), None)
-        if commit is None:
-            raise NoCheckpoint("it is no longer there")
+        here = Repository.open(tier_at(folder.directory), folder.lineage)
+        holder = ArchiveReader(here.log, here.facts.run_id, RETRY_S).holder_of(archived)
         with suppress(Passed):
-            carrier.carry(commit)
+            carrier = Carrier(holder.log, here.log, folder.writer, folder.clock, is_back=True)
+            carrier.carry(commit_in(holder))
     except (OSError, UnbrokenError) as error:
         text = f"step {step} could not be fetched from the archive in {url}: {describe(error)}"
         return Found([text], lacking=text)
@@ -199,28 +223,80 @@ def _require_answer(url: str) -> None:
             tier_at(url, 0, PROBE_S).size(paths.RUN)
 
 
-def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) -> Found:
+def _bring(
+    folder: Folder, url: str, local: _Local, say: Callable[[str], None], *, will_train: bool
+) -> Found:
     tier = tier_at(url, RETRY_S)
     facts = facts_at(tier)
     if facts is None:
         return Found(lacking=f"its copy in {url} holds no run either")
     if local.facts is not None:
         require_same_run(facts, local.facts.run_id, url)
+    elif will_train:
+        require_writer_gone(tier, folder.writer, folder.clock)
     copy = Log.open(tier, folder.lineage)
-    check_histories(copy.state, local.log.state, url)
-    if local.newest is not None:  # a restart at the old site must not take a promoted copy back
+    guest = read_guest(folder.directory, url)
+    # A restart at the old site must not take a promoted copy back.
+    if local.newest is not None and not (guest and guest.is_download):
         check_not_promoted(copy, local.log)
-    if (
-        local.facts is None
-        and local.log.state.generations
-        and not _share_a_generation(local.log, copy)
-    ):
-        raise Refused(
-            f"{folder.directory} holds remains of another run than the one in {url}: choose an "
-            "empty folder"
-        )
+    check_histories(copy.state, local.log.state, url)
     if local.facts is None:
+        if local.log.state.generations and not _share_a_generation(local.log, copy):
+            raise Refused(
+                f"{folder.directory} holds remains of another run than the one in {url}: choose "
+                "an empty folder"
+            )
         require_launch_files(tier)
+    elif local.newest is not None:
+        _require_own_milestones(local.log, copy)
+    if will_train:
+        _mark_if_guest(folder, url, local, copy, guest)
+    return _download(folder, url, local, copy, say)
+
+
+def _require_own_milestones(folder: Log, copy: Log) -> None:
+    """Raise Fenced if following the copy's history would cost the folder a milestone.
+
+    That happens if another site has gone on from an earlier step, and has not saved this one again.
+    """
+    generations = {one.number: one for one in (*copy.state.generations, *folder.state.generations)}
+    limits = reach(LogState(generations=tuple(generations.values())))
+    there = {commit.step for commit in visible(copy.state, lossy=True) if commit.milestone}
+    archived = (one.commit for one in only_archived(folder))
+    for commit in (*visible(folder.state, lossy=True), *archived):
+        is_hidden = commit.step > limits.get(commit.generation, -1)
+        if commit.milestone and is_hidden and commit.step not in there:
+            raise Fenced(
+                f"{name_of(copy.tier)} has gone on without the milestone of step {commit.step}"
+            )
+
+
+def _mark_if_guest(folder: Folder, url: str, local: _Local, copy: Log, known: Guest | None) -> None:
+    # A folder that has only lost its run.json still has its log.
+    is_download = known.is_download if known else not local.log.state.generations
+    if not is_download and not has_other_owner(copy.tier, folder.directory):
+        return
+    guest = Guest(url, is_download, is_promoted(copy))
+    if guest != known:
+        folder.take_lease()
+        if known is not None:  # a launch was refused, and the person has run `failover`
+            Carrier(copy, local.log, folder.writer, folder.clock, is_back=True).follow()
+        mark_guest(folder.directory, guest)
+
+
+def _archived_elsewhere(log: Log, url: str) -> list[str]:
+    elsewhere = [one for one in only_archived(log) if one.url != url]
+    if not elsewhere:
+        return []
+    return [
+        f"The archived {describe_archived(elsewhere)} will be copied to {url} in the background. "
+        "Keep the old place for as long as `unbroken ls` names it."
+    ]
+
+
+def _download(
+    folder: Folder, url: str, local: _Local, copy: Log, say: Callable[[str], None]
+) -> Found:
     carrier = Carrier(
         source=copy, there=local.log, writer=folder.writer, clock=folder.clock, is_back=True
     )
@@ -236,13 +312,14 @@ def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) 
         except (CheckFailed, FileNotFoundError) as error:
             found.notes.append(f"step {commit.step} in {url} was passed over: {error}")
             continue
+        adopt_milestones(local.log, copy, url)
         carrier.put_facts()
         found.notes.append(
             f"step {commit.step} from {url}: restored into the folder, {carrier.sent_bytes} bytes"
         )
         found.notes += carrier.notes
         found.written_bytes = carrier.sent_bytes
-        found.has_new_record = local.facts is None and has_launch_files(tier)
+        found.has_new_record = local.facts is None and has_launch_files(copy.tier)
         return found
     state = copy.state
     if local.newest is None and (

@@ -13,6 +13,7 @@ from unbroken.core.journal.records import CommitEntry, Manifest, ManifestRef, Wr
 from unbroken.core.ports import Clock, Tier
 from unbroken.store import paths
 from unbroken.store.commits.audit import verify
+from unbroken.store.copies.archived import describe_archived, only_archived
 from unbroken.store.copies.copying import Carrier, facts_at, fault_of_pack, require_same_run
 from unbroken.store.logs.log import Log, key_of
 from unbroken.store.packs.manifests import load_manifest
@@ -34,7 +35,8 @@ class Fault(Struct, frozen=True, kw_only=True):
 class RepairReport(Struct, frozen=True, kw_only=True):
     """`ok` means that all live checkpoints are intact, or would be after a dry run.
 
-    `bad` lists the remaining (path, problem) pairs.
+    `bad` lists the remaining (path, problem) pairs. `left_out` names the milestones that the run
+    has only in an archive, which is repaired by itself.
     """
 
     ok: bool
@@ -42,6 +44,7 @@ class RepairReport(Struct, frozen=True, kw_only=True):
     faults: list[Fault]
     bad: list[tuple[str, str]]
     written_bytes: int
+    left_out: str = ""
 
 
 class Repair:
@@ -151,5 +154,10 @@ def repair(
     curable = {fault.path for fault in faults if not fault.why} if dry_run else set()
     bad = [(path, reason) for path, reason in verify(tier, lineage).bad if path not in curable]
     return RepairReport(
-        ok=not bad, dry_run=dry_run, faults=faults, bad=bad, written_bytes=work.written_bytes
+        ok=not bad,
+        dry_run=dry_run,
+        faults=faults,
+        bad=bad,
+        written_bytes=work.written_bytes,
+        left_out=describe_archived(only_archived(log)),
     )

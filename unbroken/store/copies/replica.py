@@ -11,14 +11,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.compat.python import parse_time
-from unbroken.core.errors import Damaged, Refused, StoreError, Transient
-from unbroken.core.journal.records import CommitEntry, Writer
+from unbroken.core.errors import Damaged, Fenced, Refused, StoreError, Transient
+from unbroken.core.journal.records import CommitEntry, RunFacts, Writer
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
+from unbroken.store import paths
 from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, next_to_copy
 from unbroken.store.copies.failover import has_diverged
+from unbroken.store.copies.ownership import CopyLease, claim, is_owner
+from unbroken.store.copies.transfer import ArchiveTransfer
 from unbroken.store.logs.log import Log, newest_number, reach, visible
 from unbroken.store.packs.manifests import load_manifests
+from unbroken.store.sealed import read_sealed
 from unbroken.store.tiers.choose import name_of
 from unbroken.store.tiers.disk import DiskTier
 
@@ -34,6 +38,7 @@ class Lag(Struct, frozen=True, kw_only=True):
         sent_bytes: The total copied by this process.
         failure: Why the last attempt failed, or "". The other fields are then the last known
             values.
+        left_out: Names the archived milestones that could not be read, or is "".
     """
 
     source_step: int | None
@@ -42,6 +47,7 @@ class Lag(Struct, frozen=True, kw_only=True):
     lag_s: float | None
     sent_bytes: int
     failure: str = ""
+    left_out: str = ""
 
 
 class Replica:
@@ -70,17 +76,29 @@ class Replica:
         self._spool = spool
         self._thinner = Thinner(destination)
         self._sent_bytes = 0
+        self._left_out: str | None = None
+        self._lease: CopyLease | None = None
 
     def sync(self) -> Lag:
         """Copy what the source has committed so far, and return the remaining lag.
 
         Raises:
-            Fenced: The destination was promoted, or a job resumed from it.
+            Fenced: The destination was promoted, or another folder has taken it over or writes it.
             Refused: The destination has training that the source lacks.
             Damaged: A file at the source is corrupt.
             StoreError: A site is unreachable, or the source deleted the checkpoint during the copy.
                 The call can be repeated.
         """
+        try:
+            return self._sync()
+        finally:
+            self._release()
+
+    def _sync(self) -> Lag:
+        if not self._destination.is_there():  # it has been emptied or replaced
+            self._release()
+            self._destination = Log.open(self._destination.tier, self._destination.lineage)
+            self._thinner = Thinner(self._destination)
         source, destination = self._source, self._destination
         source.refresh()
         destination.refresh()
@@ -90,13 +108,16 @@ class Replica:
                 "NAME to keep it as a branch."
             )
         head = destination.head
-        if head < 0:
+        if self._lease is None:
             self._carrier(source, destination).put_facts()
+            self._claim()
         self._copy_rollback_base()
         self._carrier(source, destination).follow()
         with suppress(Passed):
             while commit := next_to_copy(source.state, destination.state, Cadence()):
                 self._copy(source, commit)
+        if self._left_out is None or destination.head != head:
+            self._copy_archive()
         if self._keep is not None and destination.head != head:
             self._thinner.run(
                 self._keep, newest_number(source.state), writer=self._writer, clock=self._clock
@@ -109,15 +130,18 @@ class Replica:
 
         Outages and corrupt checkpoints are retried.
         """
-        while True:
-            head = self._destination.head
-            try:
-                lag = self.sync()
-            except (StoreError, Damaged, OSError) as error:
-                lag = replace(self.lag(), failure=str(error))
-            yield lag
-            if lag.failure or head == self._destination.head:
-                self._clock.sleep(interval_s)
+        try:
+            while True:
+                head = self._destination.head
+                try:
+                    lag = self._sync()
+                except (StoreError, Damaged, OSError) as error:
+                    lag = replace(self.lag(), failure=str(error))
+                yield lag
+                if lag.failure or head == self._destination.head:
+                    self._clock.sleep(interval_s)
+        finally:
+            self._release()
 
     def lag(self) -> Lag:
         """Return the last known lag, without a request to either site."""
@@ -137,7 +161,32 @@ class Replica:
             lag_steps=steps,
             lag_s=seconds,
             sent_bytes=self._sent_bytes,
+            left_out=self._left_out or "",
         )
+
+    def _claim(self) -> None:
+        tier, folder = self._destination.tier, name_of(self._source.tier)
+        try:
+            self._lease = claim(tier, folder, self._writer, self._clock)
+        except Fenced:
+            if not is_owner(tier, folder):  # the source's own job may be copying there too
+                raise
+
+    def _release(self) -> None:
+        if self._lease is not None:
+            self._lease.release()
+            self._lease = None
+
+    def _copy_archive(self) -> None:
+        self._left_out = None
+        run_id = read_sealed(self._source.tier, paths.RUN, "run", RunFacts)[0].run_id
+        transfer = ArchiveTransfer(
+            self._source, self._destination, run_id, writer=self._writer, clock=self._clock
+        )
+        while transfer.copy_next():
+            pass
+        self._sent_bytes += transfer.sent_bytes
+        self._left_out = transfer.describe_left_out()
 
     def _copy_rollback_base(self) -> None:
         """If a rollback at the source will hide every copied checkpoint, first copy one from before

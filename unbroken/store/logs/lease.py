@@ -21,6 +21,7 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from typing_extensions import Self
 
 from unbroken.core.errors import Fenced, Refused, StoreError
 from unbroken.core.host.hosts import MAX_NODE_TIMEOUT_S, ROUND_VARIABLE, Timeouts, node_timeout_s
@@ -227,16 +228,21 @@ class BucketLease:
         self.path = name_of(tier)
         self.took_over: str | None = None
         self.status: dict[str, Any] = {}
-        self._register = TierRegister(tier, paths.writer_register(lineage))
+        self._register = self.register_of(tier, lineage)
         self._writer = writer
         self._round = environment(ROUND_VARIABLE)
         self._released = threading.Event()
         self._writing = threading.Lock()
 
+    @staticmethod
+    def register_of(tier: Tier, lineage: str) -> TierRegister:
+        """Return where the lease is kept."""
+        return TierRegister(tier, paths.writer_register(lineage))
+
     @classmethod
     def acquire(
         cls, tier: Tier, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None
-    ) -> BucketLease:
+    ) -> Self:
         """Become the writer of a lineage.
 
         Waits for the lease to expire, unless the holder is known to be dead or superseded.
@@ -246,8 +252,10 @@ class BucketLease:
             StoreError: The bucket cannot be read or written.
         """
         lease = cls(tier, writer, lineage)
-        while not lease._try_acquire(clock or SystemClock()):
-            pass  # it changed hands meanwhile
+        while True:  # it may change hands meanwhile
+            version = lease.wait_until_free(clock or SystemClock())
+            if lease._register.swap(version, lease._record(version)):
+                break
         threading.Thread(target=lease._keep_renewing, name="unbroken-lease", daemon=True).start()
         return lease
 
@@ -270,19 +278,24 @@ class BucketLease:
             self._released.set()
             self._update()
 
-    def _try_acquire(self, clock: Clock) -> bool:
-        version, left = self._read()
-        if left is None or self._is_own(left):
-            self.took_over = None
-        elif _is_same_machine(left, self._writer) and not is_alive(left.pid):
-            self.took_over = _who(left)
-        elif _is_superseded(left):
-            self.took_over = f"{_who(left)}, whose node no longer has rank 0"
-        elif _has_expired(self.path, left, self._writer, clock, lambda: self._read()[1]):
-            self.took_over = f"{_who(left)}, whose lease expired"
-        else:
-            return False
-        return self._register.swap(version, self._record(version))
+    def wait_until_free(self, clock: Clock) -> int:
+        """Return the register's version once nobody holds the lease. Raises as `acquire` does."""
+        while True:
+            version, left = self._read()
+            if left is None or self._is_own(left):
+                self.took_over = None
+            elif self._has_ended(left):
+                self.took_over = _who(left)
+            elif _is_superseded(left):
+                self.took_over = f"{_who(left)}, whose node no longer has rank 0"
+            elif _has_expired(self.path, left, self._writer, clock, lambda: self._read()[1]):
+                self.took_over = f"{_who(left)}, whose lease expired"
+            else:
+                continue  # it has just been released
+            return version
+
+    def _has_ended(self, holder: LeaseRecord) -> bool:
+        return _is_same_machine(holder, self._writer) and not is_alive(holder.pid)
 
     def _keep_renewing(self) -> None:
         while not self._released.wait(Timeouts(node_timeout_s()).renew_s):
@@ -320,7 +333,7 @@ def is_held_here(root: str, lineage: str = paths.MAIN) -> bool:
 def read_lease(root: str, lineage: str = paths.MAIN) -> LeaseRecord | None:
     """Return the record of the last holder, alive or not. None if the lease was released."""
     if is_object(root):
-        return _decode(TierRegister(tier_at(root), paths.writer_register(lineage)).read().value)
+        return _decode(BucketLease.register_of(tier_at(root), lineage).read().value)
     return _read_path(_path(root, lineage))
 
 

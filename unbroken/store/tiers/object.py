@@ -71,7 +71,9 @@ class ObjectTier:
         clock: Clock | None = None,
     ) -> None:
         self.url = url.rstrip("/")
-        self.traits = Traits(listed_sizes=True, bulk_deletes=True, reads_at_once=_READERS)
+        self.traits = Traits(
+            listed_sizes=True, bulk_deletes=True, overwrites=True, reads_at_once=_READERS
+        )
         self._bucket = Bucket(
             url, endpoint=endpoint, credentials=credentials, timeout_s=timeout_s, clock=clock
         )
@@ -97,6 +99,11 @@ class ObjectTier:
             num_bytes = self._bucket.upload(path, itertools.chain(_drained(first), coming), mark)
         failpoint("store.create.after_put")
         return num_bytes
+
+    def overwrite(self, path: str, parts: Iterable[Buffer]) -> int:
+        """Replace an object that `create` has made. Readers see the old one or the new one."""
+        self._check(path)
+        return self._bucket.upload(path, parts, self._nonces.nonce())
 
     def append(self, path: str, data: Buffer) -> None:
         """Append `data`, atomically up to CONDITIONAL_BYTES.

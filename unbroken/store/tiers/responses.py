@@ -70,6 +70,11 @@ _TAGGED = re.compile(
 
 _REMEDIES: tuple[tuple[frozenset[str], str], ...] = (
     (
+        frozenset({"InvalidObjectState", "BlobArchived"}),
+        "its storage class, such as Glacier, must be restored before it can be read: restore it, "
+        "and let the bucket's lifecycle rules use only classes with instant access",
+    ),
+    (
         frozenset({"404", "NoSuchBucket"}),
         "the bucket does not exist: create it, or correct the URL",
     ),

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from unbroken.core.ports import Tier
+from unbroken.core.ports import Buffer, Tier
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,9 @@ class Traits:
     After an error, any of them may be gone.
     """
 
+    overwrites: bool = False
+    """The tier has `overwrite(path, parts)`, which replaces an object atomically."""
+
     reads_at_once: int = 1
     """The number of concurrent reads that improves throughput."""
 
@@ -38,6 +42,20 @@ def sizes_in(tier: Tier, prefix: str) -> dict[str, int]:
     known: Any = tier
     found: dict[str, int] = known.sizes(prefix)
     return found
+
+
+def replace_object(tier: Tier, path: str, parts: Iterable[Buffer]) -> int:
+    """Write an object in place of a bad one, and return its size.
+
+    Where the tier can, the old one stays until the new one is whole. An object that a lifecycle
+    rule has frozen is unreadable, but it may be the only copy of an archived milestone's bytes.
+    """
+    if traits_of(tier).overwrites:
+        known: Any = tier
+        size: int = known.overwrite(path, parts)
+        return size
+    tier.delete(path)
+    return tier.create(path, parts)
 
 
 def traits_of(tier: object) -> Traits:

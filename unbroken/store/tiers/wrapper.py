@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from unbroken.core.ports import Buffer, Tier
-from unbroken.store.tiers.traits import traits_of
+from unbroken.store.tiers.traits import replace_object, traits_of
 
 
 class WrappedTier:
@@ -23,6 +23,10 @@ class WrappedTier:
 
     def create(self, path: str, parts: Iterable[Buffer]) -> int:
         return self._tier.create(path, parts)
+
+    def overwrite(self, path: str, parts: Iterable[Buffer]) -> int:
+        """Replace an object atomically. Available only with `traits.overwrites`."""
+        return replace_object(self._tier, path, parts)
 
     def append(self, path: str, data: Buffer) -> None:
         self._tier.append(path, data)

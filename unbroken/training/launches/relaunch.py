@@ -36,10 +36,20 @@ from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.core.protocol.messages import Plan
 from unbroken.reporting.timeline import to_unix
 from unbroken.same_training import settings as recorded
-from unbroken.same_training.rule import Action, Difference, Kind, Progress, Start, decide, lacking
+from unbroken.same_training.rule import (
+    Action,
+    Difference,
+    Kind,
+    Progress,
+    Start,
+    decide,
+    is_stranger,
+    lacking,
+)
 from unbroken.same_training.settings import LaunchSettings
 from unbroken.state.settings import Edit, branch_flags, edits
 from unbroken.state.training_state import TrainingState
+from unbroken.store.copies.ownership import Guest, read_guest, remedy
 from unbroken.store.heads import Head, Heads, find_head, free_name, read_heads, write_heads
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.journal import read_outline
@@ -74,8 +84,10 @@ _OTHER_SPLIT = (
     "{step} with this split, set {allowing}"
 )
 
-_MAX_CHOSEN_SEED = 1 << 32
-"""An unseeded generator has a larger one."""
+_OTHER_THAN_COPY = (
+    "{url} is the copy of another training, at step {step}: {differences}. Nothing was written "
+    "there. {remedy}"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,6 +132,7 @@ class _Assessment(Struct, frozen=True):
     progress: Progress = Progress.UNFINISHED
     differences: list[Difference] = []
     start: Start = Start()
+    guest: Guest | None = None
 
 
 def begin_anew_if_untrained(
@@ -188,6 +201,7 @@ class Relaunch:
         self.takes_over = False
         self._has_opened = False
         self._directory = ""
+        self._copy_to: str | None = None
         self._found = _Assessment()
         self._step = 0
         self._edits: list[Edit] = []
@@ -212,6 +226,7 @@ class Relaunch:
     def before_open(self, directory: str, config: RunConfig) -> None:
         """Begin anew if that is due. Call on rank 0 with the folder that the script has named."""
         self._directory = directory
+        self._copy_to = config.copy_to
         begin_anew_if_untrained(directory, config, self._now, takes_over=self.takes_over)
 
     def check(
@@ -240,7 +255,7 @@ class Relaunch:
             self._step = plan.step
         action = decide(found.progress, found.differences, start)
         if action is Action.REFUSE:
-            raise Refused(_refusal(self._directory or folder, plan.step, found))
+            raise Refused(_refusal(self._directory or folder, plan.step, found, self._copy_to))
         if action is Action.WARN and exchange.rank == 0:
             logger.warning(self._warning(found, config, plan.step))
 
@@ -270,7 +285,7 @@ class Relaunch:
         found = structs.replace(found, progress=Progress.FINISHED)
         self._found = _Assessment()
         if decide(found.progress, found.differences, found.start) is Action.REFUSE:
-            raise Refused(_refusal(self._directory, step, found))
+            raise Refused(_refusal(self._directory, step, found, self._copy_to))
 
     def _read_launches(self, folder: str) -> list[LaunchSettings]:
         if self._launches is None:
@@ -300,10 +315,19 @@ class Relaunch:
             ]
             told = set(map(str, ignored))
             self._state.notes[:] = [note for note in self._state.notes if note not in told]
+        guest = read_guest(folder, config.copies_to)
+        is_guest = guest is not None and not guest.is_promoted
+        if is_guest and before is not None:
+            differences += [
+                one for one in recorded.other_program(before, now) if one not in differences
+            ]
         return _Assessment(
             self._progress(folder, config.lineage) if differences else Progress.UNFINISHED,
             differences,
-            Start(reason=reason, allowed=config.permissions, is_guess=_is_guess()),
+            Start(
+                reason=reason, allowed=config.permissions, is_guess=_is_guess(), is_guest=is_guest
+            ),
+            guest,
         )
 
     def _ignored(self, before: LaunchSettings | None) -> list[Edit]:
@@ -344,7 +368,9 @@ class Relaunch:
                 branch += f" && unbroken run {arguments}"
             lines += ["To apply the ignored settings from here on, stop the job and run:"]
             lines += [f"  {branch}"]
-        advice = _anew_advice("To train anew:") or "To train anew, use a new run folder."
+        advice = _anew_advice("To train anew:", self._copy_to) or (
+            f"To train anew, use a new run folder{' and copy_to' if self._copy_to else ''}."
+        )
         return "\n".join([*lines, advice])
 
     def _head_lineage(self) -> str:
@@ -369,10 +395,8 @@ def _command_differences(before: LaunchSettings | None, now: LaunchSettings) -> 
     is_attached = _attachment() is not None
     differences = recorded.command_differences(before, now, may_evaluate=not is_attached)
     # Alone, another seed may come from the clock.
-    is_reseeded = now.seed is not None and max(now.seed, before.seed or 0) < _MAX_CHOSEN_SEED
-    if differences and is_reseeded and now.seed != before.seed:
-        text = f"the seed {now.seed} (was {before.seed})"
-        return [*differences, Difference(Kind.HYPERPARAMETER, text, "ignored")]
+    if differences and (reseeded := recorded.other_seed(before, now)):
+        return differences + reseeded
     return differences if is_attached or _is_users_script() else []
 
 
@@ -439,9 +463,17 @@ def _has_journalled_step(repository: Repository) -> bool:
     )
 
 
-def _refusal(directory: str, step: int, found: _Assessment) -> str:
+def _refusal(directory: str, step: int, found: _Assessment, copy_to: str | None) -> str:
     needed = lacking(found.progress, found.differences, found.start)
     certain = [one for one in found.differences if one.kind > Kind.DOUBTFUL]
+    anew = _anew_advice("\nThis command trains anew:", copy_to)
+    if found.guest is not None and is_stranger(found.differences, found.start):
+        url = found.guest.url
+        advice = remedy(directory, url, found.guest)
+        text = _OTHER_THAN_COPY.format(
+            url=url, step=step, differences=_listed(certain), remedy=advice
+        )
+        return text + anew
     if Permission.ARGUMENTS in needed:
         template = _OTHER_TRAINING
     elif needed == {Permission.SPLIT}:
@@ -456,7 +488,7 @@ def _refusal(directory: str, step: int, found: _Assessment) -> str:
     )
     if arguments := _printable_arguments():
         text += f"\nThis command continues:\n  {allowing(*needed)} unbroken run {arguments}"
-    return text + _anew_advice("\nThis command trains anew:")
+    return text + anew
 
 
 def _listed(differences: Sequence[Difference]) -> str:
@@ -478,16 +510,22 @@ def _printable_arguments() -> str:
     return attachment.arguments
 
 
-def _anew_advice(heading: str) -> str:
-    """Return the command with an unused run folder, or "" if it cannot be given."""
+def _anew_advice(heading: str, copy_to: str | None) -> str:
+    """Return the command with an unused run folder and copy, or "" if it cannot be given."""
     attachment = _attachment()
-    if attachment is None or not _printable_arguments():
+    # A variable in front of the command does not change a URL that the command sets itself.
+    if attachment is None or not _printable_arguments() or (copy_to and not attachment.copy_to):
         return ""
-    names = (f"{attachment.directory.rstrip('/')}.{number}" for number in itertools.count(2))
-    folder = next(name for name in names if not has_run(name))
+    folder = _unused(attachment.directory)
+    variable = f"UNBROKEN_COPY_TO={shlex.quote(_unused(attachment.copy_to))} " if copy_to else ""
     words = shlex.split(attachment.arguments)
     for index, word in enumerate(words):
         if word.partition("=")[0] == "--attach":
             words[index : index + (1 if "=" in word else 2)] = ["--attach", folder]
             break
-    return f"{heading}\n  unbroken run {shlex.join(words)}"
+    return f"{heading}\n  {variable}unbroken run {shlex.join(words)}"
+
+
+def _unused(place: str) -> str:
+    names = (f"{place.rstrip('/')}.{number}" for number in itertools.count(2))
+    return next(name for name in names if not has_run(name))

@@ -1,0 +1,87 @@
+"""Bring a run's archived milestones to a copy that lacks them, such as one at a new URL."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from unbroken.core.errors import Fenced, UnbrokenError
+from unbroken.core.journal.records import CommitEntry, Writer
+from unbroken.core.ports import Clock
+from unbroken.store.copies.archived import (
+    Archived,
+    ArchiveReader,
+    add_archived,
+    commit_in,
+    describe_archived,
+    is_same_state,
+    only_archived,
+    read_archived,
+)
+from unbroken.store.copies.copying import Carrier, Passed
+from unbroken.store.logs.log import Log, key_of
+
+
+class ArchiveTransfer:
+    """Copies the milestones that `source` has only in its archive to `destination`.
+
+    Attributes:
+        left_out: The milestones that could not be read, each with the reason. The destination lists
+            them too, so that `failover` and a second site can name them.
+    """
+
+    def __init__(
+        self, source: Log, destination: Log, run_id: str, *, writer: Writer, clock: Clock
+    ) -> None:
+        self.left_out: list[tuple[Archived, str]] = []
+        self.sent_bytes = 0
+        self._source = source
+        self._destination = destination
+        self._reader = ArchiveReader(source, run_id)
+        self._writer = writer
+        self._clock = clock
+        there = {key_of(commit): commit for commit in destination.state.commits}
+        self._pending = [
+            one
+            for one in only_archived(source)
+            if not (found := there.get(key_of(one.commit))) or not is_same_state(found, one.commit)
+        ]
+
+    def copy_next(self, pause: Callable[[], None] = lambda: None) -> CommitEntry | None:
+        """Copy the newest milestone that can be read. Returns None once there is none.
+
+        Raises the errors of the destination, after which the transfer must begin anew.
+        """
+        while self._pending:
+            archived = self._pending.pop()
+            try:
+                return self._copy(archived, pause)
+            except Fenced:
+                raise
+            except (OSError, UnbrokenError) as error:
+                # If the destination is at fault, this raises too, and nothing counts as left out.
+                self._list_at_destination(archived)
+                self.left_out.insert(0, (archived, str(error)))
+        return None
+
+    def describe_left_out(self) -> str:
+        """Name the milestones that the destination lacks, or return ""."""
+        if not self.left_out:
+            return ""
+        steps = describe_archived(one for one, _ in self.left_out)
+        return f"The copy lacks the archived {steps}: {self.left_out[0][1]}"
+
+    def _copy(self, archived: Archived, pause: Callable[[], None]) -> CommitEntry:
+        holder = self._reader.holder_of(archived)
+        commit = commit_in(holder)
+        objects = Carrier(holder.log, self._destination, self._writer, self._clock, pause=pause)
+        objects.carry_objects(commit)
+        self.sent_bytes += objects.sent_bytes
+        with suppress(Passed):
+            Carrier(self._source, self._destination, self._writer, self._clock).publish(commit)
+        return commit
+
+    def _list_at_destination(self, archived: Archived) -> None:
+        tier, lineage = self._destination.tier, self._destination.lineage
+        if read_archived(tier, lineage).get(key_of(archived.commit)) != archived:
+            add_archived(tier, lineage, archived)
