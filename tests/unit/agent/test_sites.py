@@ -226,10 +226,14 @@ def test_frozen_packs_are_uploaded_again_before_a_milestone_leaves(site, tmp_pat
     assert [place for place, _ in unbroken.open(tmp_path / "a").verify().bad] == [f"{site.url()}@1"]
 
 
-@pytest.mark.parametrize("archive", ["exact", "off"])
-def test_a_new_url_gets_the_archived_milestones(site, tmp_path, capfd, archive):
+@pytest.mark.parametrize(
+    ("archive", "is_replicated"), [("exact", False), ("off", False), ("off", True)]
+)
+def test_a_new_url_gets_the_archived_milestones(site, tmp_path, capfd, archive, is_replicated):
     site.start("a", 3)
     site.stop("a")
+    if is_replicated:
+        run_checked("replicate", site.url(), site.url("y"))
     site.start("a", 1, copy="y", archive=archive)
     assert f"archived steps 1 and 2 in {site.url()} will be copied" in capfd.readouterr().err
     shutil.rmtree(tmp_path / "x")

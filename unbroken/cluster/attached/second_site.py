@@ -85,6 +85,10 @@ def _restore(folder: _Folder, url: str, say: Callable[[str], None]) -> None:
                 say(f"Waiting for another node, which restores the run from {url}.")
             is_told = True
             folder.clock.sleep(POLL_S)
+        except Fenced:
+            # The copy's live writer may be this very job, which has begun without this node.
+            if not _holds_run(folder.directory):
+                raise
         else:
             return
         finally:

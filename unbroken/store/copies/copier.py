@@ -16,7 +16,7 @@ from unbroken.core.errors import Fenced, UnbrokenError, describe
 from unbroken.core.journal.records import CommitEntry, Writer
 from unbroken.core.ports import Clock, Tier
 from unbroken.store import paths
-from unbroken.store.copies.archived import Archived, ArchiveReader, add_archived
+from unbroken.store.copies.archived import Archived, ArchiveReader, add_archived, only_archived
 from unbroken.store.copies.archiver import Archiver, Released
 from unbroken.store.copies.copying import (
     Cadence,
@@ -66,7 +66,6 @@ class CopyRoute:
     _source: Log
     _there: Log
     _thinner: Thinner
-    _transfer: ArchiveTransfer
 
     def __init__(
         self, directory: str, repository: Repository, url: str, *, writer: Writer, clock: Clock
@@ -81,6 +80,7 @@ class CopyRoute:
         self._is_open = False
         self._lease: CopyLease | None = None
         self._archiver: Archiver | None = None
+        self._transfer: ArchiveTransfer | None = None
         self._told = ""
 
     def archiver(self, released: Released) -> Archiver:
@@ -133,19 +133,16 @@ class CopyRoute:
 
         Call after `due`. Raises Abandoned as `copy` does.
         """
-        commit = self._transfer.copy_next(partial(_pause, is_abandoned))
-        if commit is None:
-            if (lacking := self._transfer.describe_left_out()) not in ("", self._told):
-                self._told = lacking
-                self.problems.append(lacking)
+        if self._transfer is None:
             return False
-        archived = Archived(self.url, commit)
-        reader = ArchiveReader(self._source, self.repository.facts.run_id, RETRY_S)
-        if reason := reader.why_unreadable(archived):
-            self.problems.append(f"The archived step {commit.step} has not arrived: {reason}")
-        else:
-            add_archived(self._source.tier, self._source.lineage, archived)
-        return True
+        if self._transfer.copy_next(partial(_pause, is_abandoned)):
+            return True
+        if (lacking := self._transfer.describe_left_out()) not in ("", self._told):
+            self._told = lacking
+            self.problems.append(lacking)
+        self._list_arrived()
+        self._transfer = None
+        return False
 
     def copy(self, commit: CommitEntry, is_abandoned: Callable[[], bool]) -> int | None:
         """Copy and commit a checkpoint.
@@ -208,6 +205,14 @@ class CopyRoute:
         self._archiver = None
         self._carrier(lambda: None).put_facts()
         self._is_open = True
+
+    def _list_arrived(self) -> None:
+        """Point the folder's list at this copy for each archived milestone that it restores."""
+        reader = ArchiveReader(self._source, self.repository.facts.run_id, RETRY_S)
+        elsewhere = (one for one in only_archived(self._source) if one.url != self.url)
+        here = (Archived(self.url, one.commit) for one in elsewhere)
+        arrived = [one for one in here if not reader.why_unreadable(one)]
+        add_archived(self._source.tier, self._source.lineage, *arrived)
 
     def _is_as_remembered(self) -> bool:
         # The size comes first, because `is_there` takes a place that refuses all for a changed one.

@@ -39,6 +39,9 @@ from unbroken.store.tiers.choose import identity_of, name_of, tier_at
 
 T = TypeVar("T")
 
+_LOOK_S = 5.0
+"""The owner may be a bucket at a site that is lost."""
+
 
 class Owner(Struct, frozen=True):
     """The folder that has written a copy last. It is stored: see docs/format.md."""
@@ -96,8 +99,8 @@ def has_other_owner(copy: Tier, directory: str) -> bool:
     if owner is None or owner.folder == identity_of(directory):
         return False
     try:
-        return tier_at(owner.folder).read(paths.RUN) == copy.read(paths.RUN)
-    except (OSError, UnbrokenError):
+        return tier_at(owner.folder, 0, _LOOK_S).read(paths.RUN) == copy.read(paths.RUN)
+    except (OSError, UnbrokenError, ValueError):
         return False
 
 

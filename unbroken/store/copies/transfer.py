@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from unbroken.core.errors import Fenced, UnbrokenError
-from unbroken.core.journal.records import CommitEntry, Writer
+from unbroken.core.journal.records import Writer
 from unbroken.core.ports import Clock
 from unbroken.store.copies.archived import (
     Archived,
@@ -47,22 +47,24 @@ class ArchiveTransfer:
             if not (found := there.get(key_of(one.commit))) or not is_same_state(found, one.commit)
         ]
 
-    def copy_next(self, pause: Callable[[], None] = lambda: None) -> CommitEntry | None:
-        """Copy the newest milestone that can be read. Returns None once there is none.
+    def copy_next(self, pause: Callable[[], None] = lambda: None) -> bool:
+        """Copy the newest milestone that can be read. Returns False once there is none.
 
         Raises the errors of the destination, after which the transfer must begin anew.
         """
         while self._pending:
             archived = self._pending.pop()
             try:
-                return self._copy(archived, pause)
+                self._copy(archived, pause)
             except Fenced:
                 raise
             except (OSError, UnbrokenError) as error:
                 # If the destination is at fault, this raises too, and nothing counts as left out.
                 self._list_at_destination(archived)
                 self.left_out.insert(0, (archived, str(error)))
-        return None
+            else:
+                return True
+        return False
 
     def describe_left_out(self) -> str:
         """Name the milestones that the destination lacks, or return ""."""
@@ -71,7 +73,7 @@ class ArchiveTransfer:
         steps = describe_archived(one for one, _ in self.left_out)
         return f"The copy lacks the archived {steps}: {self.left_out[0][1]}"
 
-    def _copy(self, archived: Archived, pause: Callable[[], None]) -> CommitEntry:
+    def _copy(self, archived: Archived, pause: Callable[[], None]) -> None:
         holder = self._reader.holder_of(archived)
         commit = commit_in(holder)
         objects = Carrier(holder.log, self._destination, self._writer, self._clock, pause=pause)
@@ -79,7 +81,6 @@ class ArchiveTransfer:
         self.sent_bytes += objects.sent_bytes
         with suppress(Passed):
             Carrier(self._source, self._destination, self._writer, self._clock).publish(commit)
-        return commit
 
     def _list_at_destination(self, archived: Archived) -> None:
         tier, lineage = self._destination.tier, self._destination.lineage
