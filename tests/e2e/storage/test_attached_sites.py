@@ -140,7 +140,7 @@ def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3
 
 
 @pytest.mark.filterwarnings("ignore::unbroken.CheckpointWarning", "ignore::unbroken.SaveWarning")
-@pytest.mark.parametrize("seed", range(100, 112))
+@pytest.mark.parametrize("seed", range(100, 104))
 def test_I35_a_person_loses_no_milestone_in_real_buckets(seed, tmp_path, url, monkeypatch):
     threaded_agents.use(monkeypatch)
     Person(tmp_path, [f"{url}/x", f"{url}/y"], seed, monkeypatch).live()

@@ -29,6 +29,7 @@ from tests.rigs.tiny_run import flip
 from tests.rigs.waiting import kill, wait_until
 from unbroken.core.journal.records import GenerationEntry, Keep, LogEntry
 from unbroken.core.protocol import messages as m
+from unbroken.store.copies.ownership import revoke
 from unbroken.store.logs.log import Log
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -369,6 +370,7 @@ def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(
 ) -> None:
     job = trained(directory, copy)
     other = str(tmp_path / "elsewhere")
+    revoke(DiskTier(copy))  # as if the lease had expired while the first site was cut off
     second = FakeJob(other, 2)
     assert second.start(**rules(copy)).step == 3
     second.train(1)
