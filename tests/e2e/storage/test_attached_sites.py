@@ -146,30 +146,32 @@ def test_I35_a_person_loses_no_milestone_in_real_buckets(seed, tmp_path, url, mo
     Person(tmp_path, [f"{url}/x", f"{url}/y"], seed, monkeypatch).live()
 
 
+@pytest.mark.deadline  # the first job must still train while the second starts
 def test_I35_the_exported_url_serves_one_training_and_each_remedy_works(tmp_path, url):
     options = {"copy_to": url, "archive": "exact", "milestone_every": "5", "keep": "1"}
     east, west = tmp_path / "east", tmp_path / "west"
     east.mkdir()
-    (east / "slow-a").write_text("0.2")
-    first = launch(east, "python train.py a 300 8", **options)
+    (east / "slow-a").write_text("0.5")
+    first = launch(east, "python train.py a 100 8", **options)
     first.wait_for(lambda: any(one.archived_in for one in steps_in(first.run)), "it archives")
 
-    refused = launch(west, "python train.py a 300 8", **options).finish(4)
+    refused = launch(west, "python train.py a 100 8", **options).finish(4)
     assert f"is the copy of {first.run}" in refused.errors and not refused.steps()
     os.kill(first.process.pid, signal.SIGTERM)
     stopped_at = first.finish().outcome["committed"]
     end_agent(first.run)
 
     files = tier_at(url).list("")
-    other = launch(west, "python train.py a 40 16", **options).finish(4)
-    assert "is the copy of another training" in other.errors and tier_at(url).list("") == files
+    for arguments in ("b 100 8", "a 40 16"):  # the second has another model
+        other = launch(west, f"python train.py {arguments}", **options).finish(4)
+        assert "is the copy of another training" in other.errors and tier_at(url).list("") == files
     advice = re.search(r"This command trains anew:\n(.*)", other.errors)[1]
     anew = Job(west, ["bash", "-c", advice], env={"UNBROKEN_COPY_TO": url}, name="anew").finish()
     assert anew.output.startswith("step a 1 ") and steps_in(f"{url}.2")[-1].step == 40
 
-    second = launch(tmp_path / "north", "python train.py a 300 8", **options).finish()
+    second = launch(tmp_path / "north", "python train.py a 100 8", **options).finish()
     assert 0 < int(second.output.split()[2]) - 1 <= stopped_at
-    assert [one.step for one in steps_in(second.run) if one.milestone] == list(range(5, 301, 5))
+    assert [one.step for one in steps_in(second.run) if one.milestone] == list(range(5, 101, 5))
     assert unbroken.open(second.run).verify().ok
 
 

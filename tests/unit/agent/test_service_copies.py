@@ -370,6 +370,7 @@ def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(
 ) -> None:
     job = trained(directory, copy)
     other = str(tmp_path / "elsewhere")
+    wait_until(lambda: not status(directory).facts["copy"]["is_wanted"], "the copier rests")
     revoke(DiskTier(copy))  # as if the lease had expired while the first site was cut off
     second = FakeJob(other, 2)
     assert second.start(**rules(copy)).step == 3

@@ -152,8 +152,15 @@ def remedy(directory: str, url: str, guest: Guest | None) -> str:
     if guest is not None and not guest.is_download:
         return f"To train on in {directory}, give it its own copy_to."
     return (
+        f"{anew_remedy(directory)} To continue that run with this command, run `unbroken failover "
+        f"{url}` first."
+    )
+
+
+def anew_remedy(directory: str) -> str:
+    return (
         f"To train anew, give the job its own copy_to, and remove {directory}, which holds only a "
-        f"download. To continue that run with this command, run `unbroken failover {url}` first."
+        "download."
     )
 
 

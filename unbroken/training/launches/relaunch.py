@@ -22,7 +22,7 @@ from typing import NamedTuple
 from msgspec import Struct, structs
 
 from unbroken.agent.client import ask_agent
-from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.errors import LayoutMismatch, Refused, UnbrokenError
 from unbroken.core.host.hosts import LOCAL_DISK_VARIABLE
 from unbroken.core.interpreter.installed import is_in_site_packages
 from unbroken.core.journal.records import MAIN_LINEAGE, StepRecord
@@ -49,7 +49,7 @@ from unbroken.same_training.rule import (
 from unbroken.same_training.settings import LaunchSettings
 from unbroken.state.settings import Edit, branch_flags, edits
 from unbroken.state.training_state import TrainingState
-from unbroken.store.copies.ownership import Guest, read_guest, remedy
+from unbroken.store.copies.ownership import Guest, anew_remedy, read_guest, remedy
 from unbroken.store.heads import Head, Heads, find_head, free_name, read_heads, write_heads
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.journal import read_outline
@@ -84,6 +84,7 @@ _OTHER_SPLIT = (
     "{step} with this split, set {allowing}"
 )
 
+_OTHER_MODEL = "{url} is the copy of another training. Nothing was written there. {remedy}"
 _OTHER_THAN_COPY = (
     "{url} is the copy of another training, at step {step}: {differences}. Nothing was written "
     "there. {remedy}"
@@ -258,6 +259,14 @@ class Relaunch:
             raise Refused(_refusal(self._directory or folder, plan.step, found, self._copy_to))
         if action is Action.WARN and exchange.rank == 0:
             logger.warning(self._warning(found, config, plan.step))
+
+    def explain(self, error: LayoutMismatch, folder: str) -> None:
+        """Add the likely cause and its remedy, if the checkpoint is a download from a copy."""
+        guest = read_guest(folder, None)
+        if guest is not None and not guest.is_promoted:
+            cause = _OTHER_MODEL.format(url=guest.url, remedy=anew_remedy(self._directory))
+            command = _anew_advice("\nThis command trains anew:", self._copy_to)
+            error.args = (f"{error}\n{cause}{command}",)
 
     def opened(self, folder: str, config: RunConfig, plan: Plan, rank: int) -> None:
         """Record this launch, once the run exists."""

@@ -21,7 +21,14 @@ from weakref import WeakValueDictionary
 import torch
 
 from unbroken.agent.heartbeat import Phase
-from unbroken.core.errors import Fenced, Refused, SaveWarning, StepLost, UnbrokenError
+from unbroken.core.errors import (
+    Fenced,
+    LayoutMismatch,
+    Refused,
+    SaveWarning,
+    StepLost,
+    UnbrokenError,
+)
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.journal.events import STOPPED
 from unbroken.core.launch.faults import arm_from_environment
@@ -253,6 +260,8 @@ class Session:
                 self.stop.install()
         except UnbrokenError as error:
             self._release()
+            if isinstance(error, LayoutMismatch):
+                self.context.relaunch.explain(error, self.context.settings.directory)
             # The message is complete; our frames would only hide it.
             raise error.with_traceback(None) from None
         except BaseException:  # the agent and the other ranks must not wait for this one
