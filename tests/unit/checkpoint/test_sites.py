@@ -59,6 +59,20 @@ class Link(WrappedTier):
         super().delete(path)
 
 
+class DataLink(Link):
+    """Begins to count at the first pack, after the copy has been claimed."""
+
+    has_begun = False
+
+    def count(self) -> None:
+        if self.has_begun:
+            super().count()
+
+    def create(self, path: str, parts: Iterable[Buffer]) -> int:
+        self.has_begun |= path.endswith(".pack")
+        return super().create(path, parts)
+
+
 def cut() -> None:
     raise Transient("link down")
 
@@ -133,7 +147,7 @@ def test_follow_reports_the_lag_during_an_outage(monkeypatch: pytest.MonkeyPatch
     a, b, trainer = two_sites()
     monkeypatch.setattr(StillClock, "utc", lambda self: "2026-01-01T00:01:30.000Z")
     trainer.save(9)
-    reports = open_replica(a, Link(b, 1, cut)).follow(0)
+    reports = open_replica(a, DataLink(b, 1, cut)).follow(0)
     assert [(lag.lag_steps, lag.lag_s, lag.failure) for lag in itertools.islice(reports, 2)] == [
         (7, 90, "link down"),
         (0, 0, ""),
@@ -147,7 +161,7 @@ def test_follow_reports_the_lag_during_an_outage(monkeypatch: pytest.MonkeyPatch
 def test_the_source_deletes_a_checkpoint_during_its_upload(tmp_path: Path, spooled: bool) -> None:
     a, b, trainer = two_sites()
     trainer.save(3)
-    link = Link(b, 0, lambda: (trainer.save(4), trainer.collect(1)))
+    link = DataLink(b, 0, lambda: (trainer.save(4), trainer.collect(1)))
     first, second = itertools.islice(
         open_replica(a, link, keep=1, spool=str(tmp_path) if spooled else None).follow(0), 2
     )
@@ -159,7 +173,7 @@ def test_the_source_deletes_a_checkpoint_during_its_upload(tmp_path: Path, spool
 def test_retention_removes_the_files_of_a_failed_copy() -> None:
     a, b, trainer = two_sites()
     trainer.save(3)
-    reports = open_replica(a, Link(b, 1, cut), keep=1).follow(0)
+    reports = open_replica(a, DataLink(b, 1, cut), keep=1).follow(0)
     assert next(reports).failure
     newest = trainer.save(4)
     next(reports)

@@ -106,6 +106,7 @@ def test_verify_json_has_the_fixed_fields(run: Path) -> None:
         "bad",
         "condemned",
         "num_quantised",
+        "num_archived",
     }
     assert report["ok"] is True
     assert report["num_checkpoints"] == len(json_of("ls", run))
