@@ -5,9 +5,10 @@ use_directory_urls: false
 
 nav:
   - Overview: README.md
+  - Contents: contents.md
   - Begin: [getting-started.md, faq.md, examples/README.md, support.md, comparison.md]
   - Protect a job: [attach.md, frameworks.md, loops.md, porting.md, run.md]
-  - Run on a cluster: [clusters.md, schedulers.md, devices.md]
+  - Run on a cluster: [clusters.md, resizing.md, schedulers.md, devices.md]
   - Operate: [monitoring.md, alerts.md, health.md, risk.md, storage.md]
   - Handle a problem: [failures.md, bad-steps.md, troubleshooting.md]
   - Rules for attached jobs: [restarts.md, relaunch.md, job-files.md]

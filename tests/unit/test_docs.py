@@ -9,6 +9,7 @@ import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import get_args
 
 import msgspec
 import pytest
@@ -23,12 +24,21 @@ from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core import errors
 from unbroken.core.journal import records
 from unbroken.core.options.settings import SettingsFile, Table, gather
+from unbroken.same_training.preparations import PreparationNote
+from unbroken.same_training.runs import RunNote
+from unbroken.same_training.settings import LaunchSettings
 from unbroken.state import flatten, generators, scalars, tensors
 from unbroken.store import paths
 from unbroken.training.config import RUN
+from unbroken.worker.job_files.logs import Length
+from unbroken.worker.job_files.tallies import Tally
+from unbroken.worker.job_files.undo import SavedFiles
+from unbroken.worker.job_files.versions import Kept
+from unbroken.worker.record.entries import Entry, FileState
 
 ROOT = Path(__file__).resolve().parents[2]
 INDEXES = [ROOT / "bench/README.md", ROOT / "examples/README.md"]
+READMES = ["README.md", "README.zh.md"]
 DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *INDEXES])
 GOLDENS = [ROOT / "tests" / "golden" / name / "run" for name in ("v1", "v1b", "v2", "v5", "v6")]
 GOLDEN = GOLDENS[1]
@@ -165,11 +175,40 @@ def test_the_chinese_guide_has_the_commands_outputs_and_links_of_the_english_one
     assert links(chinese) == links(english)
 
 
-@pytest.mark.parametrize("readme", ["README.md", "README.zh.md"])
+@pytest.mark.parametrize("readme", READMES)
 def test_the_readme_quotes_the_log_of_the_guide(readme: str) -> None:
-    (log,) = blocks(text_of(readme), "text")
+    _diagram, log = blocks(text_of(readme), "text")
     first_transcript = blocks(text_of("docs/getting-started.md"), "console")[0]
     assert set(log.splitlines()) <= set(first_transcript.splitlines())
+
+
+def shell_commands(text: str) -> list[str]:
+    """The lines of a page's shell blocks, without their comments."""
+    lines = "".join(blocks(text, "sh")).splitlines()
+    return [line.partition("#")[0].strip() for line in lines if line]
+
+
+@pytest.mark.parametrize("readme", READMES)
+def test_the_readme_installs_and_runs_as_the_guide_does(readme: str) -> None:
+    """A long test runs the commands of the guide's transcripts."""
+    guide = text_of("docs/getting-started.md")
+    install = shell_commands(guide)[0]
+    run = blocks(guide, "console")[0].splitlines()[0].removeprefix("$ ")
+    assert shell_commands(text_of(readme)) == [install, run, "make demo", "make test"]
+
+
+def test_the_readmes_have_the_same_code_links_and_figures() -> None:
+    def facts(text: str) -> tuple[list[str], ...]:
+        links = re.findall(r"\]\(((?!#)[^)\s]+)\)", text.replace(".zh.md", ".md"))
+        return sorted(words(text)), links, sorted(re.findall(r"\d+(?:\.\d+)?", text))
+
+    english, chinese = map(text_of, READMES)
+    assert facts(chinese) == facts(english)
+
+
+def test_the_contents_list_every_page() -> None:
+    pages = {page.name for page in (ROOT / "docs").glob("*.md")} - {"contents.md"}
+    assert pages <= set(re.findall(r"\]\(([^)]+)\)", text_of("docs/contents.md")))
 
 
 def test_every_result_that_the_benchmarks_page_names_exists() -> None:
@@ -299,6 +338,18 @@ def test_the_records_of_the_page_have_exactly_the_fields_of_the_code() -> None:
     known = stored_records()
     assert {name: fields for name, fields in named.items() if name in known} == known
     assert {name for name in named if name.endswith(("Entry", "Record", "Ref"))} <= known.keys()
+
+
+def test_the_launch_record_of_the_page_has_exactly_the_fields_of_the_code() -> None:
+    section = text_of("docs/format.md").partition("### Entries")[2].partition("\n## ")[0]
+    named = {
+        words(name)[0]: tuple(words(fields)) for name, fields, _ in rows(section) if words(name)
+    }
+    notes = (RunNote, LaunchSettings, PreparationNote)
+    files = (FileState, Tally, Length, SavedFiles, Kept)
+    assert named == {
+        kind.__name__: kind.__struct_fields__ for kind in (*get_args(Entry), *notes, *files)
+    }
 
 
 def test_the_types_of_pieces_on_the_page_are_those_of_the_code() -> None:
