@@ -90,7 +90,11 @@ class Job:
             return False
         if not copier._thread.is_alive() or copier._is_refused:
             return True
-        return is_cut_off if copier._error else copier._is_settled
+        if copier._error:
+            return is_cut_off
+        # The copier is woken only after the commit.
+        has_copied = copier.facts()["last_step"] == self.step or not agent._folder.may_copy
+        return has_copied and copier._is_settled
 
     @property
     def is_refused(self):
