@@ -105,6 +105,15 @@ def test_another_training_is_refused_until_the_person_fails_over(site, tmp_path,
     assert read_guest(str(tmp_path / "b"), site.url()) is None
 
 
+def test_a_replica_of_a_promoted_copy_is_not_handed_over_too(site):
+    site.start("a", 1)
+    site.stop("a")
+    run_checked("failover", site.url())
+    run_checked("replicate", site.url(), site.url("y"))
+    with pytest.raises(Refused, match="copy of another training"):
+        site.start("b", 1, OTHER_RATE, "y")
+
+
 def test_the_same_training_takes_over_with_its_first_step_and_has_the_archive(site, tmp_path):
     site.start("a", 4)
     site.stop("a")

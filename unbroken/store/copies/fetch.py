@@ -41,11 +41,12 @@ from unbroken.store.copies.copying import (
     is_plausible,
     require_same_run,
 )
-from unbroken.store.copies.failover import check_not_promoted, is_promoted
+from unbroken.store.copies.failover import check_not_promoted
 from unbroken.store.copies.launch_files import has_launch_files, require_launch_files
 from unbroken.store.copies.ownership import (
     Guest,
     has_other_owner,
+    is_handed_over,
     mark_guest,
     read_guest,
     require_writer_gone,
@@ -276,7 +277,7 @@ def _mark_if_guest(folder: Folder, url: str, local: _Local, copy: Log, known: Gu
     is_download = known.is_download if known else not local.log.state.generations
     if not is_download and not has_other_owner(copy.tier, folder.directory):
         return
-    guest = Guest(url, is_download, is_promoted(copy))
+    guest = Guest(url, is_download, is_handed_over(copy))
     if guest != known:
         folder.take_lease()
         if known is not None:  # a launch was refused, and the person has run `failover`

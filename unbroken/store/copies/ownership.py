@@ -81,7 +81,7 @@ class CopyLease(BucketLease):
 
 
 def read_owner(copy: Tier) -> Owner | None:
-    """Return None for a copy that release 0.5.0 or an earlier one has written."""
+    """Return None after `revoke`, and for a copy of release 0.5.0 or earlier."""
     return _decoded(TierRegister(copy, paths.COPY_OWNER).read().value, Owner)
 
 
@@ -140,7 +140,7 @@ def require_own_copy(directory: str, url: str) -> None:
         require_same_run(theirs, facts.run_id, url)
     guest = read_guest(directory, url)
     is_guest = guest is not None or (facts is None and theirs is not None)
-    if (is_guest or has_other_owner(copy, directory)) and not is_promoted(Log.open(copy)):
+    if (is_guest or has_other_owner(copy, directory)) and not is_handed_over(Log.open(copy)):
         raise Refused(
             f"{url} is the copy of {read_owner(copy) or 'another folder'}, and this launch would "
             f"leave its history. {remedy(directory, url, guest)}"
@@ -165,10 +165,19 @@ def anew_remedy(directory: str) -> str:
 
 
 def revoke(copy: Tier) -> None:
-    """End the writer's lease, so that a new site need not wait for it."""
-    register = CopyLease.register_of(copy, paths.MAIN)
-    while (version := register.read().version) and not register.swap(version, b"null"):
-        pass  # it was renewed meanwhile
+    """Leave the copy without an owner, and end its lease, so that a new site need not wait."""
+    for prefix in (paths.COPY_LEASE, paths.COPY_OWNER):
+        register = TierRegister(copy, prefix)
+        while (version := register.read().version) and not register.swap(version, b"null"):
+            pass  # it was renewed meanwhile
+
+
+def is_handed_over(copy: Log) -> bool:
+    """Return True from `unbroken failover` until a job resumes from the copy.
+
+    A replica of such a copy has the promotion in its log too, but it has an owner.
+    """
+    return read_owner(copy.tier) is None and is_promoted(copy)
 
 
 def written_by_other(copy: Tier) -> Fenced:
