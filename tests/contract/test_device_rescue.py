@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from tests.rigs.device_kinds import ANY_ACCELERATOR, SEVERAL_DEVICES, STANDIN
+from tests.rigs.device_kinds import ANY_ACCELERATOR, SEVERAL_DEVICES, STANDIN, or_skipped
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
 from tests.scripts.rescued_job import Failure
 from unbroken.core.journal.records import Piece
@@ -18,7 +18,7 @@ from unbroken.state.flatten import Item
 from unbroken.training.stream_probe import stream_probe
 
 RANKS = min(3, torch.accelerator.device_count())
-CUDA = [kind for kind in SEVERAL_DEVICES if kind == "cuda"]
+CUDA = or_skipped([kind for kind in SEVERAL_DEVICES if kind == "cuda"], "two CUDA devices")
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
 

@@ -133,9 +133,8 @@ def test_jax_does_all_of_this(tmp_path):
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.parametrize(
-    "train", [] if IS_JAX else ["follow", "follow_with_a_stream", "accelerate"], indirect=True
-)
+@pytest.mark.skipif(IS_JAX, reason="needs a driver of torch")
+@pytest.mark.parametrize("train", ["follow", "follow_with_a_stream", "accelerate"], indirect=True)
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 def test_I21_a_run_that_cannot_be_saved_says_so_and_trains_to_its_end(train, directory, capsys):
     """`Run` copies its extras before each step, and raises there."""

@@ -501,21 +501,29 @@ def test_a_zombie_of_an_older_generation_is_fenced(directory: str) -> None:
 
 @pytest.mark.long
 def test_one_agent_serves_many_starters(directory: str) -> None:
-    code = (
-        f"from unbroken.agent.channel import connect; print(connect({directory!r}, True).peer()[0])"
-    )
-    starters = [
-        subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
-        for _ in range(4)
-    ]
-    pids = {starter.communicate(timeout=30)[0] for starter in starters}
-    assert len(pids) == 1
+    """The starters stay as launchers, because an agent that nobody needs soon ends."""
+    code = f"""
+import os, sys
+from unbroken.agent.client import AgentClient
+from unbroken.core.ports import SystemClock
+from unbroken.core.protocol.messages import Hello
+hello = Hello(role="launcher", pid=os.getpid())
+link = AgentClient.open({directory!r}, hello, SystemClock(), start=True)
+print(link.agent_pid, flush=True)
+sys.stdin.read()
+"""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    starters = [subprocess.Popen([sys.executable, "-c", code], **pipes) for _ in range(4)]
+    pids = {starter.stdout.readline() for starter in starters}
     loser = subprocess.run(
         [sys.executable, "-m", "unbroken.agent", directory],
         capture_output=True,
         timeout=30,
         check=False,
     )
+    for starter in starters:
+        starter.communicate(timeout=30)
+    assert len(pids) == 1 and pids != {""}
     assert (loser.returncode, loser.stdout, loser.stderr) == (0, b"", b"")
 
 
