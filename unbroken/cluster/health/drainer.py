@@ -202,7 +202,8 @@ class Drainer:
         if self._entry is not None and self._entry[0] != base:
             self._withdraw()
         if (base, entry) != self._entry or abs(now_s - self._renewed_s) >= drains.RENEW_S:
-            drains.write(base, replace(entry, time_s=now_s))
+            if not _has_inner_launcher(base, entry, now_s):
+                drains.write(base, replace(entry, time_s=now_s))
             self._entry = (base, entry)
             self._renewed_s = now_s
 
@@ -284,3 +285,17 @@ def _announcement(
     if entry.index is not None and (obstacle := drains.obstacle(entry, roster, requests)):
         text += f" It keeps its ranks for now. {obstacle}"
     return text
+
+
+def _has_inner_launcher(base: Path, own: Launcher, now_s: float) -> bool:
+    """Return True if a launcher that takes spares has enrolled this node.
+
+    The launcher around a shell script sees one node of a fixed size. The torchrun in the script
+    knows the job, so its entry must stay.
+    """
+    if own.min_nodes is not None:
+        return False
+    other = read_json(drains.launcher_path(base, own.node), Launcher)
+    if other is None or other.min_nodes is None:
+        return False
+    return now_s - other.time_s < drains.EXPIRY_S

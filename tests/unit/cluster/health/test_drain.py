@@ -361,3 +361,10 @@ def test_a_notice_drains_its_launcher_but_not_a_successor_of_the_same_name(tmp_p
     job.start(2)
     job.tick()
     assert not job.published and not read_drains(job.run)
+
+
+def test_the_launcher_around_a_shell_leaves_the_roster_to_the_one_inside(tmp_path, journal):
+    job = Launchers(tmp_path / "run")
+    around = Drainer(HealthOptions(), lambda state: None, SystemClock())
+    around.tick(placement(job.run, 0, 1, node="n1", launcher="shell", min_nodes=None))
+    assert "still has its ranks" in job.drain("n1", "--wait=0").output
