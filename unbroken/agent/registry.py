@@ -224,6 +224,8 @@ class SnapshotRegistry:
         self.witnessed = False
         self.table.inherited = -1
         self._current = None
+        for journal in self._journals.values():
+            journal.abandon()
         self._journals = {}
         self._announced.clear()
         self._fates.clear()

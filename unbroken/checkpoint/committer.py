@@ -77,6 +77,8 @@ class LiveJournal:
         self._lock = threading.Lock()
         self._failure: StoreError | None = None
         self._marks: dict[Record, tuple[str, int]] = {}
+        self._syncing = threading.Lock()
+        self._is_abandoned = False
 
     @classmethod
     def taken_over(cls, tier: Tier, lineage: str, generation: Generation) -> LiveJournal:
@@ -126,12 +128,23 @@ class LiveJournal:
 
     def sync(self) -> None:
         """Make all lines durable."""
-        if not self._writer.is_open:
-            self.check_folder()
-        self._writer.sync(is_contested=self.may_have_successor)
+        with self._syncing:
+            if not self._writer.is_open:
+                self.check_folder()
+            self._writer.sync(is_contested=self.may_have_successor)
+
+    def abandon(self) -> None:
+        """Refuse every later sync. Call when the run is gone, before a new run takes its folder.
+
+        The new run's journal has the same path, so a sync that is still queued would append to it.
+        """
+        with self._syncing:
+            self._is_abandoned = True
 
     def check_folder(self) -> None:
         """Raise SaveFailed if the run folder was removed, so that it is not recreated."""
+        if self._is_abandoned:
+            raise SaveFailed("the run folder has been removed or replaced")
         try:
             self._tier.size(paths.RUN)
         except FileNotFoundError:

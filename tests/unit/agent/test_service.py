@@ -9,6 +9,7 @@ import signal
 import struct
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from tests.rigs.fake_trainer import (
     steps,
 )
 from tests.rigs.waiting import kill, wait_until
+from unbroken.agent import persist
 from unbroken.core.journal.records import Writer
 from unbroken.core.protocol import messages as m
 from unbroken.store.logs.journal import read_journal
@@ -412,6 +414,33 @@ def test_a_run_folder_that_was_removed_is_forgotten_with_its_memory(directory: s
     again = FakeJob(directory, 1)
     plan = again.start()
     assert (plan.source, plan.generation, plan.run_id != first.run_id) == ("fresh", 0, True)
+    again.train(1)
+    again.save()
+    assert steps(directory) == [1]
+
+
+def test_a_late_sync_of_a_removed_run_writes_nothing_to_the_next(
+    directory: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = FakeJob(directory, 1)
+    job.start()
+    job.train(3)
+    job.save()
+    is_held, may_go_on = threading.Event(), threading.Event()
+
+    def sync_late(journal, sync=persist.try_sync):
+        is_held.set()
+        assert may_go_on.wait(30)
+        sync(journal)
+
+    monkeypatch.setattr(persist, "try_sync", sync_late)
+    job.train(1)
+    job.vanish()
+    assert is_held.wait(30)
+    shutil.rmtree(directory)
+    again = FakeJob(directory, 1)
+    again.start()
+    may_go_on.set()
     again.train(1)
     again.save()
     assert steps(directory) == [1]
