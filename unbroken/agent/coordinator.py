@@ -373,8 +373,8 @@ class Coordinator(NodeAgent):
 
     def _release(self, client: Client, message: m.Release) -> None:
         only_rank_0(client)
+        self._folder.release()  # syncs the journal, which `forget` abandons
         self._registry.forget()
-        self._folder.release()
         client.send(message)
 
     def _listen(self, client: Client, message: m.Listen) -> None:
