@@ -160,6 +160,7 @@ MOVED = {
     "training.own_faults": "training.internal_faults",
     "training.own_loop": "training.own_loops.own_loop",
     "training.own_loops.follow": "integrations.follow",
+    "training.own_loops.held.first_entries": "training.own_loops.held.initial_entries",
     "training.own_loops.held.libraries": "state.discovery.origins",
     "training.own_loops.held.walk": "training.own_loops.held.roots",
     "training.policies": "training.run_loop.policies",

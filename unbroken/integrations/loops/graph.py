@@ -30,7 +30,7 @@ from unbroken.state.discovery.graph import MAX_ITEMS, MAX_OBJECTS, ObjectGraph, 
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
-from unbroken.training.own_loops.held.first_entries import FirstEntries
+from unbroken.training.own_loops.held.initial_entries import InitialEntries
 
 _SAVED_BY_OTHERS = (nn.Module, Optimizer, torch.amp.GradScaler, lr_scheduler.LRScheduler)
 
@@ -152,7 +152,7 @@ class LoopGraph(ObjectGraph):
             ):
                 self.register(f":{path}.{name}", member)
         self.walk_container_attributes()
-        self.first = FirstEntries(self)
+        self.initial_entries = InitialEntries(self)
         self.watch(excluded=self._with_cursors)  # a cursor moves without a write to its holder
 
     def remember(self) -> Callable[[], None]:

@@ -19,7 +19,7 @@ from unbroken.state.discovery import entries
 from unbroken.state.discovery.comparison import Comparison
 from unbroken.state.discovery.decoder import Missing, class_named, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder, label_of
-from unbroken.training.own_loops.held.first_entries import FirstEntriesDecoder
+from unbroken.training.own_loops.held.initial_entries import InitialEntriesDecoder
 
 
 class _Entry(NamedTuple):
@@ -30,7 +30,7 @@ class _Entry(NamedTuple):
     node: Any
 
 
-class Restorer(FirstEntriesDecoder):
+class Restorer(InitialEntriesDecoder):
     """Restores one capture.
 
     Args:
@@ -55,7 +55,7 @@ class Restorer(FirstEntriesDecoder):
         device: torch.device,
     ) -> None:
         super().__init__(known, saved["tensors"], device)
-        self.first = known.first
+        self.initial_entries = known.initial_entries
         self._first_variables = known.variables
         self._leaves = known.selected.leaves
         self._remember = known.remember

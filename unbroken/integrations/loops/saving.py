@@ -23,7 +23,7 @@ from unbroken.state.discovery.graph import ABSENT, Holder
 from unbroken.state.discovery.kinds import can_rebuild, name_of
 from unbroken.state.discovery.sizes import LARGE_BYTES
 from unbroken.state.packing import SCALARS
-from unbroken.training.own_loops.held.first_entries import FirstEntriesEncoder
+from unbroken.training.own_loops.held.initial_entries import InitialEntriesEncoder
 
 MAX_CURSORS = 256
 """A list is searched for cursors only among its first items."""
@@ -118,7 +118,7 @@ def lost_of(found: Capture, remade: Container[int]) -> list[str]:
     return [path for path, value in found.unsaved.items() if id(value) not in remade]
 
 
-class LoopEncoder(FirstEntriesEncoder):
+class LoopEncoder(InitialEntriesEncoder):
     """Adds frames, cursors and loaders."""
 
     graph: LoopGraph
@@ -132,7 +132,7 @@ class LoopEncoder(FirstEntriesEncoder):
         self.iterators: dict[int, tuple[Any, list[tuple[list[Any], str]]]] = {}
         self._unsaved_parts: list[tuple[list[Any], str]] | None = None
         """Of the innermost iterator that is being encoded."""
-        self.first = known.first
+        self.initial_entries = known.initial_entries
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []
 

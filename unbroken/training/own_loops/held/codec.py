@@ -24,12 +24,12 @@ from unbroken.state.discovery.graph import ABSENT
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.packing import are_plain
 from unbroken.state.restore import load_optimizer
-from unbroken.training.own_loops.held.first_entries import (
-    FirstEntries,
-    FirstEntriesDecoder,
-    FirstEntriesEncoder,
-)
 from unbroken.training.own_loops.held.graph import DATA_CLASSES, HeldGraph
+from unbroken.training.own_loops.held.initial_entries import (
+    InitialEntries,
+    InitialEntriesDecoder,
+    InitialEntriesEncoder,
+)
 from unbroken.training.own_loops.held.record import Change
 
 MAX_NODES = 2048
@@ -65,7 +65,7 @@ class Encoded:
     is_too_large: bool = False
 
 
-class HeldEncoder(FirstEntriesEncoder):
+class HeldEncoder(InitialEntriesEncoder):
     """Encodes the changes of one snapshot, each within a budget.
 
     Attributes:
@@ -78,10 +78,10 @@ class HeldEncoder(FirstEntriesEncoder):
     graph: HeldGraph
 
     def __init__(
-        self, graph: HeldGraph, first: FirstEntries, models: Mapping[str, nn.Module]
+        self, graph: HeldGraph, initial_entries: InitialEntries, models: Mapping[str, nn.Module]
     ) -> None:
         super().__init__(graph)
-        self.first = first
+        self.initial_entries = initial_entries
         self.shards: dict[int, torch.Tensor] = {}
         self.has_aliases = False
         self._models = models
@@ -212,7 +212,7 @@ class HeldEncoder(FirstEntriesEncoder):
             raise _TooLarge
 
 
-class HeldDecoder(FirstEntriesDecoder):
+class HeldDecoder(InitialEntriesDecoder):
     """Applies the changes of one snapshot."""
 
     graph: HeldGraph
@@ -220,13 +220,13 @@ class HeldDecoder(FirstEntriesDecoder):
     def __init__(
         self,
         graph: HeldGraph,
-        first: FirstEntries,
+        initial_entries: InitialEntries,
         stored: Mapping[int, torch.Tensor],
         device: torch.device,
         models: Mapping[str, nn.Module],
     ) -> None:
         super().__init__(graph, stored, device)
-        self.first = first
+        self.initial_entries = initial_entries
         self._models = models
 
     def apply(self, change: Change) -> None:
@@ -254,7 +254,7 @@ class HeldDecoder(FirstEntriesDecoder):
             value = self.graph.objects[change.path]
             if change.key is not None:
                 value = (entries.read(value) or {}).get(change.key, ABSENT)
-        encoder = HeldEncoder(self.graph, self.first, self._models)
+        encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
         found = encoder.encode(change.path, change.key, change.name, value)
         # Alone, a value spells out the parts that it shares with earlier ones.
         if found.is_too_large:

@@ -43,8 +43,8 @@ from unbroken.training.own_loops.held.changes import (
 )
 from unbroken.training.own_loops.held.codec import HeldDecoder
 from unbroken.training.own_loops.held.counters import LibraryCounters
-from unbroken.training.own_loops.held.first_entries import FirstEntries
 from unbroken.training.own_loops.held.graph import HeldGraph
+from unbroken.training.own_loops.held.initial_entries import InitialEntries
 from unbroken.training.own_loops.held.record import Record, decode_record
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.held.selection import Selection
@@ -91,7 +91,7 @@ class HeldState:
 
         # The values as the script has built them.
         graph = self._walk()
-        self._before_hooks = FirstEntries(graph)
+        self._before_hooks = InitialEntries(graph)
         found = roots()
         self._counters = LibraryCounters({**found.named(), **graph.objects}, found.ignored_ids)
         leaves = _leaves(graph)
@@ -265,7 +265,7 @@ class HeldState:
                 is_attached=nearest_training() is not None,
                 variables=self._variables,
             )
-            self._selection.first.take_numbers(self._before_hooks)
+            self._selection.initial_entries.take_numbers(self._before_hooks)
             # The script has made these from the restored state on purpose.
             if graph.loop is not None:
                 late = (
@@ -532,7 +532,7 @@ class HeldState:
             if index < len(stored.get(name, ()))
         }
         decoder = HeldDecoder(
-            selection.graph, selection.first, numbered, self._device, self._parts.models
+            selection.graph, selection.initial_entries, numbered, self._device, self._parts.models
         )
         decoder.has_container_attributes = (
             record.has_container_attributes or not selection.graph.container_attributes

@@ -27,8 +27,8 @@ from unbroken.state.discovery.graph import ABSENT
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.training.own_loops.held.codec import Encoded, HeldEncoder
-from unbroken.training.own_loops.held.first_entries import FirstEntries
 from unbroken.training.own_loops.held.graph import CONTAINERS, DATA_CLASSES, HeldGraph, Owner
+from unbroken.training.own_loops.held.initial_entries import InitialEntries
 from unbroken.training.own_loops.held.record import Change
 
 MAX_GROWTHS = 64
@@ -63,7 +63,7 @@ class Selection:
         variables: Variables = NO_VARIABLES,
     ) -> None:
         self.graph = graph
-        self.first = FirstEntries(graph)
+        self.initial_entries = InitialEntries(graph)
         self._models = models
         self._is_attached = is_attached
         self._variables = variables
@@ -102,7 +102,7 @@ class Selection:
         incomplete: set[Owner] = set()
         referenced: set[str] = set()
         while True:
-            self.encoder = HeldEncoder(self.graph, self.first, self._models)
+            self.encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
             found = [self.encoder.encode(*candidate) for candidate in candidates]
             referenced |= self.encoder.referenced
             fates |= self._judge(found, is_covered, incomplete)

@@ -20,7 +20,7 @@ from unbroken.state.discovery.graph import ABSENT, MAX_ITEMS, ObjectGraph
 from unbroken.state.packing import SCALARS, are_plain
 
 
-class FirstEntries:
+class InitialEntries:
     """The plain entries of a graph's objects. Create it before training changes them.
 
     Attributes:
@@ -42,7 +42,7 @@ class FirstEntries:
             elif isinstance(before, list) and not isinstance(holder, set):
                 self._add_sequence(path, before)
 
-    def take_numbers(self, earlier: FirstEntries) -> None:
+    def take_numbers(self, earlier: InitialEntries) -> None:
         """Take all but the text from before the start-up hooks.
 
         A hook may measure the model, which gives another number after a restart.
@@ -87,14 +87,14 @@ class FirstEntries:
             self._lengths[path] = len(items)
 
 
-class FirstEntriesEncoder(Encoder):
-    """Refers to unchanged entries. A subclass sets `first`."""
+class InitialEntriesEncoder(Encoder):
+    """Refers to unchanged entries. A subclass sets `initial_entries`."""
 
-    first: FirstEntries
+    initial_entries: InitialEntries
 
     def items(self, path: str, value: Any, depth: int = 0) -> list[Any]:
         is_copy = self.graph.path_of(value) != path
-        unchanged = self.first.unchanged_indices(path, value, is_copy=is_copy)
+        unchanged = self.initial_entries.unchanged_indices(path, value, is_copy=is_copy)
         if not unchanged:
             return super().items(path, value, depth)
         nodes = [
@@ -109,7 +109,7 @@ class FirstEntriesEncoder(Encoder):
         self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool
     ) -> list[Any]:
         # Only the contents of a new object have a depth.
-        unchanged = self.first.unchanged_keys(path, found, is_copy=depth > 0)
+        unchanged = self.initial_entries.unchanged_keys(path, found, is_copy=depth > 0)
         if not unchanged:
             return self.all_pairs(path, found, depth, is_dict=is_dict)
         blanked = {**found, **dict.fromkeys(unchanged)}
@@ -126,15 +126,17 @@ class FirstEntriesEncoder(Encoder):
         return super().pairs(path, found, depth, is_dict=is_dict)
 
 
-class FirstEntriesDecoder(Decoder):
-    """Resolves those references. A subclass sets `first`."""
+class InitialEntriesDecoder(Decoder):
+    """Resolves those references. A subclass sets `initial_entries`."""
 
-    first: FirstEntries
+    initial_entries: InitialEntries
 
     def value(self, node: Any, live: Any) -> Any:
         match node:
             case ["first", path, key]:
-                found = self.first.by_path.get(path, {}).get(self.value(key, ABSENT), live)
+                found = self.initial_entries.by_path.get(path, {}).get(
+                    self.value(key, ABSENT), live
+                )
                 if found is ABSENT:
                     raise Missing
                 return found
@@ -146,9 +148,9 @@ class FirstEntriesDecoder(Decoder):
     def _is_dropped(self, node: Any, live: Mapping[Any, Any]) -> bool:
         """Return True if the restarted script has built the container without this entry."""
         match node:
-            case ["first", path, key_node] if path in self.first.by_path:
+            case ["first", path, key_node] if path in self.initial_entries.by_path:
                 key = self.value(key_node, ABSENT)
-                return key not in self.first.by_path[path] and key not in live
+                return key not in self.initial_entries.by_path[path] and key not in live
         return False
 
 
