@@ -12,7 +12,7 @@ from tests.rigs.device import Waits
 from tests.rigs.device_kinds import ANY_ACCELERATOR, SEVERAL_DEVICES
 from tests.rigs.ranks import run_ranks
 from unbroken.training.integrity.known_answers import wrong_answers
-from unbroken.training.integrity.twice import Recomputation
+from unbroken.training.integrity.recomputation import Recomputation
 from unbroken.training.own_loops.batch_digest import content_digest, digest_later
 
 pytestmark = [pytest.mark.usefixtures("runtime")]

@@ -32,7 +32,7 @@ SHARED = [
     "training.session.persistence:Persistence.drops_incomplete_snapshot",
     "training.snapshots.snapshotter:Snapshotter.take",
     "training.session.reporter:Reporter.send",
-    "training.integrity.monitor:IntegrityMonitor.inspect",
+    "training.integrity.monitor:IntegrityMonitor.check_live_state",
     "agent.heartbeat:Heartbeat.begin",
 ]
 OPENING = [

@@ -1,5 +1,7 @@
-"""Digests of gradients and of replicated state, and a test of their equality that needs only a sum
-over ranks.
+"""Hash gradients and training state, and test the hashes for equality with one sum over the ranks.
+
+A *piece* is a tensor of the state, or one rank's shard of a tensor. A *fingerprint* is the hash of
+one piece. A *digest* is an integer that stands for many pieces.
 """
 
 from __future__ import annotations
@@ -14,70 +16,83 @@ from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state.flatten import Item
 
+Fingerprints = Mapping[Piece, bytes]
+"""The hash of each piece of one rank's state."""
+
 NUM_PARTS = 4
-_PART_OF_KIND = {"parameter": 0, "frozen": 0, "optimizer_state": 2}
+_WHOLE_WEIGHTS, _SHARDED_WEIGHTS, _WHOLE_OPTIMIZER_STATE, _SHARDED_OPTIMIZER_STATE = range(
+    NUM_PARTS
+)
+_COMPARED_KINDS = ("parameter", "frozen", "optimizer_state")
 
 
 def tensor_fingerprints(tensors: Iterable[torch.Tensor | None]) -> list[bytes]:
-    """Hash dense tensors.
+    """Return the fingerprint of each dense tensor. None stands for a missing gradient.
 
-    None stands for a missing gradient. Tensors on an accelerator are read there, with one
-    synchronization.
+    Tensors on an accelerator are read there, with one synchronization.
     """
     items = [
         Item(Piece(pointer=f"/{i}", dtype=""), b"" if tensor is None else tensor)
         for i, tensor in enumerate(tensors)
     ]
-    found = fingerprints(items)
-    return [found[item.piece] for item in items]
+    by_piece = fingerprints(items)
+    return [by_piece[item.piece] for item in items]
 
 
 def combined(hashes: Iterable[bytes]) -> int:
-    """Return a digest of fingerprints and their order, which fits an int64."""
+    """Return one digest of these fingerprints and their order. The digest fits an int64."""
     return xxh3_64_intdigest(b"".join(hashes)) >> 1
 
 
 def is_compared(piece: Piece) -> bool:
-    """Return True for weights and optimizer state.
+    """Return True for a piece that replicas compare: a weight, or optimizer state.
 
-    Scripts may change buffers and extras on some ranks only.
+    Buffers and other state are left out, because a script may change them on some ranks only.
     """
-    return piece.scope == "logical" and piece.kind in _PART_OF_KIND
+    return piece.scope == "logical" and piece.kind in _COMPARED_KINDS
 
 
-def parts_of(found: Iterable[Piece]) -> list[list[Piece]]:
-    """Divide the compared pieces into whole and sharded weights, and whole and sharded optimizer
-    state. Each has its own replicas.
+def split_into_parts(pieces: Iterable[Piece]) -> list[list[Piece]]:
+    """Divide the compared pieces into `NUM_PARTS` lists, each in the same order on all ranks.
+
+    The parts are whole weights, sharded weights, whole optimizer state and sharded optimizer state.
+    Each part may have other replicas. Under ZeRO 1, for example, all ranks hold the same weights,
+    but each rank has its own optimizer state.
     """
     parts: list[list[Piece]] = [[] for _ in range(NUM_PARTS)]
     for piece in sorted(
-        filter(is_compared, found), key=lambda piece: (piece.pointer, piece.offsets or ())
+        filter(is_compared, pieces), key=lambda piece: (piece.pointer, piece.offsets or ())
     ):
-        parts[_PART_OF_KIND[piece.kind] + bool(piece.offsets)].append(piece)
+        parts[_part_of(piece)].append(piece)
     return parts
 
 
+def _part_of(piece: Piece) -> int:
+    if piece.kind == "optimizer_state":
+        return _SHARDED_OPTIMIZER_STATE if piece.offsets else _WHOLE_OPTIMIZER_STATE
+    return _SHARDED_WEIGHTS if piece.offsets else _WHOLE_WEIGHTS
+
+
 def layout_digest(pieces: Sequence[Piece]) -> int:
-    """Return a digest that is equal on the ranks that hold the same pieces."""
+    """Return a digest of the pieces' names, offsets and shapes, which is equal on replicas."""
     return xxh3_64_intdigest(
         repr([(piece.pointer, piece.offsets or (), piece.shape) for piece in pieces]).encode()
     )
 
 
-def content_digest(pieces: Sequence[Piece], found: Mapping[Piece, bytes]) -> int:
-    """Return a digest of the pieces' fingerprints."""
-    return xxh3_64_intdigest(b"".join(map(found.__getitem__, pieces)))
+def content_digest(pieces: Sequence[Piece], by_piece: Fingerprints) -> int:
+    """Return a digest of the pieces' contents, given the fingerprint of each piece."""
+    return xxh3_64_intdigest(b"".join(map(by_piece.__getitem__, pieces)))
 
 
 def balanced_term(value: object, rank: int, members: Sequence[int]) -> int:
-    """Return this rank's term of a sum that is 0 modulo `MODULUS` if all `members` pass the same
-    value.
+    """Return this rank's term of a sum that is 0 modulo `MODULUS` if all `members` pass one value.
 
-    The first member contributes its hash times -(n - 1). Sums of several groups can be added. A
-    difference is missed once in 2**40.
+    Each member contributes the hash h of its value, except that the first of n members contributes
+    -(n - 1) * h. Three equal members give -2h + h + h = 0. The terms of several groups can be added
+    into one sum. A difference is missed once in 2**40.
     """
-    return (
-        xxh3_64_intdigest(f"{members[0]} {value}".encode())
-        * (1 - len(members) if rank == members[0] else 1)
-        % MODULUS
-    )
+    # With the first member in the hash, the errors of two groups do not cancel each other.
+    hashed = xxh3_64_intdigest(f"{members[0]} {value}".encode())
+    factor = 1 - len(members) if rank == members[0] else 1
+    return hashed * factor % MODULUS

@@ -1,5 +1,6 @@
-"""Flip one bit of a weight, of optimizer state or of a gradient, for the "flip" action of
-`core.faults`.
+"""Flip one bit of a weight, of optimizer state or of a gradient, to test the checks for corruption.
+
+This is the "flip" action of `UNBROKEN_FAULTS`, which `core/launch/faults.py` parses.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ from unbroken.state.training_state import TrainingState
 
 
 def flip_bit(training_state: TrainingState, target: str, seed: int) -> bool:
-    """Flip a seeded bit in "weights", "optimizer" or "gradients".
+    """Flip one bit, and return True. Returns False if there is nothing to flip yet.
 
-    Returns False if there is nothing to flip yet.
-
-    A gradient is flipped when the next backward pass produces it.
+    Args:
+        target: "weights", "optimizer" or "gradients". A gradient is flipped when the next backward
+            pass produces it.
+        seed: Chooses the tensor and the bit.
     """
-    draw = random.Random(seed)
+    generator = random.Random(seed)
     if target == "optimizer":
         states = (
             state
@@ -34,28 +36,33 @@ def flip_bit(training_state: TrainingState, target: str, seed: int) -> bool:
         ]
     else:
         tensors = (
-            _unsharded(training_state)
+            _autograd_parameters(training_state)
             if target == "gradients"
             else list(training_state.parameters().values())
         )
     tensors = [tensor for tensor in tensors if sharded.local(tensor).numel()]
     if not tensors:
         return False
-    tensor = draw.choice(tensors)
+    tensor = generator.choice(tensors)
     if target != "gradients":
-        _flip(tensor, draw)
+        _flip_in_place(tensor, generator)
         return True
 
     def corrupt(gradient: torch.Tensor) -> torch.Tensor:
         hook.remove()
-        return _flip(gradient.to_dense() if gradient.is_sparse else gradient.clone(), draw)
+        return _flip_in_place(
+            gradient.to_dense() if gradient.is_sparse else gradient.clone(), generator
+        )
 
     hook = tensor.register_hook(corrupt)  # type: ignore[no-untyped-call]
     return True
 
 
-def _unsharded(state: TrainingState) -> list[torch.Tensor]:
-    """Return the parameters that autograd sees. FSDP2 swaps in its own for forward and backward."""
+def _autograd_parameters(state: TrainingState) -> list[torch.Tensor]:
+    """Return the trained parameters that autograd sees.
+
+    FSDP2 swaps in gathered parameters for forward and backward, so a hook belongs on those.
+    """
     groups = (
         group
         for _, module in sharded.named_fsdp_modules(state.parts.models)
@@ -74,8 +81,14 @@ def _unsharded(state: TrainingState) -> list[torch.Tensor]:
     ]
 
 
-def _flip(tensor: torch.Tensor, draw: random.Random) -> torch.Tensor:
-    own = sharded.local(tensor.data)  # a hardware fault does not change the version counter
-    raw = own[tuple(draw.randrange(size) for size in own.shape)].unsqueeze(0).view(torch.uint8)
-    raw[draw.randrange(len(raw))] ^= 1 << draw.randrange(8)
+def _flip_in_place(tensor: torch.Tensor, generator: random.Random) -> torch.Tensor:
+    """Flip a random bit of a random element of this rank's shard, and return the tensor."""
+    # A write through `.data` leaves the version counter alone, as a hardware fault does.
+    shard = sharded.local(tensor.data)
+    element_bytes = (
+        shard[tuple(generator.randrange(size) for size in shard.shape)]
+        .unsqueeze(0)
+        .view(torch.uint8)
+    )
+    element_bytes[generator.randrange(len(element_bytes))] ^= 1 << generator.randrange(8)
     return tensor

@@ -1,8 +1,8 @@
 """`verify` in an external loop, which cannot recompute a micro-batch: check the operators of evenly
 spaced steps instead.
 
-In `integrity`, `twice` and `known_answers` test the device, `suspicion` judges the results, and
-`IntegrityMonitor` acts on a finding.
+In `integrity`, `recomputation` and `known_answers` test the device, `suspicion` judges the results,
+and `IntegrityMonitor` acts on a finding.
 """
 
 from __future__ import annotations
@@ -13,8 +13,13 @@ import torch
 
 from unbroken.core.journal.corruption import Corruption
 from unbroken.training.integrity.known_answers import wrong_answers
-from unbroken.training.integrity.suspicion import WRONG_ANSWER, Finding, RankCheck, wrong_ranks
-from unbroken.training.integrity.twice import OPERATORS, PRODUCTS, Recomputation
+from unbroken.training.integrity.recomputation import OPERATORS, PRODUCTS, Recomputation
+from unbroken.training.integrity.suspicion import (
+    WRONG_ANSWER,
+    OperatorFinding,
+    RankCheck,
+    wrong_ranks,
+)
 from unbroken.training.session.session import Session
 
 
@@ -33,7 +38,7 @@ class OperatorCheck:
         self._suspect_step = suspect_step
         self._context = session.context
         self._monitor = session.checkpointer.integrity
-        self._suspicion = self._monitor.record.suspicion
+        self._suspicion = self._monitor.history.record.suspicion
         self._recomputation: Recomputation | None = None
         self._seen = {"mm": torch.float32}
 
@@ -80,12 +85,12 @@ class OperatorCheck:
         ranks = self._context.exchange.share(self._own_check(step), RankCheck)
         if not self._share:  # no older checkpoint is kept, so there is no time to collect evidence
             wrong = wrong_ranks(ranks)
-            return bool(wrong) and self._act(step, Finding(WRONG_ANSWER, wrong, step, 0))
+            return bool(wrong) and self._act(step, OperatorFinding(WRONG_ANSWER, wrong, step, 0))
         suspicion = self._suspicion
         known = set(suspicion.nondeterministic)
         finding = suspicion.add(step, ranks, is_last=is_last)
         if new := ", ".join(sorted(suspicion.nondeterministic - known)):
-            self._monitor.irreproducible(
+            self._monitor.report_irreproducible(
                 step,
                 f"the kernels of {new} are nondeterministic. No device is blamed, and they are "
                 "not recomputed",
@@ -93,7 +98,7 @@ class OperatorCheck:
         if finding is not None and self._act(step, finding):
             return True
         if finding is not None or any(any(rank.mismatches.values()) for rank in ranks):
-            self._monitor.store()
+            self._monitor.history.save()
         return False
 
     def _own_check(self, step: int) -> RankCheck:
@@ -106,11 +111,11 @@ class OperatorCheck:
             mismatches, int(wrong_answers(self._seen, self._context.settings.device, step))
         )
 
-    def _act(self, step: int, finding: Finding) -> bool:
+    def _act(self, step: int, finding: OperatorFinding) -> bool:
         if not finding.ranks:
             # A kernel with a rare race must not keep the run from advancing.
             if self._suspicion.has_rolled_back:
-                self._monitor.irreproducible(
+                self._monitor.report_irreproducible(
                     step,
                     f"{finding.reason} again, too rarely to blame a device. Training continues",
                 )
@@ -126,5 +131,5 @@ class OperatorCheck:
             evidence="replay" if finding.ranks else "none",
             persistent=bool(finding.ranks),
         )
-        self._monitor.found(corruption)
+        self._monitor.schedule_rollback(corruption)
         return True

@@ -301,7 +301,7 @@ class SpikeWatch:
             found = Corruption(
                 step=spike.step, kind="gradient", reason=reason, verified_step=spike.step - 1
             )
-            self._session.checkpointer.integrity.repaired(
+            self._session.checkpointer.integrity.record_repair(
                 replace(found, ranks=ranks, evidence="replay") if ranks else found
             )
         else:  # the budget only limits the repeats that find nothing

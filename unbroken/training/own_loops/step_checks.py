@@ -136,7 +136,7 @@ class StepChecks:
     def after_step(self, flags: Flags) -> None:
         """Act on what the step's flags say about earlier states."""
         self.may_check = self._is_norm_needed or not (flags.steps_short or flags.checks_deferred)
-        self._require_intact(lambda: self._session.checkpointer.integrity.check(flags))
+        self._require_intact(lambda: self._session.checkpointer.integrity.check_flags(flags))
         if self._checks_nan and flags.poisoned:
             self._anomalies.poisoned()
         if flags.distrusted:
@@ -153,7 +153,7 @@ class StepChecks:
             return
         if is_final:
             self._require_intact(lambda: self._operators.conclude(self._completed))
-            self._require_intact(session.checkpointer.integrity.inspect)
+            self._require_intact(session.checkpointer.integrity.check_live_state)
         must_scan = self._checks_nan and (is_final or session.checkpointer.must_wait)
         if must_scan and (found := first_poison(self._live.pieces(session.counters))):
             self._anomalies.found_alone(found)

@@ -150,7 +150,7 @@ class AnomalyGuard:
         action, reason = judge(loss, watch.losses, rules)
         # The batch's fault, or that of the state?
         if loss is not None and action == "skip" and not math.isfinite(loss):
-            if self._checkpointer.integrity.inspect():
+            if self._checkpointer.integrity.check_live_state():
                 return "rollback", ""
             found = find_poison(self._session)
             if found:
@@ -211,7 +211,7 @@ class AnomalyGuard:
         flags = reduced.facts.flags
         self.coverage.budget = flags.verify_ppm / 1e6 or self.coverage.budget
         self._distrusted = flags.distrusted
-        if self._checkpointer.integrity.check(flags) or self._distrusted:
+        if self._checkpointer.integrity.check_flags(flags) or self._distrusted:
             return True
         first = flags.poisoned or (step - 1 if flags.bad_norm else 0)
         if self.rules.nan == "ignore" or not first:
@@ -282,7 +282,7 @@ class AnomalyGuard:
         """
         with as_step_lost(f"the replicas could not be compared after step {self._counters.step}"):
             # A manual update only schedules its rollback.
-            if self.must_go_back or (asked and self._checkpointer.integrity.inspect()):
+            if self.must_go_back or (asked and self._checkpointer.integrity.check_live_state()):
                 return True
         step = self._counters.step
         asked = asked or self._doubt

@@ -213,7 +213,7 @@ class Checkpointer:
         # The terms take a pass over the fingerprints if these are new, which is part of the last
         # snapshot's cost.
         began_s = COST_CLOCK.monotonic()
-        snapshot_sum, replica_sum = self.integrity.terms(self.snapshots.fingerprints)
+        snapshot_sum, replica_sum = self.integrity.checksums.update(*self.snapshots.fingerprints)
         hidden = self.snapshots.take_hidden_cost()
         terms_s = COST_CLOCK.monotonic() - began_s
         self._memory.add_hidden(hidden.delay_s + terms_s, hidden.cpu_s)
@@ -495,7 +495,7 @@ class Checkpointer:
         self.journal.flush_metrics()
         began_s = COST_CLOCK.monotonic()
         num_unsaved = self.num_unsaved
-        is_cautious = not overlap and not self.integrity.is_compared
+        is_cautious = not overlap and not self.integrity.knows_differences
         # A walk would take as long as several short steps.
         follows_plan = overlap and self._memory.are_steps_short
         try:
@@ -600,7 +600,7 @@ class Checkpointer:
             self._copy_now(point, began_s)
 
     def _trail(self, point: StepPoint, recorded: Recorded, began_s: float) -> None:
-        digest = self.integrity.prepare
+        digest = self.integrity.checksums.prepare
         is_polite = self._memory.cores.exist()
         try:
             if self.snapshots.trail(recorded, digest, is_polite=is_polite, early=point.early):

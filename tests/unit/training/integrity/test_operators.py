@@ -11,10 +11,14 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from tests.rigs.faulty_kernels import Mixed, faulty, flip, huge, rounding, seed, stuck
 from tests.rigs.thread_exchange import bits_of
-from unbroken.training.integrity import twice
 from unbroken.training.integrity.known_answers import TRIALS, wrong_answers
+from unbroken.training.integrity.recomputation import (
+    OPERATORS,
+    PRODUCTS,
+    Recomputation,
+    rounded_operators,
+)
 from unbroken.training.integrity.suspicion import QUIET_STEPS, RankCheck, Suspicion
-from unbroken.training.integrity.twice import OPERATORS, PRODUCTS, Recomputation
 
 CPU = torch.device("cpu")
 
@@ -222,8 +226,8 @@ def test_the_evidence_of_an_earlier_release_still_counts():
 @pytest.mark.parametrize(("damage", "found"), [(rounding, set()), (huge, {"mm"})])
 def test_products_with_atomics_are_compared_up_to_rounding(monkeypatch, damage, found):
     monkeypatch.setattr(torch.version, "hip", "7.0")
-    on_rocm = twice.rounded_operators(torch.device("cuda"))
-    monkeypatch.setattr(twice, "rounded_operators", lambda _: on_rocm)
+    on_rocm = rounded_operators(torch.device("cuda"))
+    monkeypatch.setattr(f"{Recomputation.__module__}.rounded_operators", lambda _: on_rocm)
     with faulty("mm", damage, iter([True, False]).__next__), recomputing() as recomputation:
         torch.ones(8, 8) @ torch.ones(8, 8)
     assert mismatched(recomputation) == found

@@ -289,9 +289,9 @@ def test_a_rescued_state_with_nan_does_not_replace_the_last_sound_one(directory)
 
 def test_a_rank_that_is_suspected_of_corruption_gives_nothing(directory):
     def blame(job):
-        integrity = job.run._loop.session.checkpointer.integrity
-        integrity.record = SimpleNamespace(
-            last=SimpleNamespace(step=1, devices=(integrity.device(),))
+        history = job.run._loop.session.checkpointer.integrity.history
+        history.record = SimpleNamespace(
+            last=SimpleNamespace(step=1, devices=(history.device_name(),))
         )
 
     train(directory, fail_in=5, before_failing=blame)

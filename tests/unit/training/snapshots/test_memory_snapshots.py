@@ -84,14 +84,14 @@ def test_slots_and_scratch_in_huge_pages_hold_the_same_state(directory, monkeypa
 def test_a_term_is_prepared_with_its_snapshot_and_used_only_under_the_same_assumptions(directory):
     def after(job, step):
         checkpointer = job.run._loop.session.checkpointer
-        monitor = checkpointer.integrity
-        monitor._is_comparing = True
+        checksums = checkpointer.integrity.checksums
+        checksums._replicas.is_enabled = True
         if step != 5:
             return
-        with mock.patch.object(monitor, "_term_of", return_value=-1):
-            terms.append(monitor._term())
-            monitor._differences.separate.add("a group")
-            terms.append(monitor._term())
+        with mock.patch.object(checksums, "_compute", return_value=-1):
+            terms.append(checksums._state_checksum())
+            checksums._differences.separate.add("a group")
+            terms.append(checksums._state_checksum())
 
     terms = []
     train(directory, after=after)

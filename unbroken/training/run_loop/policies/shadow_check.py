@@ -95,7 +95,9 @@ class ShadowCheck:
         if self._pair is None and not total % MODULUS:
             self._has_agreed |= bool(self._owners)
             return False
-        if self._pair is None and self._monitor.inspect():  # corrupt weights would also explain it
+        if (
+            self._pair is None and self._monitor.check_live_state()
+        ):  # corrupt weights would also explain it
             return True
         digests = self._connections.exchange.share(self._digest, int)
         self._pair = self._pair or next(
@@ -116,7 +118,7 @@ class ShadowCheck:
         reason = f"rank {owner} and its shadow, rank {shadow}, computed different gradients"
         if verdict.kind == "irreproducible":
             self._is_enabled = False
-            self._monitor.irreproducible(
+            self._monitor.report_irreproducible(
                 step,
                 f"{reason}, and replays disagree too. No device is blamed, and shadows stop "
                 "comparing",
@@ -132,5 +134,5 @@ class ShadowCheck:
             evidence="replay" if verdict.ranks else "none",
             persistent=is_persistent,
         )
-        self._monitor.found(corruption)
+        self._monitor.schedule_rollback(corruption)
         return True

@@ -207,7 +207,7 @@ class Verifier:
             self._coverage.verified_step = (
                 self._step if compared.any() else self._coverage.verified_step
             )
-        elif not self._monitor.inspect():  # corrupt weights would also explain it
+        elif not self._monitor.check_live_state():  # corrupt weights would also explain it
             yield from self._replay(int(differing[0, 0]) // degree, int(differing[0, 1]), table)
 
     def _replay(self, checker: int, position: int, table: NDArray[np.int64]) -> Iterator[Micro]:
@@ -254,7 +254,7 @@ class Verifier:
         """
         is_known = any(
             self._connections.exchange.share(
-                self._monitor.device() in self._monitor.record.evicted, bool
+                self._monitor.history.device_name() in self._monitor.history.record.evicted, bool
             )
         )
         return is_known or (
@@ -271,7 +271,7 @@ class Verifier:
                 else "No more units are recomputed"
             )
             cause = "Kernels are nondeterministic or depend on the rank, so no device is blamed"
-            self._monitor.irreproducible(
+            self._monitor.report_irreproducible(
                 step, f"{reason}, and replays disagree too. {cause}. {outlook}"
             )
             return
@@ -287,7 +287,7 @@ class Verifier:
             evidence="replay" if ranks else "none",
             persistent=any(verdict.kind != "transient" for verdict in verdicts),
         )
-        self._monitor.found(corruption)
+        self._monitor.schedule_rollback(corruption)
 
     def _compute(self, data: bytes, results: list[int]) -> Iterator[Micro]:
         """Yield one micro-batch whose gradients are discarded, and append their digest to
@@ -358,7 +358,7 @@ class Verifier:
     def _cannot_send(self, error: TypeError) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self._monitor.irreproducible(
+            self._monitor.report_irreproducible(
                 self._step,
                 f"gradients are not verified: {error}. Use tensors, arrays and plain containers",
             )

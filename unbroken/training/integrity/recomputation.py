@@ -1,9 +1,11 @@
-"""Run the heavy operators of a step twice, and count those whose results differ.
+"""Run the heavy operators of a step twice, and count the operators whose two results differ.
 
-Our kernels sit at the dispatcher's last key before the device. They see plain tensors under
-DTensor, autocast and activation checkpointing, the backward threads, and the library calls of
-compiled code. A `TorchDispatchMode` would not do: under one, autograd picks other formulas, which
-changes bits, and `torch.compile` recompiles or falls back.
+A device that computes wrongly now and then is unlikely to make the same error twice.
+
+The operators are intercepted at the dispatcher's last key before the device. There they see plain
+tensors under DTensor, autocast and activation checkpointing, the backward threads, and the library
+calls of compiled code. A `TorchDispatchMode` would not do: under one, autograd picks other
+formulas, which changes bits, and `torch.compile` recompiles or falls back.
 
 Only a checksum of the first result is kept, so no result is in memory twice. Nothing here waits for
 the device. The results of kernels that use atomics are compared up to rounding.
@@ -26,6 +28,8 @@ from unbroken.training.stream_probe import is_tracing
 PRODUCTS = tuple(
     f"{name}{overload}" for name in ("mm", "addmm", "bmm", "baddbmm") for overload in ("", ".out")
 )
+"""The names of aten's matrix products."""
+
 _ATTENTION = tuple(
     f"_scaled_dot_product_{kind}"
     for kind in (
@@ -36,9 +40,10 @@ _ATTENTION = tuple(
     )
 )
 _USE_ATOMICS = ("convolution_backward", *(f"{name}_backward" for name in _ATTENTION))
-"""On an accelerator, these are reproducible only under `torch.use_deterministic_algorithms`.
+"""The operators whose kernels on an accelerator add with atomics, and so in any order.
 
-On ROCm, so are the products of some shapes.
+They are reproducible only under `torch.use_deterministic_algorithms`. On ROCm, the same holds for
+the matrix products of some shapes.
 """
 
 OPERATORS = (
@@ -62,15 +67,19 @@ OPERATORS = (
     ),
 )
 
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_INTEGER_OF_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Recomputation:
-    """Recomputes the operators on one device, from its creation until `stop`.
+    """Runs each of `OPERATORS` twice on one device, from this object's creation until `stop`.
+
+    Args:
+        ignored: The names of operators to run only once.
 
     Attributes:
-        seen: The operators that have run, by name, with the dtype of their last result.
-        mismatches: For each of `OPERATORS`, how often its two results have differed.
+        seen: The operators that have been recomputed, by name, with the dtype of their last result.
+        mismatches: For each of `OPERATORS`, how often its two results have differed. The tensor is
+            on the device.
     """
 
     def __init__(self, device: torch.device, ignored: Collection[str] = ()) -> None:
@@ -80,25 +89,31 @@ class Recomputation:
         self._rounded = rounded_operators(device)
         self._pid = os.getpid()
         self._busy_threads: set[int] = set()
-        _kernels().switch(self._run)
+        _interception().switch(self._run)
 
     def stop(self) -> None:
         """Return to the plain kernels. Idempotent."""
-        if _kernels().handler == self._run:
-            _kernels().switch(None)
+        if _interception().handler == self._run:
+            _interception().switch(None)
 
     def _run(self, name: str, arguments: dict[str, Any], compute: Callable[[], Any]) -> Any:
-        """Return the result of an operator.
+        """Handle one call of the operator `name`, and return its result. `compute` runs the kernel.
 
-        Those that it calls itself are not recomputed once more.
+        An operator that the kernel itself calls is run once, because the outer one is already
+        repeated.
         """
         if not _is_repeatable(arguments):
             return compute()
         thread = threading.get_ident()
         device = next(iter(arguments.values())).device
-        # A loader may fork its workers during the step.
-        is_ours = device == self.mismatches.device and os.getpid() == self._pid
-        if not is_ours or name in self._ignored or thread in self._busy_threads or is_tracing():
+        # A data loader may fork its workers during the step, and they inherit the interception.
+        is_own_device = device == self.mismatches.device and os.getpid() == self._pid
+        if (
+            not is_own_device
+            or name in self._ignored
+            or thread in self._busy_threads
+            or is_tracing()
+        ):
             return compute()
         self._busy_threads.add(thread)
         try:
@@ -107,7 +122,9 @@ class Recomputation:
             result = compute()
             for first, output in zip(summaries, _outputs(name, result), strict=True):
                 wrong = (
-                    _are_apart(first, _norms(output)) if may_round else first != _checksum(output)
+                    _differ_beyond_rounding(first, _norms(output))
+                    if may_round
+                    else first != _checksum(output)
                 )
                 self.mismatches[OPERATORS.index(name)].add_(wrong.any())
                 self.seen[name] = output.dtype
@@ -128,7 +145,8 @@ def rounded_operators(device: torch.device) -> tuple[str, ...]:
 
 
 @functools.cache
-def _kernels() -> Interception:
+def _interception() -> Interception:
+    """Return the process's one interception of `OPERATORS`."""
     return Interception("aten", OPERATORS)
 
 
@@ -140,10 +158,12 @@ def _is_repeatable(arguments: dict[str, Any]) -> bool:
     ):
         return False
     out = arguments.get("out")
+    # `out` is one of the tensors, so a second alias is an input.
     return out is None or sum(torch._C._is_alias_of(out, tensor) for tensor in tensors) == 1  # type: ignore[attr-defined]
 
 
 def _outputs(name: str, result: Any) -> list[torch.Tensor]:
+    """Return the floating-point tensors of an operator's result, which are the ones compared."""
     outputs = result if isinstance(result, tuple) else (result,)
     if name in _ATTENTION:  # its further outputs may have uninitialised parts
         outputs = outputs[:1]
@@ -151,13 +171,13 @@ def _outputs(name: str, result: Any) -> list[torch.Tensor]:
 
 
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
-    """Add the bits as integers along the longest dimension, which is exact in any order.
+    """Return the sums of a tensor's bits, read as integers, along its longest dimension.
 
-    One total would miss the same bit flipped in two places. A wider integer would first copy the
-    tensor.
+    Integer sums are exact in any order. One total would miss the same bit flipped in two places. A
+    wider integer type would first copy the tensor.
     """
     longest = max(range(tensor.ndim), key=tensor.size, default=0)
-    integers = _INTEGERS[tensor.element_size()]
+    integers = _INTEGER_OF_SIZE[tensor.element_size()]
     return tensor.view(integers).sum(longest, dtype=integers)
 
 
@@ -169,9 +189,10 @@ def _norms(tensor: torch.Tensor) -> torch.Tensor:
     return norms
 
 
-def _are_apart(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
-    """A row whose terms cancel is all rounding, so the other rows give the scale too.
+def _differ_beyond_rounding(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
+    """Compare two results of `_norms`, and return a mask of the rows that differ.
 
+    A row whose terms cancel is all rounding, so the tolerance also grows with the mean of all rows.
     An overflow in float16 may depend on the rounding, and is left to the rules for NaN.
     """
     distance = (first - second).abs().nan_to_num(posinf=0.0)
