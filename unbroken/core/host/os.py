@@ -63,11 +63,15 @@ F_SEAL_SEAL = 1
 F_SEAL_SHRINK = 2
 F_SEAL_GROW = 4
 AT_FDCWD, RENAME_NOREPLACE = -100, 1
+_AT_EMPTY_PATH = 0x1000
+_AT_STATX_FORCE_SYNC = 0x2000
+_STATX_BASIC_STATS = 0x7FF
+_STATX_BYTES = 256
 
 _COMMON_CALLS = {"pidfd_send_signal": 424, "pidfd_open": 434}
 _MACHINE_CALLS = {
-    "x86_64": {"memfd_create": 319, "renameat2": 316, "tgkill": 234},
-    "aarch64": {"memfd_create": 279, "renameat2": 276, "tgkill": 131},
+    "x86_64": {"memfd_create": 319, "renameat2": 316, "statx": 332, "tgkill": 234},
+    "aarch64": {"memfd_create": 279, "renameat2": 276, "statx": 291, "tgkill": 131},
 }
 """System call numbers. Other architectures use the C library's wrappers."""
 
@@ -199,7 +203,7 @@ def set_oom_score(pid: int, score: int) -> int | None:
     return previous.get(pid)
 
 
-def _system_call(name: str, *args: int | bytes) -> int:
+def _system_call(name: str, *args: int | bytes | ctypes.Array[ctypes.c_char]) -> int:
     """Make a system call by number.
 
     Python builds for an old C library, such as conda's, have no wrappers for these calls.
@@ -565,6 +569,20 @@ def look_up_again(path: str) -> None:
     """
     with contextlib.suppress(OSError):
         os.link(os.path.dirname(path), path)
+
+
+def refresh_attributes(fd: int) -> bool:
+    """Make the kernel ask the file system for an open file's size and times, in place of its cache.
+
+    Returns False if that has failed, as in a container that forbids `statx`.
+    """
+    flags = _AT_EMPTY_PATH | _AT_STATX_FORCE_SYNC
+    result = ctypes.create_string_buffer(_STATX_BYTES)
+    try:
+        _system_call("statx", fd, b"", flags, _STATX_BASIC_STATS, result)
+    except (OSError, AttributeError):  # an old C library has no wrapper
+        return False
+    return True
 
 
 def sync_directory(path: str) -> None:

@@ -6,6 +6,9 @@ expires: the holder rewrites the file periodically, and a contender that sees no
 holder's `node_timeout_s`. A bucket has neither locks nor overwrites, so `BucketLease` keeps the
 same record in a compare-and-swap register.
 
+On sshfs, each host has its own locks and inode numbers, so only the file's content tells who holds
+the lease. It is therefore read again before each renewal, commit and release.
+
 The lease only keeps writers from disturbing each other. Safety comes from the commit log, which
 fences older generations (I6).
 """
@@ -24,6 +27,7 @@ import msgspec
 from typing_extensions import Self
 
 from unbroken.core.errors import Fenced, Refused, StoreError
+from unbroken.core.host.fuse import current_status, is_fuse
 from unbroken.core.host.hosts import MAX_NODE_TIMEOUT_S, ROUND_VARIABLE, Timeouts, node_timeout_s
 from unbroken.core.host.mounts import mounts
 from unbroken.core.host.os import (
@@ -48,6 +52,7 @@ RENEW_S, EXPIRY_S = Timeouts().renew_s, Timeouts().lease_s
 POLL_S = 0.25
 
 _MAX_BYTES = 64 << 10
+_MAX_READS = 3
 _NOT_A_FILE = frozenset({errno.ELOOP, errno.EISDIR, errno.ENXIO})
 """What opening a symbolic link, a directory, or a socket or device gives."""
 
@@ -147,10 +152,10 @@ class WriterLease:
         while True:
             fd = _opened(path)
             try:
-                is_locked, left = _lock(path, fd), _read(fd)
+                is_locked, left = _lock(path, fd), _read_record(path)
                 if not _is_same_file(path, fd):
                     pass  # replaced meanwhile, so this lock protects nothing
-                elif is_locked and (left is None or left.host == writer.host):
+                elif is_locked and (left is None or _shares_locks(left, writer, fd)):
                     _held[path] = cls(
                         path, fd, writer, _who(left) if left is not None else took_over
                     )
@@ -179,11 +184,14 @@ class WriterLease:
 
     def check(self) -> None:
         """Raise Fenced if another writer has taken the lease over. Call before each commit."""
-        if not self.is_held or _is_same_file(self.path, self._fd) or not os.path.lexists(self.path):
+        if not self.is_held:
             return
         now = _read_path(self.path)
-        # A copy of our own file means that the folder was restored.
-        if now is None or _who(now) != _who(self._writer):
+        if now is None:  # a successor may have released its own file already
+            is_taken_over = not _is_same_file(self.path, self._fd) and os.path.lexists(self.path)
+        else:  # another file with our own record means that the folder was restored from a copy
+            is_taken_over = _who(now) != _who(self._writer)
+        if is_taken_over:
             raise _taken_over(self.path, now)
 
     def release(self) -> None:
@@ -194,7 +202,8 @@ class WriterLease:
             with self._writing:
                 self._released.set()
             with suppress(OSError):  # then the file still names us, and the next writer takes over
-                os.ftruncate(self._fd, 0)
+                if not self._has_successor():
+                    os.ftruncate(self._fd, 0)
             with suppress(OSError):  # the file system has no locks
                 unlock(self._fd)
         os.close(self._fd)
@@ -204,10 +213,21 @@ class WriterLease:
 
     def _keep_renewing(self) -> None:
         while not self._released.wait(Timeouts(node_timeout_s()).renew_s):
-            # Tried again; if the disk stays broken, the lease rightly expires.
-            with self._writing, suppress(OSError):
-                if not self._released.is_set():
-                    self._renew()
+            self._renew_if_own()
+
+    def _renew_if_own(self) -> None:
+        # Tried again; if the disk stays broken, the lease rightly expires.
+        with self._writing, suppress(OSError):
+            if not self._released.is_set() and not self._has_successor():
+                self._renew()
+
+    def _has_successor(self) -> bool:
+        """Return True if the file names another writer.
+
+        Two hosts that share no locks may both find the lease free, and then write the same file.
+        """
+        now = _read_path(self.path)
+        return now is not None and _who(now) != _who(self._writer)
 
     def _renew(self) -> None:
         """Overwrite the record in one write, padded and never truncated: an empty file means that
@@ -359,9 +379,20 @@ def _lock(path: str, fd: int) -> bool:
     try:
         return try_lock(fd)
     except OSError:  # the file system has no locks, as Lustre without its flock option
-        left = _read(fd)
+        left = _read_record(path)
         is_in_container = left is not None and left.boot_id == boot_id() and not left.has_local_pid
         return not (is_in_container or _lives_here(left))
+
+
+def _shares_locks(left: LeaseRecord, writer: Writer, fd: int) -> bool:
+    """Return True if getting the file lock proves that the last holder has ended.
+
+    The same name with another boot id is this host before a reboot, or a pod of that name on
+    another machine. Such a pod may be alive if a FUSE client keeps each machine's locks apart.
+    """
+    if left.host != writer.host:
+        return False
+    return left.boot_id == writer.boot_id or not is_fuse(os.fstat(fd).st_dev)
 
 
 def _is_superseded(left: LeaseRecord) -> bool:
@@ -445,10 +476,6 @@ def _is_same_file(path: str, fd: int) -> bool:
         return False
 
 
-def _read(fd: int) -> LeaseRecord | None:
-    return _decode(os.pread(fd, _MAX_BYTES, 0))
-
-
 def _encode(writer: Writer, renewals: int, status: dict[str, Any], job_round: str) -> bytes:
     fields = msgspec.structs.asdict(writer) | {
         "node_timeout_s": node_timeout_s(),
@@ -470,12 +497,31 @@ def _decode(raw: bytes) -> LeaseRecord | None:
 
 
 def _read_path(path: str) -> LeaseRecord | None:
+    """Like `_read_record`, but also return None if the file cannot be read."""
     with suppress(OSError):
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        return _read_record(path)
+    return None
+
+
+def _read_record(path: str) -> LeaseRecord | None:
+    """Return the record in a file, or None if the file is missing, empty or damaged.
+
+    The file is opened anew, which makes a client ask its server. A renewal during the read tears
+    the record, which must not pass for a free lease, so the file is then read again.
+    """
+    for _ in range(_MAX_READS):
         try:
-            return _read(fd)
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        except FileNotFoundError:
+            return None
+        try:
+            current_status(fd)  # the record grows with its `status`
+            raw = os.pread(fd, _MAX_BYTES, 0)
         finally:
             os.close(fd)
+        record = _decode(raw)
+        if record is not None or not raw:
+            return record
     return None
 
 

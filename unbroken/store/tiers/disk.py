@@ -26,6 +26,7 @@ from typing import TypeVar
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import ForeignFolder, Permanent, StoreError, Transient
+from unbroken.core.host.fuse import current_status
 from unbroken.core.host.mounts import mounts
 from unbroken.core.host.os import (
     boot_id,
@@ -141,7 +142,7 @@ class DiskTier:
             fd = os.open(final, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
             try:
                 # New, or left by an append that failed: its name may not be durable yet.
-                if (size := os.fstat(fd).st_size) == 0:
+                if (size := current_status(fd).st_size) == 0:
                     sync_directory(folder)
                 _append_whole(fd, data, size)
             finally:
@@ -464,7 +465,7 @@ def _read_at(fd: int, offset: int, length: int) -> bytes:
 
 
 def _regular_size(fd: int, path: str) -> int:
-    status = os.fstat(fd)
+    status = current_status(fd)
     if not stat.S_ISREG(status.st_mode):
         raise Permanent(f"{path}: not a regular file")
     return status.st_size
