@@ -18,6 +18,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from unbroken.core.host.fuse import link_keeping_time, may_be_same_file
 from unbroken.core.log import logger
 from unbroken.worker.job_files.classify import parents
 from unbroken.worker.record.launch_record import short_digest
@@ -97,9 +98,7 @@ class Kept(Struct, frozen=True, omit_defaults=True):
     @property
     def is_linked(self) -> bool:
         """Whether a write to the file would change the copy too."""
-        file = status_of(self.path)
-        copy = status_of(self.copy)
-        return file is not None and copy is not None and os.path.samestat(file, copy)
+        return may_be_same_file(self.path, self.copy)
 
 
 class VersionStore:
@@ -376,13 +375,13 @@ def lend_name(path: str) -> None:
     kept = _lent_name(path)
     with contextlib.suppress(FileExistsError, FileNotFoundError):
         try:
-            os.link(path, kept, follow_symlinks=False)
+            link_keeping_time(path, kept)
         except (FileExistsError, FileNotFoundError):
             pass
         except OSError:  # the file system has no hard links
             if not os.path.lexists(kept):
                 os.rename(path, kept)
-        if os.path.samefile(path, kept):
+        if may_be_same_file(path, kept):
             os.unlink(path)
 
 
@@ -440,7 +439,7 @@ def spare_bytes(folder: str) -> int:
 
 def link(source: str, target: str) -> bool:
     with contextlib.suppress(OSError):
-        os.link(source, target, follow_symlinks=False)
+        link_keeping_time(source, target)
         return True
     return False
 
