@@ -143,6 +143,24 @@ def test_a_guest_does_not_change_the_branch_that_the_copy_continues(site, tmp_pa
     assert not (tmp_path / "x/.heads").exists()
 
 
+@pytest.mark.parametrize("is_duplicate", [False, True])
+def test_the_remedy_for_another_training_keeps_what_the_folder_holds(site, tmp_path, is_duplicate):
+    site.start("a", 2)
+    site.stop("a")
+    remedy = r"To train anew, use a new run folder and give the job its own copy_to\. To continue"
+    if is_duplicate:  # it has checkpoints that no download has brought
+        shutil.copytree(tmp_path / "a", tmp_path / "b")
+        with pytest.raises(Refused, match=remedy):
+            write_heads(str(tmp_path / "b"), Heads(branches=(Head(run="anew"),)), site.url())
+    else:
+        with pytest.raises(Refused):
+            site.start("b", 1, OTHER_RATE)
+        (tmp_path / "b/notes.txt").write_text("the person's own")
+        with pytest.raises(Refused, match=remedy):
+            site.start("b", 1, OTHER_RATE)
+    assert site.start("c", 1, OTHER_RATE, "y").step == 1
+
+
 def test_a_fenced_site_says_so_at_once_and_at_its_next_start(site, capfd):
     site.start("a", 2)
     run_checked("failover", site.url())

@@ -39,6 +39,9 @@ from unbroken.store.tiers.choose import identity_of, name_of, tier_at
 
 T = TypeVar("T")
 
+TRAIN_ANEW = "To train anew, use a new run folder and give the job its own copy_to."
+"""It never advises to remove the refused folder, which may hold more than the download."""
+
 _LOOK_S = 5.0
 """The owner may be a bucket at a site that is lost."""
 
@@ -152,15 +155,7 @@ def remedy(directory: str, url: str, guest: Guest | None) -> str:
     if guest is not None and not guest.is_download:
         return f"To train on in {directory}, give it its own copy_to."
     return (
-        f"{anew_remedy(directory)} To continue that run with this command, run `unbroken failover "
-        f"{url}` first."
-    )
-
-
-def anew_remedy(directory: str) -> str:
-    return (
-        f"To train anew, give the job its own copy_to, and remove {directory}, which holds only a "
-        "download."
+        f"{TRAIN_ANEW} To continue that run with this command, run `unbroken failover {url}` first."
     )
 
 

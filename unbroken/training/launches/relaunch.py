@@ -49,7 +49,7 @@ from unbroken.same_training.rule import (
 from unbroken.same_training.settings import LaunchSettings
 from unbroken.state.settings import Edit, branch_flags, edits
 from unbroken.state.training_state import TrainingState
-from unbroken.store.copies.ownership import Guest, anew_remedy, read_guest, remedy
+from unbroken.store.copies.ownership import TRAIN_ANEW, Guest, read_guest, remedy
 from unbroken.store.heads import Head, Heads, find_head, free_name, read_heads, write_heads
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.journal import read_outline
@@ -264,7 +264,7 @@ class Relaunch:
         """Add the likely cause and its remedy, if the checkpoint is a download from a copy."""
         guest = read_guest(folder, None)
         if guest is not None and not guest.is_promoted:
-            cause = _OTHER_MODEL.format(url=guest.url, remedy=anew_remedy(self._directory))
+            cause = _OTHER_MODEL.format(url=guest.url, remedy=TRAIN_ANEW)
             command = _anew_advice("\nThis command trains anew:", self._copy_to)
             error.args = (f"{error}\n{cause}{command}",)
 
