@@ -1,7 +1,7 @@
 """Which functions of the product the long tests of each file have run.
 
 `tests/recording.py` writes the record, and `tests/changed.py` reads it. A function is named like
-`store/copies/copier.py:Copier.copy`, and includes the functions that are nested in it.
+`store/copies/copy_writer.py:CopyWriter.copy`, and includes the functions that are nested in it.
 """
 
 import ast

@@ -13,7 +13,7 @@ from tests.rigs.sites import RATES, WEIGHT, Job, SimulatedHosts, plain_weight
 from unbroken.core import ports
 from unbroken.core.errors import NoCheckpoint, Refused, Transient
 from unbroken.store import paths
-from unbroken.store.copies.copier import Abandoned
+from unbroken.store.copies.copy_writer import CopyCancelled
 from unbroken.store.logs import lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
@@ -120,7 +120,7 @@ class Person:
 
         def die():
             self._hosts.live_pids.discard(job.agent._folder.writer.pid)
-            raise Abandoned
+            raise CopyCancelled
 
         ports.arm(point, die)
         try:
@@ -254,7 +254,7 @@ class Person:
         with (
             self._hosts.checking()
         ):  # a job has yet to notice `failover`, or that its bucket was emptied
-            holder = lease.BucketLease._read(job.agent._copier._route._lease)[1]
+            holder = lease.BucketLease._read(job.agent._copier._copy_writer._lease)[1]
         return holder is not None and holder.pid == job.agent._folder.writer.pid
 
     def _train(self, job, num_steps=0):

@@ -117,7 +117,7 @@ class Coordinator(NodeAgent):
         while self._outcomes:
             self._registry.drained(self._outcomes.popleft())
             self._copier.go_on()
-        if self._folder.admits_guest():
+        if self._folder.completes_takeover():
             self._copier.go_on()
         self._hear_copier()
         self._registry.write_events(self._memory.take_events())

@@ -39,10 +39,14 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.commits.logged import born_with
 from unbroken.store.commits.quantise import in_words, why_not
-from unbroken.store.copies.archived import Archived, only_archived
-from unbroken.store.copies.archiver import Released
-from unbroken.store.copies.fetch import Found, fetch_archived
-from unbroken.store.copies.ownership import Guest, admit_guest, read_guest
+from unbroken.store.copies.archived import ArchivedMilestone, only_archived
+from unbroken.store.copies.archiver import RemovableMilestones
+from unbroken.store.copies.fetch import FetchResult, fetch_archived
+from unbroken.store.copies.ownership import (
+    PendingTakeover,
+    complete_takeover,
+    read_pending_takeover,
+)
 from unbroken.store.logs.lease import BucketLease, WriterLease, own_writer
 from unbroken.store.logs.log import is_exact, key_of, visible
 from unbroken.store.repository import Repository, naming
@@ -105,8 +109,8 @@ class RunFolder:
         self._lacking = ""
         self.rules = Rules()
         self.remover = Remover()
-        self.released = Released()
-        self._guest: Guest | None = None
+        self.removable_milestones = RemovableMilestones()
+        self._pending_takeover: PendingTakeover | None = None
         self.space = DiskSpace(directory)
         self.num_kept: int | None = None
         """How many of the newest checkpoints are left, while that is fewer than the rules
@@ -132,7 +136,11 @@ class RunFolder:
     @property
     def may_copy(self) -> bool:
         """False until a job has been let in. A refused launch must not write to the copy (I35)."""
-        return bool(self.rules.copy_to) and self._live_journal is not None and self._guest is None
+        return (
+            bool(self.rules.copy_to)
+            and self._live_journal is not None
+            and self._pending_takeover is None
+        )
 
     @property
     def newest_generation(self) -> Generation:
@@ -180,7 +188,7 @@ class RunFolder:
             and not (self.may_copy and request.rules.copy_to == self.rules.copy_to)
         )
 
-    def archived_for(self, request: Begin) -> Archived | None:
+    def archived_for(self, request: Begin) -> ArchivedMilestone | None:
         """Return the archived milestone that a rollback should go to, if the folder has no newer
         checkpoint for it.
         """
@@ -195,7 +203,7 @@ class RunFolder:
         ]
         return archived.get(max(usable)) if usable else None
 
-    def fetch(self, archived: Archived, say: Callable[[str], None]) -> Found:
+    def fetch(self, archived: ArchivedMilestone, say: Callable[[str], None]) -> FetchResult:
         """Bring an archived milestone back for a start. It takes long, so call it in a thread."""
         with self._turn:
             self._is_starting = True
@@ -225,7 +233,7 @@ class RunFolder:
         `last_applied` is the newest step of the generation that ended, None if this agent did not
         see it.
         """
-        self._guest = read_guest(self.directory, request.rules.copy_to)
+        self._pending_takeover = read_pending_takeover(self.directory, request.rules.copy_to)
         self.rules = request.rules
         self.is_untried = is_first_round() and not request.restart_count and not self._live_journal
         if request.world_size < 1:
@@ -346,16 +354,18 @@ class RunFolder:
         self.is_untried = False
         return journal
 
-    def admits_guest(self) -> bool:
-        """Return True once, when a guest has trained a step, and may write its copy."""
+    def completes_takeover(self) -> bool:
+        """Return True once, when a folder with a `PendingTakeover` has trained a step. The folder
+        may then write the copy.
+        """
         journal = self._live_journal
-        if self._guest is None or journal is None or self._is_starting:
+        if self._pending_takeover is None or journal is None or self._is_starting:
             return False
         if journal.last_applied <= journal.generation.base_step:
             return False
         with suppress(OSError, UnbrokenError):  # the next start is then compared once more
-            admit_guest(self.directory)
-        self._guest = None
+            complete_takeover(self.directory)
+        self._pending_takeover = None
         return True
 
     def withdraw(self, repository: Repository) -> None:
@@ -364,7 +374,7 @@ class RunFolder:
         Called in the persist thread, and skipped during startup.
         """
         keep = self._keep(repository)
-        archived = self.released.confirm(repository, keep)
+        archived = self.removable_milestones.confirm(repository, keep)
         with self._turn:
             if not self._is_starting:
                 self.remover.expect(
@@ -395,7 +405,7 @@ class RunFolder:
         for newest in range(num_stored - 1, 0, -1):
             self.remover.wait(REMOVAL_WAIT_S)
             fewer = msgspec.structs.replace(keep, newest=newest)
-            archived = self.released.confirm(repository, fewer)
+            archived = self.removable_milestones.confirm(repository, fewer)
             with self._turn:
                 if self._is_starting or not self.space.is_short():
                     return

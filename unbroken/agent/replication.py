@@ -2,7 +2,7 @@
 
 Training never waits for it.
 
-`store/copies/copier.py` chooses the next checkpoint and skips superseded ones, so a slow tier
+`store/copies/copy_writer.py` chooses the next checkpoint and skips superseded ones, so a slow tier
 receives fewer copies. An unreachable tier is retried with backoff, and reported in the journal and
 by `status`.
 
@@ -35,8 +35,8 @@ from unbroken.core.journal.events import (
 from unbroken.core.journal.records import CommitEntry, EventRecord
 from unbroken.core.ports import SystemClock
 from unbroken.store.commits.quantise import Rules
-from unbroken.store.copies.copier import Abandoned, CopyRoute
-from unbroken.store.copies.copying import Cadence
+from unbroken.store.copies.copy_writer import CopyCancelled, CopyWriter
+from unbroken.store.copies.copying import CopyInterval
 from unbroken.store.logs.log import Key
 
 IDLE_WAIT_S = 60.0
@@ -62,7 +62,7 @@ class Copier:
         self._turn = threading.Condition()
         self._woken = self._ending = self._at_once = False
         self._is_settled = self._is_refused = False
-        self._route: CopyRoute | None = None
+        self._copy_writer: CopyWriter | None = None
         self._events: deque[EventRecord] = deque(maxlen=MAX_EVENTS)
         self._thread = threading.Thread(target=self._work, name="copies", daemon=True)
         self._last: CommitEntry | None = None
@@ -89,12 +89,12 @@ class Copier:
         been fixed.
         """
         self._is_refused = self._at_once = False
-        self._folder.released.entries = {}  # this generation may have other rules
+        self._folder.removable_milestones.entries = {}  # this generation may have other rules
         self.go_on()
 
     def go_on(self) -> None:
         """Wake the copier after a commit or another change."""
-        if not self._folder.rules.copy_to and self._route is None:
+        if not self._folder.rules.copy_to and self._copy_writer is None:
             return
         if self._thread.ident is None:
             self._thread.start()
@@ -146,7 +146,7 @@ class Copier:
         try:
             self._serve()
         finally:
-            self._leave_route()
+            self._close_copy_writer()
 
     def _serve(self) -> None:
         while True:
@@ -165,11 +165,11 @@ class Copier:
                     self._error = ""
                     self._pause_s = FIRST_PAUSE_S
                 self._error = ""
-                if self._at_once and self._route is not None:  # a second site need not wait
-                    self._route.release()
+                if self._at_once and self._copy_writer is not None:  # a second site need not wait
+                    self._copy_writer.release()
                 with self._turn:
                     self._is_settled = not self._woken
-            except Abandoned:
+            except CopyCancelled:
                 return
             except Exception as error:  # noqa: BLE001
                 # A copy that fails must not harm the run or end the agent (I9); it is reported.
@@ -180,52 +180,54 @@ class Copier:
     def _copy_next(self) -> bool:
         """Copy the checkpoint that is due; False when none is."""
         if not self._folder.may_copy:
-            self._leave_route()
+            self._close_copy_writer()
             return False
-        rules, route = self._folder.rules, self._reach()
-        commit = route.due(Cadence(rules.copy_steps, rules.copy_s), at_once=self._at_once)
-        self._tell_problems(route)
+        rules, copy_writer = self._folder.rules, self._reach()
+        commit = copy_writer.due(
+            CopyInterval(rules.copy_steps, rules.copy_s), at_once=self._at_once
+        )
+        self._tell_problems(copy_writer)
         if commit is None:
-            self._last = route.newest
+            self._last = copy_writer.newest
             return False
         began_s = self._clock.monotonic()
         self._copying = commit.step
-        sent_bytes = route.copy(commit, lambda: self._ending)
+        sent_bytes = copy_writer.copy(commit, lambda: self._ending)
         if sent_bytes is not None:
-            self._copied(route, commit, sent_bytes, self._clock.monotonic() - began_s)
+            self._copied(copy_writer, commit, sent_bytes, self._clock.monotonic() - began_s)
         return True
 
     def _transfer_next(self) -> bool:
         """Bring a milestone from the archive at an earlier URL; False when none is left."""
-        if (route := self._route) is None:
+        if (copy_writer := self._copy_writer) is None:
             return False
-        has_moved = route.transfer_archived(lambda: self._ending)
-        self._tell_problems(route)
+        has_moved = copy_writer.transfer_archived(lambda: self._ending)
+        self._tell_problems(copy_writer)
         return has_moved
 
     def _archive_next(self) -> bool:
         """Take a milestone to its next stage; False when none has one. Call after `_copy_next`."""
-        rules, route = self._folder.rules, self._route
-        if not rules.archive or route is None or self._at_once or not self._folder.is_open:
+        rules, copy_writer = self._folder.rules, self._copy_writer
+        if not rules.archive or copy_writer is None or self._at_once or not self._folder.is_open:
             return False
         lossy = None
         if rules.archive != "exact":
             scheme = cast(Scheme, rules.archive)
             lossy = Rules(weights=scheme, keep_exact=rules.copy_keep, milestones=True)
         try:
-            commit = route.archiver(self._folder.released).advance(
+            commit = copy_writer.archiver(self._folder.removable_milestones).advance(
                 lossy, self._pause_archiving, self._damaged
             )
         except _Interrupted:
             return True
-        if commit is not None and (failure := route.prune(rules.copy_keep)):
+        if commit is not None and (failure := copy_writer.prune(rules.copy_keep)):
             self._tell(COPY_COLLECT_FAILED, failure)
         return commit is not None
 
     def _pause_archiving(self) -> None:
         """Copy a new checkpoint. Archiving gets as much time as that takes, or it could starve."""
         if self._ending:
-            raise Abandoned
+            raise CopyCancelled
         if self._at_once:
             raise _Interrupted
         began_s = self._clock.monotonic()
@@ -235,55 +237,55 @@ class Copier:
             self._copying = None
             self._archives_until_s = 2 * self._clock.monotonic() - began_s
 
-    def _reach(self) -> CopyRoute:
+    def _reach(self) -> CopyWriter:
         folder = self._folder
         repository = self._folder.repository
         url = self._folder.rules.copy_to
         if (
-            self._route is None
-            or self._route.repository is not repository
-            or self._route.url != url
+            self._copy_writer is None
+            or self._copy_writer.repository is not repository
+            or self._copy_writer.url != url
         ):
-            self._leave_route()
-            self._route = CopyRoute(
+            self._close_copy_writer()
+            self._copy_writer = CopyWriter(
                 folder.directory, repository, url, writer=folder.writer, clock=folder.clock
             )
-        return self._route
+        return self._copy_writer
 
-    def _leave_route(self) -> None:
-        self._folder.released.entries = {}
-        if self._route is not None:
-            self._route.release()
-            self._route = None
+    def _close_copy_writer(self) -> None:
+        self._folder.removable_milestones.entries = {}
+        if self._copy_writer is not None:
+            self._copy_writer.release()
+            self._copy_writer = None
 
-    def _tell_problems(self, route: CopyRoute) -> None:
-        if route.note and route.url not in self._warned:
-            self._warned.add(route.url)
-            self._tell(COPY_LOWER_LEVEL, route.note)
-        while route.problems:
-            self._tell(COPY_INCOMPLETE, route.problems.pop(0)[:MAX_REASON_CHARS])
+    def _tell_problems(self, copy_writer: CopyWriter) -> None:
+        if copy_writer.note and copy_writer.url not in self._warned:
+            self._warned.add(copy_writer.url)
+            self._tell(COPY_LOWER_LEVEL, copy_writer.note)
+        while copy_writer.problems:
+            self._tell(COPY_INCOMPLETE, copy_writer.problems.pop(0)[:MAX_REASON_CHARS])
 
     def _copied(
-        self, route: CopyRoute, commit: CommitEntry, sent_bytes: int, seconds: float
+        self, copy_writer: CopyWriter, commit: CommitEntry, sent_bytes: int, seconds: float
     ) -> None:
-        facts: Copied = {"to": route.url, "bytes": sent_bytes, "seconds": round(seconds, 3)}
+        facts: Copied = {"to": copy_writer.url, "bytes": sent_bytes, "seconds": round(seconds, 3)}
         if self._error:
             facts["failed_for_s"] = round(self._clock.monotonic() - self._failing_since_s, 1)
         self._last = commit
         self._error = ""
         self._events.append(COPIED.record(commit.step, facts))
-        if failure := route.prune(self._folder.rules.copy_keep):
+        if failure := copy_writer.prune(self._folder.rules.copy_keep):
             self._tell(COPY_COLLECT_FAILED, failure)
 
     def _failed(self, error: Exception) -> None:
         if not isinstance(error, (OSError, UnbrokenError)):
             traceback.print_exc()
         text = describe(error)[:MAX_REASON_CHARS]
-        self._folder.released.entries = {}
-        if self._route is not None:
-            self._route.forget()
+        self._folder.removable_milestones.entries = {}
+        if self._copy_writer is not None:
+            self._copy_writer.forget()
         if isinstance(error, Refused):
-            self._leave_route()
+            self._close_copy_writer()
             self._is_refused = True
             self._error = text
             self._tell(COPY_REFUSED, text)

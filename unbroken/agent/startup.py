@@ -20,7 +20,7 @@ from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.protocol.messages import Bad, Begin, LocalSearch, Plan, Replan
 from unbroken.core.protocol.vector_clock import why_mixed
 from unbroken.snapshot.slot_table import SnapshotId
-from unbroken.store.copies.fetch import Found, bring_back, mend
+from unbroken.store.copies.fetch import FetchResult, repair_checkpoint, restore_from_copy
 
 INVENTORY_WAIT_S = 2.0
 """A follower reports its snapshots as it joins, so they arrive within a round trip."""
@@ -82,7 +82,7 @@ class StartHandler:
             return
         if (archived := self._folder.archived_for(message)) is not None:
             self._tasks.ask(
-                client, message, lambda say: self._folder.fetch(archived, say), self._brought
+                client, message, lambda say: self._folder.fetch(archived, say), self._on_restored
             )
             return
         if not self._folder.looks_at_copy(message):
@@ -90,7 +90,10 @@ class StartHandler:
             return
         url = message.rules.copy_to
         self._tasks.ask(
-            client, message, lambda say: bring_back(self._folder, url, say), self._brought
+            client,
+            message,
+            lambda say: restore_from_copy(self._folder, url, say),
+            self._on_restored,
         )
 
     def replan(self, client: Client, message: Replan) -> None:
@@ -123,7 +126,10 @@ class StartHandler:
             return
         self._tried.add(choice.key)
         self._tasks.ask(
-            client, message, lambda say: mend(self._folder, url, commit, say), self._mended
+            client,
+            message,
+            lambda say: repair_checkpoint(self._folder, url, commit, say),
+            self._on_repaired,
         )
 
     def _needs_on_disk(self, cut: MemoryCut) -> bool:
@@ -242,7 +248,7 @@ class StartHandler:
         reasons = [one.not_rescued for one in inventories if one.not_rescued]
         return reasons[:1] if plan.step < plan.last_step else []
 
-    def _brought(self, client: Client, message: Begin, found: Found) -> None:
+    def _on_restored(self, client: Client, message: Begin, found: FetchResult) -> None:
         for note in found.notes:
             self._say(note)
         if found.has_new_record and message.lacks_record:
@@ -250,7 +256,7 @@ class StartHandler:
         self._folder.tell(found.notes, found.lacking)
         self._plan(client, message)
 
-    def _mended(self, client: Client, message: Bad, found: Found) -> None:
+    def _on_repaired(self, client: Client, message: Bad, found: FetchResult) -> None:
         self._say(" ".join(found.notes) or found.lacking)
         text = " ".join(found.notes) or found.lacking
         client.send(

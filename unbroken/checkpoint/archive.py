@@ -28,7 +28,7 @@ from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
 from unbroken.store.commits.quantise import told
-from unbroken.store.copies.archived import holder_of, only_archived, verify_archive
+from unbroken.store.copies.archived import only_archived, repository_with_step, verify_archive
 from unbroken.store.heads import locate
 from unbroken.store.logs.log import Log, key_of, replay_of
 from unbroken.store.packs.stored_state import StoredState
@@ -464,7 +464,7 @@ class Archive(Maintenance):
     def _fresh(self, step: int | None = None) -> Repository:
         """Return the run, or its copy if this step is archived there."""
         self._repository.refresh()
-        return holder_of(self._repository, step)
+        return repository_with_step(self._repository, step)
 
 
 def _described(stored: StoredPiece) -> dict[str, Any]:

@@ -39,8 +39,8 @@ from unbroken.store.commits.lineages import (
     require_lineage,
     require_unmarked,
 )
-from unbroken.store.copies.archived import holder_of
-from unbroken.store.copies.copying import Carrier
+from unbroken.store.copies.archived import repository_with_step
+from unbroken.store.copies.copying import CheckpointCopier
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.store.logs.log import Log, branch_of, is_exact, replay_of, visible
@@ -133,12 +133,12 @@ def make_branch(
     check_name(name)
     if not isinstance(tier, DiskTier):
         raise Refused("a branch is made in a run's folder, not in an object store")
-    writer, holder = own_writer(clock), holder_of(source, step)
+    writer, holder = own_writer(clock), repository_with_step(source, step)
     base = reader.commit_of(holder, step, lossy=True)
     if not is_exact(base):
         raise Refused(NOT_EXACT.format(step=step, directory=tier.root))
     fetch = partial(
-        Carrier(holder.log, source.log, writer, clock, is_back=True).carry_objects, base
+        CheckpointCopier(holder.log, source.log, writer, clock, is_restore=True).copy_objects, base
     )
     if holder is not source:
         fetch()

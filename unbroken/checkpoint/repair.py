@@ -5,7 +5,7 @@ from __future__ import annotations
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.ports import SystemClock
 from unbroken.store import paths
-from unbroken.store.copies.copying import facts_at
+from unbroken.store.copies.copying import read_run_facts
 from unbroken.store.copies.repair import RepairReport, repair
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.store.repository import Repository, naming
@@ -24,7 +24,7 @@ def repair_place(url: str, source: str, lineage: str, *, dry_run: bool) -> Repai
     clock = SystemClock()
     for place in (tier, other):
         with naming(name_of(place)):
-            if facts_at(place) is None:
+            if read_run_facts(place) is None:
                 raise NoCheckpoint("no run here: the folder is missing or empty")
     Repository.open(tier, paths.check_lineage(lineage))
     writer = own_writer(clock)

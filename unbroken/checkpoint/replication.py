@@ -22,9 +22,9 @@ from unbroken.core.journal.records import CommitEntry
 from unbroken.core.limits import COPY_WAIT_S, TASK_TIMEOUT_S, WAIT_NEWS_S
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, SystemClock, Tier
-from unbroken.store.copies.copier import RETRY_S, Abandoned, CopyRoute
-from unbroken.store.copies.copying import Cadence
-from unbroken.store.copies.fetch import bring_back
+from unbroken.store.copies.copy_writer import RETRY_S, CopyCancelled, CopyWriter
+from unbroken.store.copies.copying import CopyInterval
+from unbroken.store.copies.fetch import restore_from_copy
 from unbroken.store.copies.repair import Repair
 from unbroken.store.logs.lease import WriterLease, holder, is_held_here, own_writer
 from unbroken.store.tiers.choose import (
@@ -99,18 +99,25 @@ class Copies:
     """
 
     def __init__(
-        self, directory: str, lineage: str, url: str, cadence: Cadence, *, keep: int, clock: Clock
+        self,
+        directory: str,
+        lineage: str,
+        url: str,
+        interval: CopyInterval,
+        *,
+        keep: int,
+        clock: Clock,
     ) -> None:
         self.directory = directory
         self.url = url
         self.notes: list[str] = []
         self._place = _Place(directory, lineage, clock)
         self._clock = clock
-        self._cadence = cadence
+        self._interval = interval
         self._keep = keep
         self._is_settled = False
         self._saving: CheckpointWriter | None = None
-        self._route: CopyRoute | None = None
+        self._copy_writer: CopyWriter | None = None
         self._background = Background("unbroken-copy")
         self._turn = threading.Lock()
         self._is_queued = self._at_once = self._is_given_up = False
@@ -121,7 +128,7 @@ class Copies:
     def settle(self) -> None:
         """On the first call, restore the copy's newest intact checkpoint if the folder is behind.
 
-        Raises as `bring_back` does.
+        Raises as `restore_from_copy` does.
 
         Waits for another local process that is writing the folder, because all ranks of a job
         arrive here together.
@@ -130,7 +137,7 @@ class Copies:
             return
         if not self._place.is_ours:  # what is in the folder then is its newest
             found = self._in_turn(
-                lambda: bring_back(
+                lambda: restore_from_copy(
                     self._place, self.url, logger.warning, reports_wait=False, will_train=False
                 ),
                 TASK_TIMEOUT_S,
@@ -145,7 +152,7 @@ class Copies:
             try:
                 return use(commit)
             except Damaged as error:
-                if not self._mend(commit, error):
+                if not self._repair_checkpoint(commit, error):
                     raise
                 return use(commit)
 
@@ -167,7 +174,7 @@ class Copies:
         return failure
 
     def finish(self) -> SaveFailed | None:
-        """Copy the newest checkpoint regardless of the cadence and wait for it.
+        """Copy the newest checkpoint regardless of the interval and wait for it.
 
         Return the failure, if any.
         """
@@ -196,40 +203,40 @@ class Copies:
         with self._turn:
             self._is_queued, saving = False, self._saving
         assert saving is not None
-        route = self._route = self._route or CopyRoute(
+        copy_writer = self._copy_writer = self._copy_writer or CopyWriter(
             self.directory,
             saving.repository,
             self.url,
             writer=self._place.writer,
             clock=self._clock,
         )
-        note = route.note
+        note = copy_writer.note
         try:
-            while (commit := route.due(self._cadence, at_once=self._at_once)) is not None:
-                if route.copy(commit, lambda: self._is_given_up) is None:
+            while (commit := copy_writer.due(self._interval, at_once=self._at_once)) is not None:
+                if copy_writer.copy(commit, lambda: self._is_given_up) is None:
                     continue
-                if failure := route.prune(self._keep):
+                if failure := copy_writer.prune(self._keep):
                     self.notes.append(
                         f"old checkpoints in {self.url} could not be removed ({failure}); the "
                         "next copy tries again"
                     )
-            while route.transfer_archived(lambda: self._is_given_up):
+            while copy_writer.transfer_archived(lambda: self._is_given_up):
                 pass
-        except Abandoned:
+        except CopyCancelled:
             return
         except Exception as error:  # noqa: BLE001
             # A copy that fails harms no save (I9); wait() and close() raise this.
-            route.forget()
+            copy_writer.forget()
             self._failed(saving, error)
         else:
             self._is_failing = False
             self._failures.clear()
         finally:
-            self.notes += [f"{self.url}: {route.note}"] if route.note != note else []
-            self.notes += route.problems
-            route.problems.clear()
+            self.notes += [f"{self.url}: {copy_writer.note}"] if copy_writer.note != note else []
+            self.notes += copy_writer.problems
+            copy_writer.problems.clear()
             if self._at_once:
-                route.release()
+                copy_writer.release()
 
     def _failed(self, saving: CheckpointWriter, error: Exception) -> None:
         last = saving.last
@@ -246,17 +253,17 @@ class Copies:
             self.notes.append(f"{failure}; the next save tries again")
         self._is_failing = True
 
-    def _mend(self, commit: CommitEntry, error: Damaged) -> bool:
+    def _repair_checkpoint(self, commit: CommitEntry, error: Damaged) -> bool:
         """Repair one checkpoint's corrupt objects. Returns True if it then verifies."""
 
         def work() -> bool:
             look = self._repair(dry_run=True)
-            look.mend(commit)
+            look.repair_checkpoint(commit)
             if not look.faults:  # another rank of this job was faster
                 return True
             self._place.take_lease()
             repair = self._repair()
-            is_whole = repair.mend(commit)
+            is_whole = repair.repair_checkpoint(commit)
             if is_whole:
                 self.notes.append(
                     f"step {commit.step} was damaged ({error}) and has been repaired from "
@@ -308,14 +315,19 @@ class Copies:
 
 
 def copies_of(
-    tier: Tier, lineage: str, copy_to: str | os.PathLike[str] | None, cadence: Cadence, *, keep: int
+    tier: Tier,
+    lineage: str,
+    copy_to: str | os.PathLike[str] | None,
+    interval: CopyInterval,
+    *,
+    keep: int,
 ) -> Copies | None:
     """Validate the copy options of a Store and return its `Copies`, or None.
 
     Does not contact the location.
     """
     if copy_to is None:
-        if cadence != Cadence():
+        if interval != CopyInterval():
             raise ValueError("copy_every without copy_to has no effect: set copy_to as well")
         return None
     if not isinstance(tier, DiskTier):
@@ -330,7 +342,7 @@ def copies_of(
     require_apart(url, tier.root)
     if type(keep) is not int or keep < 1:
         raise ValueError(f"copy_keep={keep!r}: give a whole number of at least 1")
-    return Copies(tier.root, lineage, url, cadence, keep=keep, clock=SystemClock())
+    return Copies(tier.root, lineage, url, interval, keep=keep, clock=SystemClock())
 
 
 def _report_unseen(failures: list[SaveFailed]) -> None:

@@ -15,7 +15,7 @@ from unbroken.core.journal.records import MAIN_LINEAGE, Writer
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
 from unbroken.store.copies.archived import describe_archived, only_archived
-from unbroken.store.copies.copying import Carrier, facts_at, require_same_run
+from unbroken.store.copies.copying import CheckpointCopier, read_run_facts, require_same_run
 from unbroken.store.copies.failover import has_diverged, keep_as_branch, promote, withdraw_deleted
 from unbroken.store.copies.ownership import revoke
 from unbroken.store.copies.replica import Replica
@@ -91,7 +91,7 @@ def open_replica(
         check_name(keep_as)
     with naming(name_of(source)):
         run = Repository.open(source, lineage)
-    facts = facts_at(destination)
+    facts = read_run_facts(destination)
     require_same_run(facts, run.facts.run_id, name_of(destination))
     destination = _probed(destination)
     with _exclusive(destination, lineage) if facts else nullcontext(own_writer(clock)) as writer:
@@ -102,7 +102,9 @@ def open_replica(
                 logger.warning(f"Kept the history of {name_of(destination)} as branch {keep_as!r}.")
                 log = Log.open(destination, lineage)
             withdraw_deleted(log, writer=writer, clock=clock)
-            Carrier(source=run.log, there=log, writer=writer, clock=clock).follow()
+            CheckpointCopier(
+                source=run.log, destination=log, writer=writer, clock=clock
+            ).copy_generations()
     return Replica(run.log, log, writer=writer, clock=clock, keep=keep, spool=spool)
 
 

@@ -38,7 +38,7 @@ from unbroken.core.ports import SystemClock, SystemNonces, environment
 from unbroken.state.jax_pieces import MARKER, arrays_of
 from unbroken.store.commits.quantise import told
 from unbroken.store.commits.retention import rules
-from unbroken.store.copies.copying import Cadence
+from unbroken.store.copies.copying import CopyInterval
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Part, Repository, naming
@@ -192,7 +192,7 @@ class Store:
             self._tier,
             self._lineage,
             copy_to,
-            Cadence(often.steps, often.seconds),
+            CopyInterval(often.steps, often.seconds),
             keep=as_int(copy_keep),
         )
         self._saving: CheckpointWriter | None = None

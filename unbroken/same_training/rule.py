@@ -11,8 +11,9 @@ A restart or a requeue resumes with a warning, because nobody is there to answer
 stop any start: a split of the data that was drawn again, data of a very different length, and other
 hyperparameters in a run that the launcher has only guessed for a sweep's training.
 
-A folder that has read another folder's copy goes on only if nothing certain differs, whoever has
-started it. Otherwise a URL that is still exported would turn each new experiment into the old one.
+A folder that has read another folder's copy goes on only if nothing certain differs. That holds
+for a person's launch and for an automatic start alike. Otherwise a URL that is still exported would
+turn each new experiment into the old one.
 
 `training/launches/relaunch.py` collects the facts, and acts.
 """
@@ -114,8 +115,10 @@ def decide(progress: Progress, differences: Sequence[Difference], start: Start) 
 
 
 def is_stranger(differences: Sequence[Difference], start: Start) -> bool:
-    """Return True for a guest that is another training. No permission helps it, because that may
-    be exported still, like the URL.
+    """Return True if the run has come from another folder's copy, and this launch is another
+    training.
+
+    No permission helps such a launch, because the permission may still be exported, like the URL.
     """
     return start.is_guest and any(one.kind > Kind.DOUBTFUL for one in differences)
 

@@ -46,7 +46,7 @@ def heard(*turns):
         ([([DONE], ""), ([COPY_COLLECT_FAILED.record(4, FAILED.facts)], "")], []),
         ([([FAILED], "a"), ([], "b"), ([], "c"), ([DONE], ""), ([DONE], "")], ["failed", "over"]),
         pytest.param([([FAILED], ""), ([], "a")], ["failed"], id="the event precedes the error"),
-        pytest.param([([FAILED, DONE], "")], ["failed", "over"], id="mended at once"),
+        pytest.param([([FAILED, DONE], "")], ["failed", "over"], id="succeeds at the next attempt"),
         pytest.param([([DONE, FAILED], "")], ["failed"], id="an earlier copy"),
         pytest.param([([FAILED], "a"), ([DONE], "a")], ["failed"], id="the archive still fails"),
         pytest.param([([FAILED], "a"), ([], "")], ["failed", "over"], id="nothing was due"),

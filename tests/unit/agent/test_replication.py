@@ -61,7 +61,7 @@ def make(
 
     def act(tier: Tier) -> tuple[Trainer, Copier]:
         monkeypatch.setattr(
-            "unbroken.store.copies.copier.tier_at",
+            "unbroken.store.copies.copy_writer.tier_at",
             lambda url, retry_s=None: tier if retry_s else tier_at(url),
         )
         monkeypatch.setattr(copies, "FIRST_PAUSE_S", 0.05)

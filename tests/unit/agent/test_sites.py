@@ -16,7 +16,12 @@ from tests.rigs.sites import WEIGHT, Job, SimulatedHosts, plain_weight
 from tests.rigs.tiny_run import flip
 from tests.rigs.waiting import wait_until
 from unbroken.core.errors import NoCheckpoint, Permanent, Refused
-from unbroken.store.copies.ownership import Guest, Owner, read_guest, read_owner
+from unbroken.store.copies.ownership import (
+    Owner,
+    PendingTakeover,
+    read_owner,
+    read_pending_takeover,
+)
 from unbroken.store.heads import Head, Heads, write_heads
 from unbroken.store.tiers.disk import DiskTier
 
@@ -102,7 +107,7 @@ def test_another_training_is_refused_until_the_person_fails_over(site, tmp_path,
     run_checked("failover", site.url())
     assert site.start("b", 1, OTHER_RATE).step == 4
     assert read_owner(DiskTier(str(tmp_path / "x"))).folder == str(tmp_path / "b")
-    assert read_guest(str(tmp_path / "b"), site.url()) is None
+    assert read_pending_takeover(str(tmp_path / "b"), site.url()) is None
 
 
 def test_a_replica_of_a_promoted_copy_is_not_handed_over_too(site):
@@ -305,4 +310,6 @@ def test_another_folder_reads_beside_the_writer_but_does_not_replicate(site, tmp
 def test_the_golden_owner_and_guest_are_read():
     golden = str(ROOT / "tests/golden/archive")
     assert read_owner(DiskTier(golden)) == Owner("/data/runs/gpt", "node-0")
-    assert read_guest(golden, None) == Guest("s3://bucket/run", True, is_promoted=True)
+    assert read_pending_takeover(golden, None) == PendingTakeover(
+        "s3://bucket/run", True, is_promoted=True
+    )

@@ -31,7 +31,7 @@ from unbroken.core.errors import CheckFailed, Damaged, Fenced, SaveFailed, Trans
 from unbroken.core.journal.records import CheckpointIndex, LogEntry, Piece, ShardRef
 from unbroken.core.tensors.boxes import Box
 from unbroken.store import paths
-from unbroken.store.copies.copying import Carrier
+from unbroken.store.copies.copying import CheckpointCopier
 from unbroken.store.copies.repair import repair
 from unbroken.store.logs.log import RECENT_GENERATIONS, Log
 from unbroken.store.packs.deltas import FullEvery
@@ -303,11 +303,11 @@ def test_log_entries_do_not_grow_with_the_number_of_restarts() -> None:
 def test_a_copy_repairs_the_index_a_manifest_and_a_pack(tmp_path: Path) -> None:
     repository, copy = history(tmp_path, full_every=FullEvery(100)).repository, MemoryTier()
     tier, commit = repository.tier, repository.visible()[-1]
-    carrier = Carrier(
-        source=Log.open(tier), there=Log.open(copy), writer=WRITER, clock=StillClock()
+    copier = CheckpointCopier(
+        source=Log.open(tier), destination=Log.open(copy), writer=WRITER, clock=StillClock()
     )
-    carrier.put_facts()
-    carrier.carry(commit)
+    copier.copy_run_facts()
+    copier.copy_checkpoint(commit)
     assert contents(copy, Repository.open(copy).visible()[0]) == bytes_of(training(3))
     lost = {
         commit.manifests[-1].path,

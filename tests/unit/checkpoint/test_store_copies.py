@@ -78,7 +78,7 @@ def place(monkeypatch: pytest.MonkeyPatch, url: str) -> Place:
     made.gate = threading.Event()
     made.gate.set()
     monkeypatch.setattr(
-        "unbroken.store.copies.copier.tier_at",
+        "unbroken.store.copies.copy_writer.tier_at",
         lambda url, retry_s=None: made if retry_s else tier_at(url),
     )
     return made

@@ -15,7 +15,7 @@ from unbroken.reporting.ledger import ledger_from, read_ledger
 from unbroken.reporting.spending import journalled_hours
 from unbroken.reporting.status import read_status
 from unbroken.reporting.timeline import AttemptReader
-from unbroken.store.copies.copying import Carrier
+from unbroken.store.copies.copying import CheckpointCopier
 from unbroken.store.copies.failover import promote
 from unbroken.store.logs.log import Log
 from unbroken.store.repository import Repository
@@ -52,9 +52,9 @@ def train(run, steps, *, unsaved=0):
 def copy(run, name, *, source=None, commit=None, writer=None):
     """Copy the newest checkpoint as `copy_to`, `replicate` and a download do."""
     source, tier = source or run.repository, DiskTier(str(run.folder.with_name(name)))
-    carrier = Carrier(source.log, Log.open(tier), writer or writer_of(run), run)
-    carrier.put_facts()
-    carrier.carry(commit or source.visible()[-1])
+    copier = CheckpointCopier(source.log, Log.open(tier), writer or writer_of(run), run)
+    copier.copy_run_facts()
+    copier.copy_checkpoint(commit or source.visible()[-1])
     return Repository.open(tier)
 
 
@@ -156,7 +156,7 @@ def test_a_copy_that_follows_a_new_launch_shows_no_loss_of_a_site(run):
     there = copy(run, "copy")
     run.now_s += IDLE_S
     launch(run, 100)
-    Carrier(run.repository.log, there.log, writer_of(run), run).follow()
+    CheckpointCopier(run.repository.log, there.log, writer_of(run), run).copy_generations()
     train(run, 10)
     (incident,) = read_ledger(copy(run, "copy")).incidents
     assert not incident.is_site_change
@@ -218,8 +218,8 @@ def test_a_fetched_milestone_changes_no_time(run):
     go_on(run)
     before = read_ledger(run.repository)
     run.now_s += IDLE_S
-    carrier = Carrier(first.log, run.repository.log, writer_of(run), run, is_back=True)
-    carrier.carry(milestone)
+    copier = CheckpointCopier(first.log, run.repository.log, writer_of(run), run, is_restore=True)
+    copier.copy_checkpoint(milestone)
     assert read_ledger(run.repository) == before
 
 

@@ -41,13 +41,13 @@ from unbroken.core.ports import Buffer, Tier, arm
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.copies.copying import (
-    Cadence,
-    Carrier,
-    Passed,
-    Thinner,
-    candidates,
-    facts_at,
+    CheckpointCopier,
+    CopyInterval,
+    CopyNotNeeded,
+    CopyRetention,
     next_to_copy,
+    read_run_facts,
+    resumable_from_copy,
 )
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.packs.deltas import Encoding
@@ -80,36 +80,36 @@ class Counting(MemoryTier):
         self.made.append(path)
 
 
-def copier(trainer: Trainer, there: MemoryTier) -> Carrier:
-    return Carrier(
+def copier_of(trainer: Trainer, there: MemoryTier) -> CheckpointCopier:
+    return CheckpointCopier(
         source=Log.open(trainer.repository.tier),
-        there=Log.open(there),
+        destination=Log.open(there),
         writer=WRITER,
         clock=StillClock(),
     )
 
 
-def copy_all(trainer: Trainer, there: MemoryTier) -> Carrier:
-    carrier = copier(trainer, there)
-    carrier.put_facts()
-    carrier.follow()
-    for commit in visible(carrier.source.state):
-        with suppress(Passed):
-            carrier.carry(commit)
-    return carrier
+def copy_all(trainer: Trainer, there: MemoryTier) -> CheckpointCopier:
+    copier = copier_of(trainer, there)
+    copier.copy_run_facts()
+    copier.copy_generations()
+    for commit in visible(copier.source.state):
+        with suppress(CopyNotNeeded):
+            copier.copy_checkpoint(commit)
+    return copier
 
 
-def back(copy: MemoryTier, local: MemoryTier) -> Carrier:
-    carrier = Carrier(
+def back(copy: MemoryTier, local: MemoryTier) -> CheckpointCopier:
+    copier = CheckpointCopier(
         source=Log.open(copy),
-        there=Log.open(local),
+        destination=Log.open(local),
         writer=WRITER,
         clock=StillClock(),
-        is_back=True,
+        is_restore=True,
     )
-    carrier.carry(candidates(carrier.there.state, carrier.source.state)[0])
-    carrier.put_facts()
-    return carrier
+    copier.copy_checkpoint(resumable_from_copy(copier.destination.state, copier.source.state)[0])
+    copier.copy_run_facts()
+    return copier
 
 
 def test_I1_a_copy_holds_the_same_bytes_and_its_entry_comes_last() -> None:
@@ -146,9 +146,9 @@ def test_a_copy_of_differences_brings_their_bases() -> None:
     trainer = start(local, num_floats=50_000, encoding=Encoding())
     for step in (1, 2, 3):
         trainer.save(step)
-    carrier = copier(trainer, there)
-    carrier.put_facts()
-    carrier.carry(visible(carrier.source.state)[-1])
+    copier = copier_of(trainer, there)
+    copier.copy_run_facts()
+    copier.copy_checkpoint(visible(copier.source.state)[-1])
     repository = Repository.open(there)
     assert steps(there) == [3]
     assert whole_value(load(repository, repository.visible()[0])) == 3
@@ -208,9 +208,11 @@ def test_I6_who_has_been_left_behind_can_change_nothing_in_the_copy() -> None:
     first.save(2)
     before = there.snapshot()
     with pytest.raises(Fenced, match="generation 1 was opened there by another job"):
-        copier(first, there).carry(visible(first.repository.log.state)[-1])
+        copier_of(first, there).copy_checkpoint(visible(first.repository.log.state)[-1])
     with pytest.raises(Fenced):
-        Thinner(Log.open(there)).run(1, 0, writer=WRITER, clock=StillClock())
+        CopyRetention(Log.open(there)).delete_old_checkpoints(
+            1, 0, writer=WRITER, clock=StillClock()
+        )
     assert there.snapshot() == before
     third = start(local)
     third.save(3)
@@ -229,7 +231,7 @@ def test_another_run_in_the_place_is_refused_by_name() -> None:
     strange = MemoryTier()
     strange.create("notes.txt", [b"x"])
     with pytest.raises(ForeignFolder, match=r"notes\.txt"):
-        facts_at(strange)
+        read_run_facts(strange)
 
 
 def test_I3_a_damaged_pack_is_not_copied() -> None:
@@ -240,12 +242,12 @@ def test_I3_a_damaged_pack_is_not_copied() -> None:
         path for path in objects_of(trainer.repository, [commit]) if path.startswith("packs")
     )
     bad = flipped(local, pack, 4100)
-    carrier = Carrier(
-        source=Log.open(bad), there=Log.open(there), writer=WRITER, clock=StillClock()
+    copier = CheckpointCopier(
+        source=Log.open(bad), destination=Log.open(there), writer=WRITER, clock=StillClock()
     )
-    carrier.put_facts()
+    copier.copy_run_facts()
     with pytest.raises(Damaged, match=pack):
-        carrier.carry(commit)
+        copier.copy_checkpoint(commit)
     assert steps(there) == []
     assert pack not in there.list("packs")
 
@@ -255,8 +257,10 @@ def test_retention_there_is_its_own_and_milestones_stay() -> None:
     trainer = start(local)
     for step in range(1, 7):
         trainer.save(step, milestone=step == 2)
-    carrier = copy_all(trainer, there)
-    Thinner(carrier.there).run(1, 0, writer=WRITER, clock=StillClock())
+    copier = copy_all(trainer, there)
+    CopyRetention(copier.destination).delete_old_checkpoints(
+        1, 0, writer=WRITER, clock=StillClock()
+    )
     assert steps(there) == [2, 6]
     repository = Repository.open(there)
     assert {*there.list("packs"), *there.list("manifests")} == objects_of(
@@ -266,13 +270,13 @@ def test_retention_there_is_its_own_and_milestones_stay() -> None:
     assert copy_all(trainer, there).sent_bytes > 0, (
         "what was thinned out would be sent again: who chooses leaves it out"
     )
-    assert next_to_copy(carrier.source.state, Log.open(there).state, Cadence()) is None
+    assert next_to_copy(copier.source.state, Log.open(there).state, CopyInterval()) is None
 
 
 def chosen(
     trainer: Trainer,
     there: MemoryTier,
-    cadence: Cadence = Cadence(),  # noqa: B008
+    cadence: CopyInterval = CopyInterval(),  # noqa: B008
     *,
     at_once: bool = False,
 ) -> int | None:
@@ -288,11 +292,11 @@ def test_the_newest_is_next_then_milestones_that_were_missed() -> None:
     for step in range(1, 7):
         trainer.save(step, milestone=step in (2, 4))
     order = []
-    carrier = copier(trainer, there)
-    carrier.put_facts()
+    copier = copier_of(trainer, there)
+    copier.copy_run_facts()
     while (step := chosen(trainer, there)) is not None:
         order.append(step)
-        carrier.carry(next(c for c in visible(carrier.source.state) if c.step == step))
+        copier.copy_checkpoint(next(c for c in visible(copier.source.state) if c.step == step))
     assert order == [6, 4, 2]
 
 
@@ -300,16 +304,16 @@ def test_a_cadence_in_steps_and_the_end_of_a_run() -> None:
     local, there = MemoryTier(), MemoryTier()
     trainer = start(local)
     due = []
-    carrier = None
+    copier = None
     for step in range(1, 13):
         trainer.save(step)
-        if chosen(trainer, there, Cadence(steps=5)) is not None:
+        if chosen(trainer, there, CopyInterval(steps=5)) is not None:
             due.append(step)
-            carrier = carrier or copier(trainer, there)
-            carrier.source.refresh()
-            carrier.carry(visible(carrier.source.state)[-1])
+            copier = copier or copier_of(trainer, there)
+            copier.source.refresh()
+            copier.copy_checkpoint(visible(copier.source.state)[-1])
     assert due == [1, 5, 10]
-    assert chosen(trainer, there, Cadence(steps=5), at_once=True) == 12
+    assert chosen(trainer, there, CopyInterval(steps=5), at_once=True) == 12
 
 
 @pytest.mark.parametrize(
@@ -320,7 +324,8 @@ def test_a_cadence_in_seconds_counts_from_commit_to_commit(at: str, is_due: bool
     trainer = start(MemoryTier())
     last = trainer.save(1)
     assert (
-        Cadence(seconds=600).is_due(msgspec.structs.replace(last, step=2, time=at), last) is is_due
+        CopyInterval(seconds=600).is_due(msgspec.structs.replace(last, step=2, time=at), last)
+        is is_due
     )
 
 
@@ -406,13 +411,13 @@ def test_a_way_back_cut_off_anywhere_is_no_run_and_is_repeated(point: str) -> No
     with pytest.raises(Damaged, match="missing, though the folder contains checkpoints"):
         Repository.exists(empty)
     log = Log.open(empty)
-    carrier = Carrier(
-        source=Log.open(there), there=log, writer=WRITER, clock=StillClock(), is_back=True
+    copier = CheckpointCopier(
+        source=Log.open(there), destination=log, writer=WRITER, clock=StillClock(), is_restore=True
     )
-    commit = visible(carrier.source.state)[-1]
-    with suppress(Passed):
-        carrier.carry(commit)
-    carrier.put_facts()
+    commit = visible(copier.source.state)[-1]
+    with suppress(CopyNotNeeded):
+        copier.copy_checkpoint(commit)
+    copier.copy_run_facts()
     assert steps(empty) == [1]
     assert Repository.open(empty).verify().ok
 
@@ -439,12 +444,12 @@ def test_on_the_way_back_several_objects_are_read_at_once_and_the_manifests_come
                 now -= path.startswith("packs/")
             return super().read(path, offset, length)
 
-    carrier = back(Watched(there.snapshot()), empty)
+    copier = back(Watched(there.snapshot()), empty)
     assert steps(empty) == [5]
     assert Repository.open(empty).verify().ok
     kinds = [path.partition("/")[0] for path in empty.made if not path.startswith("runs/")]
     assert kinds == ["packs"] * 5 + ["manifests", "run.json"]
-    assert carrier.sent_bytes == sum(empty.size(path) for path in empty.made if "/log/" not in path)
+    assert copier.sent_bytes == sum(empty.size(path) for path in empty.made if "/log/" not in path)
     assert 1 < most <= 3 * 4
 
 
@@ -461,17 +466,17 @@ def test_a_checkpoint_comes_back_from_a_real_server_by_parallel_requests(
     with lossy_proxy(s3.endpoint) as proxy:
         monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.endpoint)
         copy = tier_at(url)
-        carrier = Carrier(
+        copier = CheckpointCopier(
             source=Log.open(copy),
-            there=Log.open(disk),
+            destination=Log.open(disk),
             writer=WRITER,
             clock=StillClock(),
-            is_back=True,
+            is_restore=True,
         )
-        commit = candidates(carrier.there.state, carrier.source.state)[0]
+        commit = resumable_from_copy(copier.destination.state, copier.source.state)[0]
         proxy.requests.clear()
         proxy.plan = lambda line: "slow"
-        carrier.carry_objects(commit)
+        copier.copy_objects(commit)
         assert len(proxy.requests) >= 14
         assert proxy.most_delayed > 1, "requests overlap"
     (pack,) = disk.list("packs")
@@ -503,18 +508,18 @@ def test_a_checkpoint_beyond_the_base_of_a_newer_start_is_no_candidate() -> None
     copy_all(trainer, there)
     repository = Repository.open(local, nonces=CountedNonces("again"))
     opened(repository, base, CountedNonces("further"))
-    found = candidates(Log.open(local).state, Log.open(there).state)
+    found = resumable_from_copy(Log.open(local).state, Log.open(there).state)
     assert [commit.step for commit in found] == [1]
 
 
 def test_nothing_is_a_candidate_where_nothing_is() -> None:
-    assert candidates(LogState(), LogState()) == []
-    assert next_to_copy(LogState(), LogState(), Cadence()) is None
+    assert resumable_from_copy(LogState(), LogState()) == []
+    assert next_to_copy(LogState(), LogState(), CopyInterval()) is None
 
 
-def of_branch(source: Tier, there: Tier, *, is_back: bool) -> Carrier:
-    ends = {"source": Log.open(source, "hot"), "there": Log.open(there, "hot")}
-    return Carrier(**ends, writer=WRITER, clock=StillClock(), is_back=is_back)
+def of_branch(source: Tier, there: Tier, *, is_restore: bool) -> CheckpointCopier:
+    ends = {"source": Log.open(source, "hot"), "destination": Log.open(there, "hot")}
+    return CheckpointCopier(**ends, writer=WRITER, clock=StillClock(), is_restore=is_restore)
 
 
 POINTS = (
@@ -529,10 +534,10 @@ POINTS = (
 
 
 @pytest.mark.matrix(quick=4)
-@pytest.mark.parametrize("is_back", [False, True])
+@pytest.mark.parametrize("is_restore", [False, True])
 @pytest.mark.parametrize("point", POINTS)
 def test_a_branch_is_carried_with_what_it_stands_on_whatever_cuts_that_off(
-    tmp_path: Path, point: str, is_back: bool
+    tmp_path: Path, point: str, is_restore: bool
 ) -> None:
     """Its parent's generations and journals, for the certificate; its base is a checkpoint of its
     own, with all objects.
@@ -545,8 +550,8 @@ def test_a_branch_is_carried_with_what_it_stands_on_whatever_cuts_that_off(
         Repository.open(local), local, 2, "hot", {}, clock=StillClock(), nonces=CountedNonces("hot")
     )
     trainer.save(3)
-    carrier = of_branch(local, there, is_back=is_back)
-    commit = visible(carrier.source.state)[-1]
+    copier = of_branch(local, there, is_restore=is_restore)
+    commit = visible(copier.source.state)[-1]
 
     def strike() -> None:
         raise KeyboardInterrupt
@@ -555,13 +560,13 @@ def test_a_branch_is_carried_with_what_it_stands_on_whatever_cuts_that_off(
         arm(point, strike)
         try:
             with pytest.raises(KeyboardInterrupt):
-                carrier.carry(commit)
+                copier.copy_checkpoint(commit)
         finally:
             arm(point, None)
-        carrier = of_branch(local, there, is_back=is_back)
-    with suppress(Passed):
-        carrier.carry(commit)
-    carrier.put_facts()
+        copier = of_branch(local, there, is_restore=is_restore)
+    with suppress(CopyNotNeeded):
+        copier.copy_checkpoint(commit)
+    copier.copy_run_facts()
     found = Repository.open(there, "hot")
     assert [one.step for one in found.visible()] == [2] and found.verify().ok
     parent = Log.open(there).state

@@ -20,7 +20,7 @@ from unbroken.core.errors import Damaged, NewerFormat, Unsound
 from unbroken.core.journal.records import Derivation, Extent, Manifest, Piece, StoredPiece
 from unbroken.store import paths, sealed
 from unbroken.store.commits.audit import verify
-from unbroken.store.copies.copying import Carrier
+from unbroken.store.copies.copying import CheckpointCopier
 from unbroken.store.logs.log import Log
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.packs.derived import LEAST_BYTES, Copies
@@ -407,11 +407,11 @@ def test_a_copy_of_the_run_holds_the_same() -> None:
     tier, second = MemoryTier(), MemoryTier()
     trainer = start(tier)
     commit = trainer.save(1, logical=mixed())
-    carrier = Carrier(
-        source=Log.open(tier), there=Log.open(second), writer=WRITER, clock=StillClock()
+    copier = CheckpointCopier(
+        source=Log.open(tier), destination=Log.open(second), writer=WRITER, clock=StillClock()
     )
-    carrier.put_facts()
-    carrier.carry(commit)
+    copier.copy_run_facts()
+    copier.copy_checkpoint(commit)
     repository = Repository.open(second)
     assert load(repository, repository.visible()[-1]) == expected(mixed())
     assert verify(second, "main").ok

@@ -15,7 +15,7 @@ from unbroken.agent.folder import RunFolder
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store.copies import fetch
-from unbroken.store.copies.fetch import PROBE_S, bring_back
+from unbroken.store.copies.fetch import PROBE_S, restore_from_copy
 from unbroken.store.tiers.choose import tier_at
 from unbroken.store.tiers.disk import DiskTier
 
@@ -54,7 +54,7 @@ def test_a_start_that_has_a_checkpoint_waits_only_shortly_for_a_dead_copy_and_sa
     monkeypatch.setattr(
         fetch, "tier_at", lambda url, *given: limits.extend(given) or tier_at(url, *given)
     )
-    found = bring_back(folder, URL, said.append)
+    found = restore_from_copy(folder, URL, said.append)
     assert max(limits) <= PROBE_S
     assert said == [f"waiting for an answer from the copy in {URL}"]
     (note,) = found.notes
@@ -76,6 +76,6 @@ def test_I10_without_a_checkpoint_a_dead_copy_is_waited_for_and_is_no_reason_for
         NoCheckpoint,
         match="no usable checkpoint here, and the copy in s3://bucket/run cannot be used",
     ):
-        bring_back(folder, URL, lambda text: None)
+        restore_from_copy(folder, URL, lambda text: None)
     assert asked == [(fetch.RETRY_S,)], "with the patience of any other call"
     assert not Path(folder.directory).exists()

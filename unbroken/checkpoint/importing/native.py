@@ -24,7 +24,7 @@ from unbroken.state.select import assemble
 from unbroken.state.structured import CLASS_KEY
 from unbroken.store import paths
 from unbroken.store.commits.quantise import in_words
-from unbroken.store.copies.archived import holder_of
+from unbroken.store.copies.archived import repository_with_step
 from unbroken.store.heads import locate
 from unbroken.store.logs.log import is_exact
 from unbroken.store.packs.layout import is_large
@@ -93,7 +93,7 @@ def read_run(
 
     `wanted` is the step, or None for the newest.
     """
-    repository = holder_of(repository, wanted)
+    repository = repository_with_step(repository, wanted)
     use = partial(_open_lazily if lazy else _read_whole, repository)
     if wanted is None:
         found = reader.newest_good(repository, use, lossy=lossy, below=below)

@@ -15,7 +15,7 @@ from unbroken.core.launch.attachment import Attachment
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import Clock
 from unbroken.store import paths
-from unbroken.store.copies.fetch import RETRY_S, bring_back
+from unbroken.store.copies.fetch import RETRY_S, restore_from_copy
 from unbroken.store.heads import Head, Heads, read_heads, write_heads
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.store.tiers.choose import is_object, place_of, tier_at
@@ -78,7 +78,7 @@ def _restore(folder: _Folder, url: str, say: Callable[[str], None]) -> None:
     is_told = False
     while not _holds_run(folder.directory):
         try:
-            for note in bring_back(folder, url, say, reports_wait=False).notes:
+            for note in restore_from_copy(folder, url, say, reports_wait=False).notes:
                 say(note)
         except _Busy:
             if not is_told:

@@ -1,8 +1,9 @@
-"""The milestones that a run keeps only in a copy, and how a reader finds them.
+"""Find and read the archived milestones: the checkpoints that a run keeps only in a copy.
 
-The folder lists them in `.archive/LINEAGE.jsonl`, so that `ls` and `status` need no network. The
-list only says where to look. People empty buckets and start other jobs on them, so a reader opens
-the copy anew, and accepts only the listed state root.
+The run folder lists them in `.archive/LINEAGE.jsonl`, so that `ls` and `status` need no network.
+The list only says where to look. People empty buckets and start other jobs on them, so a reader
+opens the copy anew, and accepts only a checkpoint with the listed state root, which is the hash of
+the whole state.
 """
 
 from __future__ import annotations
@@ -31,47 +32,64 @@ from unbroken.store.tiers.choose import RETRY_S, TIMEOUT_S, name_of, tier_at
 _PROBES_AT_ONCE = 16
 
 
-class Archived(Struct, frozen=True):
-    """A milestone that has been verified in the copy at `url`. It is stored: see docs/format.md."""
+class ArchivedMilestone(Struct, frozen=True):
+    """One line of the list: a milestone that has been verified in the copy at `url`.
+
+    The fields' names are stored: see docs/format.md.
+    """
 
     url: str
     commit: CommitEntry
 
 
-def read_archived(tier: Tier, lineage: str) -> dict[Key, Archived]:
-    """Return the last entry for each milestone, also for those that are still in the folder."""
+def read_archived(tier: Tier, lineage: str) -> dict[Key, ArchivedMilestone]:
+    """Return the list's last entry for each milestone, also if the folder still has its files."""
     return {key_of(one.commit): one for one in _entries(tier, lineage)}
 
 
-def add_archived(tier: Tier, lineage: str, *entries: Archived) -> None:
-    """Durably list milestones. Call before they are withdrawn from the folder."""
+def add_archived(tier: Tier, lineage: str, *entries: ArchivedMilestone) -> None:
+    """Append milestones to the list, durably. Call before the folder deletes their files."""
     if entries:
+        # The leading line break ends a line that a kill has torn.
         lines = b"".join(b"\n%s\n" % msgspec.json.encode(one) for one in entries)
         tier.append(paths.archive(lineage), lines)
 
 
-def only_archived(log: Log) -> list[Archived]:
-    """Return the milestones of the run's present history that have left its folder, by step."""
+def only_archived(log: Log) -> list[ArchivedMilestone]:
+    """Return the listed milestones that have left the run's folder, in the order of their steps.
+
+    Milestones that a rollback has abandoned are left out.
+    """
     listed = read_archived(log.tier, log.lineage)
-    here = {commit.step for commit in visible(log.state, lossy=True)}
+    local_steps = {commit.step for commit in visible(log.state, lossy=True)}
     state = replace(log.state, commits=tuple(one.commit for one in listed.values()), pruned=())
-    return [listed[key_of(one)] for one in visible(state, lossy=True) if one.step not in here]
+    return [
+        listed[key_of(one)] for one in visible(state, lossy=True) if one.step not in local_steps
+    ]
 
 
-def adopt_milestones(folder: Log, copy: Log, url: str) -> None:
-    """List in a folder what it has not downloaded: the copy's milestones, and the copy's list."""
-    found = read_archived(copy.tier, copy.lineage)
+def list_milestones_of_copy(folder: Log, copy: Log, url: str) -> None:
+    """After a download, add the milestones that were not downloaded to the folder's list.
+
+    Those are the copy's own milestones, and the milestones that the copy lists at other URLs.
+    """
+    entries = read_archived(copy.tier, copy.lineage)
     milestones = (commit for commit in visible(copy.state, lossy=True) if commit.milestone)
-    found |= {key_of(commit): Archived(url, commit) for commit in milestones}
+    entries |= {key_of(commit): ArchivedMilestone(url, commit) for commit in milestones}
     known = {*read_archived(folder.tier, folder.lineage), *map(key_of, folder.state.commits)}
-    add_archived(folder.tier, folder.lineage, *(found[key] for key in sorted(found.keys() - known)))
+    add_archived(
+        folder.tier, folder.lineage, *(entries[key] for key in sorted(entries.keys() - known))
+    )
 
 
 class ArchiveReader:
-    """Opens the copies that a run's list names, each once. Create one for each task.
+    """Opens archived milestones in the copies that a run's list names.
+
+    Each copy is opened once, and a failure is remembered too. So create a new reader for each task.
 
     Args:
-        log: The run's own.
+        log: The log of the run's own folder.
+        run_id: A copy of any other run is refused.
         retry_s, timeout_s: As for `tier_at`.
     """
 
@@ -86,22 +104,22 @@ class ArchiveReader:
         for one in _entries(log.tier, log.lineage):
             self._urls[key_of(one.commit)].insert(0, one.url)
 
-    def holder_of(self, archived: Archived) -> Repository:
-        """Return a copy whose only visible checkpoint is this milestone.
+    def open_milestone(self, archived: ArchivedMilestone) -> Repository:
+        """Return a view of the copy in which this milestone is the only visible checkpoint.
 
-        A milestone that has moved to a new URL is also looked for at its earlier ones. Raises
-        NoCheckpoint if none has it.
+        A milestone that has moved to a new URL is also looked for at its earlier URLs. Raises
+        NoCheckpoint if no copy has the milestone.
         """
         reasons = []
         for url in dict.fromkeys([archived.url, *self._urls[key_of(archived.commit)]]):
             try:
-                return self.holder_at(url, archived.commit)
+                return self.open_milestone_at(url, archived.commit)
             except NoCheckpoint as error:
                 reasons.append(str(error))
         raise NoCheckpoint("; ".join(reasons))
 
-    def holder_at(self, url: str, milestone: CommitEntry) -> Repository:
-        """Like `holder_of`, for one URL."""
+    def open_milestone_at(self, url: str, milestone: CommitEntry) -> Repository:
+        """Like `open_milestone`, but look only in the copy at `url`."""
         copy = self._open(url)
         where = f"step {milestone.step} is archived in {url}"
         if isinstance(copy, str):
@@ -109,21 +127,22 @@ class ArchiveReader:
         same = tuple(one for one in copy.log.state.commits if is_same_state(one, milestone))
         if not same:
             raise NoCheckpoint(f"{where}, which no longer has it")
-        # Another site's generations may hide the milestone there. It is this history that counts.
+        # Another site may have rolled the copy back, which hides the milestone there. The view
+        # therefore gets this run's generations.
         view = Log(copy.tier, copy.lineage)
         view.state = replace(copy.log.state, commits=same, generations=self._log.state.generations)
         view.head = copy.log.head
         return Repository(copy.tier, copy.facts, view)
 
-    def why_unreadable(self, archived: Archived) -> str:
-        """Say why a new reader could not restore a milestone from its copy, or return "".
+    def why_unreadable(self, archived: ArchivedMilestone) -> str:
+        """Return why the milestone could not be restored from its copy, or "".
 
         Reads the manifests, and both ends of each pack. That finds a pack that is gone, cut short
-        or frozen by a lifecycle rule, but not a flipped bit.
+        or moved to cold storage by a lifecycle rule, but not a flipped bit.
         """
         try:
-            holder = self.holder_at(archived.url, archived.commit)
-            manifests = load_manifests(holder.tier, commit_in(holder))
+            holder = self.open_milestone_at(archived.url, archived.commit)
+            manifests = load_manifests(holder.tier, milestone_commit(holder))
             packs = sorted({chunk.pack for one in manifests for chunk in one.chunks})
             for _ in side_by_side(
                 packs, lambda pack: PackParts(holder.tier, pack), _PROBES_AT_ONCE
@@ -145,28 +164,28 @@ class ArchiveReader:
         return self._copies[url]
 
 
-def holder_of(repository: Repository, step: int | None) -> Repository:
-    """Return the run's copy if only that has this step, and otherwise the run itself.
+def repository_with_step(repository: Repository, step: int | None) -> Repository:
+    """Return the repository from which to read a step: the run's own, or the copy that has it.
 
-    Raises NoCheckpoint if the copy cannot be opened, or has lost the step.
+    Raises NoCheckpoint if the step is archived, and its copy cannot be opened or has lost the step.
     """
     archived = [] if step is None else only_archived(repository.log)
     found = next((one for one in archived if one.commit.step == step), None)
     if found is None:
         return repository
-    return ArchiveReader(repository.log, repository.facts.run_id).holder_of(found)
+    return ArchiveReader(repository.log, repository.facts.run_id).open_milestone(found)
 
 
 def verify_archive(repository: Repository, report: VerifyReport) -> VerifyReport:
-    """Read the milestones that a lineage has only in its copies, and add them to its report."""
+    """Verify the milestones that only a copy has, and return `report` with the results added."""
     reader = ArchiveReader(repository.log, repository.facts.run_id)
     verifiers: dict[str, CommitVerifier] = {}
     archived, bad, num_quantised = only_archived(repository.log), [], 0
     for one in archived:
         try:
-            holder = reader.holder_of(one)
-            commit, place = commit_in(holder), name_of(holder.tier)
-            verifier = verifiers.setdefault(place, CommitVerifier(holder.tier, holder.lineage))
+            holder = reader.open_milestone(one)
+            commit, location = milestone_commit(holder), name_of(holder.tier)
+            verifier = verifiers.setdefault(location, CommitVerifier(holder.tier, holder.lineage))
             faults = [f"{path}: {reason}" for path, reason in verifier.faults(commit).items()]
             num_quantised += not is_exact(commit)
         except (OSError, UnbrokenError) as error:
@@ -183,8 +202,12 @@ def verify_archive(repository: Repository, report: VerifyReport) -> VerifyReport
     )
 
 
-def commit_in(holder: Repository) -> CommitEntry:
-    """Return the milestone as the result of `ArchiveReader.holder_of` has it, perhaps quantised."""
+def milestone_commit(holder: Repository) -> CommitEntry:
+    """Return the one commit in a result of `ArchiveReader.open_milestone`.
+
+    The commit may be a quantised form of the listed one. Raises Damaged if the copy has marked it
+    so.
+    """
     if not (commits := holder.visible(lossy=True)):
         raise Damaged(f"step {holder.log.state.commits[0].step}", "is marked as damaged there")
     return commits[0]
@@ -195,7 +218,7 @@ def is_same_state(a: CommitEntry, b: CommitEntry) -> bool:
     return key_of(a) == key_of(b) and _saved_root(a) == _saved_root(b)
 
 
-def describe_archived(entries: Iterable[Archived]) -> str:
+def describe_archived(entries: Iterable[ArchivedMilestone]) -> str:
     """Return a text like "steps 10, 20 and 30 in s3://bucket/run"."""
     by_url = defaultdict(list)
     for one in entries:
@@ -212,11 +235,13 @@ def _name_steps(steps: list[int]) -> str:
 
 
 def _saved_root(commit: CommitEntry) -> str:
+    """Return the hash of the state as it was saved, before any quantisation."""
     return commit.loss.exact_root if isinstance(commit.loss, Loss) else commit.state_root
 
 
-def _entries(tier: Tier, lineage: str) -> Iterator[Archived]:
+def _entries(tier: Tier, lineage: str) -> Iterator[ArchivedMilestone]:
+    """Yield the list's entries, oldest first."""
     with suppress(FileNotFoundError):
         for line in tier.read(paths.archive(lineage)).split(b"\n"):
             with suppress(msgspec.MsgspecError, UnicodeError):  # empty, or torn by a kill
-                yield msgspec.json.decode(line, type=Archived)
+                yield msgspec.json.decode(line, type=ArchivedMilestone)

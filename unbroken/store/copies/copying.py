@@ -1,10 +1,14 @@
-"""Copy checkpoints between a run and its second location, in either direction.
+"""Copy checkpoints between a run folder and its copy at a second location, in either direction.
 
 The copy is itself a run, with the same file names and bytes. Its own log has the same generations
-and a subset of the commits. The usual invariants hold there: a commit follows its durable data
-(I1), and only the newest generation may write (I6).
+(starts of the job), and a subset of the commits (checkpoints). The usual invariants hold there: a
+commit follows its durable data (I1), and only the newest generation may write (I6).
 
-The log is not mirrored, because a mirrored prune would delete the backup.
+The log is not mirrored, because an entry that deletes a local checkpoint would then delete the
+backup too.
+
+`next_to_copy` chooses a checkpoint, `CheckpointCopier` copies it, and `CopyRetention` deletes old
+checkpoints from the copy.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from unbroken.compat.python import parse_time
 from unbroken.core.errors import Damaged, Fenced, ForeignFolder, Permanent, Refused
@@ -47,13 +52,13 @@ from unbroken.store.sealed import read_bounded, read_sealed
 from unbroken.store.tiers.choose import name_of
 from unbroken.store.tiers.traits import replace_object
 
-_TAIL_BYTES = 2 << 20
-"""Tail that two copies of a journal must share.
+_JOURNAL_TAIL_BYTES = 2 << 20
+"""How much of their common end is compared to tell that two journals are the same.
 
-It holds at least one full line, whose chain value covers all earlier ones.
+The tail holds at least one full line, and each line has a hash of all earlier lines.
 """
 
-_BLOCK_BYTES = 8 << 20
+_JOURNAL_BLOCK_BYTES = 8 << 20
 
 _OBJECTS_AT_ONCE, _BLOCKS_AT_ONCE = 3, 4
 """Concurrent objects, and reads per pack, during a restore.
@@ -62,24 +67,22 @@ Memory: their product times packs.BLOCK_BYTES (48 MiB) and three chunks.
 """
 
 
-class Passed(Exception):
-    """The copy is unnecessary: the destination already has the checkpoint, or its history was
-    abandoned.
-    """
+class CopyNotNeeded(Exception):
+    """The destination already has this log entry, or a rollback has abandoned the checkpoint."""
 
 
 @dataclass(frozen=True)
-class Cadence:
-    """The interval between backups, in steps or in seconds between commits.
+class CopyInterval:
+    """The interval between copied checkpoints, in steps or in seconds between their commits.
 
-    Without one, every checkpoint is copied if time allows.
+    If both are None, every checkpoint is copied if time allows.
     """
 
     steps: int | None = None
     seconds: float | None = None
 
     def is_due(self, commit: CommitEntry, last: CommitEntry | None) -> bool:
-        """Return True if `commit` is due for a backup, given the `last` one at the destination."""
+        """Return True if `commit` should be copied, given the `last` commit at the destination."""
         if last is None or (self.steps is None and self.seconds is None):
             return True
         if self.steps is not None:
@@ -88,61 +91,70 @@ class Cadence:
             age_s = (parse_time(commit.time) - parse_time(last.time)).total_seconds()
         except ValueError:  # older versions recorded no time
             return True
+        # A negative age means that the clocks disagree, and must not hold the copy back.
         return self.seconds is None or not 0 <= age_s < self.seconds
 
 
 def next_to_copy(
-    source: LogState, there: LogState, cadence: Cadence, *, at_once: bool = False
+    source: LogState, destination: LogState, interval: CopyInterval, *, at_once: bool = False
 ) -> CommitEntry | None:
-    """Return the newest checkpoint if it is due, else the newest milestone missing at the
-    destination, else None.
+    """Return the next checkpoint to copy, or None if the destination is up to date.
 
-    Older ordinary checkpoints are skipped. With `at_once`, the newest is due regardless of the
-    interval.
+    That is the source's newest checkpoint if it is due, and otherwise the newest milestone that the
+    destination lacks. Older ordinary checkpoints are skipped. With `at_once`, the newest checkpoint
+    is due regardless of the interval.
     """
     commits = visible(source, lossy=True)
-    done = {key_of(commit): commit.milestone for commit in there.commits}
+    is_milestone_there = {key_of(commit): commit.milestone for commit in destination.commits}
+    # A copied checkpoint is missing again if it has become a milestone since.
     missing = [
         commit
         for commit in commits
-        if done.get(key_of(commit)) is None or (commit.milestone and not done[key_of(commit)])
+        if is_milestone_there.get(key_of(commit)) is None
+        or (commit.milestone and not is_milestone_there[key_of(commit)])
     ]
     if not missing:
         return None
     last = next(
-        (commit for commit in reversed(visible(there)) if commit.step <= commits[-1].step), None
+        (commit for commit in reversed(visible(destination)) if commit.step <= commits[-1].step),
+        None,
     )
     if missing[-1] == commits[-1] and (
-        at_once or commits[-1].milestone or cadence.is_due(commits[-1], last)
+        at_once or commits[-1].milestone or interval.is_due(commits[-1], last)
     ):
         return commits[-1]
     return next((commit for commit in reversed(missing) if commit.milestone), None)
 
 
-def facts_at(tier: Tier) -> RunFacts | None:
-    """The facts of the run that lies there, None if nothing does.
+def read_run_facts(tier: Tier) -> RunFacts | None:
+    """Read run.json, which identifies the run. Returns None if the location has no run.
 
-    ForeignFolder; Damaged if run.json is, NewerFormat.
+    Raises:
+        ForeignFolder: The location holds only files that belong to no run.
+        Damaged: run.json is corrupt.
+        NewerFormat: A later release has written the run.
     """
     try:
         return read_sealed(tier, paths.RUN, "run", RunFacts)[0]
     except FileNotFoundError:
         pass
-    found = [
+    objects = [
         path
         for path in tier.list("")
         if not path.startswith(".") and path.rpartition("/")[2] != paths.WRITER
     ]
-    if found and not any(map(paths.is_ours, found)):
+    # With some files of ours, this is a run that lacks its run.json, as after an interrupted
+    # restore.
+    if objects and not any(map(paths.is_ours, objects)):
         raise ForeignFolder(
-            f"{name_of(tier)} holds {len(found)} objects such as {found[0]!r} but no run: choose "
-            "another location"
+            f"{name_of(tier)} holds {len(objects)} objects such as {objects[0]!r} but no run: "
+            "choose another location"
         )
     return None
 
 
 def require_same_run(facts: RunFacts | None, run_id: str, where: str) -> None:
-    """Raise Refused if the location holds a run other than `run_id`."""
+    """Raise Refused if `facts`, read at the location `where`, are not of the run `run_id`."""
     if facts is not None and facts.run_id != run_id:
         raise Refused(
             f"{where} holds the run {facts.run_id}, and this is the run {run_id}: give each run "
@@ -150,9 +162,11 @@ def require_same_run(facts: RunFacts | None, run_id: str, where: str) -> None:
         )
 
 
-def check_histories(a: LogState, b: LogState, where: str) -> None:
-    """Raise Fenced if the logs disagree on a generation, which means that two jobs resumed
-    independently.
+def require_same_history(a: LogState, b: LogState, where: str) -> None:
+    """Raise Fenced if two logs have different generations under one number.
+
+    That happens when two jobs resume from the same checkpoint independently. `where` names the
+    other location in the error.
     """
     known = {g.number: g.nonce for g in a.generations}
     clash = [g.number for g in b.generations if known.get(g.number, g.nonce) != g.nonce]
@@ -163,22 +177,29 @@ def check_histories(a: LogState, b: LogState, where: str) -> None:
         )
 
 
-def check_ahead(source: LogState, there: LogState, where: str) -> None:
+def require_not_ahead(source: LogState, destination: LogState, where: str) -> None:
     """Raise Fenced if the destination has a generation that `source` lacks."""
-    check_histories(source, there, where)
-    if newest_number(there) > newest_number(source):
+    require_same_history(source, destination, where)
+    if newest_number(destination) > newest_number(source):
         raise Fenced(
-            f"{where}: generation {newest_number(there)} was opened there by another job that "
-            "resumed this run"
+            f"{where}: generation {newest_number(destination)} was opened there by another job "
+            "that resumed this run"
         )
 
 
 def require_known_milestones(source: Log, copy: Tier, state: LogState, new: Generation) -> None:
-    """Raise Fenced if a generation would hide a milestone of the copy that `source` has never had.
+    """Raise Fenced if the generation `new` would hide a milestone that `source` has never had.
 
-    Retention deletes what is hidden, and the folder that has archived the milestone may have let
-    go of it. That folder was ahead of `source`, which is an old backup of it, or has downloaded
-    the run too early. A rollback hides milestones too, but its source has journalled their steps.
+    A generation that resumes from step 10 hides the earlier generations' checkpoints after step 10,
+    and hidden checkpoints are deleted. Suppose that folder A has archived step 20 in the copy, and
+    has dropped its own files. `source` is an old backup of A, or has downloaded the run at step 10.
+    Its next generation would destroy the only copy of step 20.
+
+    A deliberate rollback hides milestones too. The journals tell the two cases apart: the source of
+    a rollback has journalled the hidden steps, so its journal is not shorter than the copy's.
+
+    Args:
+        state: The state of the copy's log.
     """
     limits = reach(LogState(generations=(*state.generations, new)))
     for commit in visible(state, lossy=True):
@@ -192,211 +213,242 @@ def require_known_milestones(source: Log, copy: Tier, state: LogState, new: Gene
 
 
 @dataclass
-class Carrier:
-    """Copies checkpoints from the log `source` to the log `there`, verifying them as they are read.
+class CheckpointCopier:
+    """Copies checkpoints from one run to another, and verifies the data as it is read.
 
-    With `is_back` (a restore), the destination may be ahead, and its damaged objects are replaced.
-    Otherwise existing objects are trusted and a destination that is ahead is not written. `notes`
-    lists damaged journals that were copied anyway, since resuming does not read them.
+    A new destination needs `copy_run_facts` once. Then call `copy_checkpoint` for each checkpoint.
+    Any call may be interrupted and repeated.
+
+    Attributes:
+        source, destination: The logs of the two runs. Each log also gives access to its storage.
+        writer, clock: Who writes the destination's log entries, and when.
+        is_restore: The source is trusted more than the destination, as in a download or a repair.
+            The destination may then be ahead, and its damaged objects are replaced. Otherwise
+            existing objects are trusted, and a destination that is ahead is not written.
+        sent_bytes: The bytes written so far.
+        notes: Names the damaged journals that were copied anyway, since a resume does not need
+            them.
+        pause: Called before each block of a pack. It may wait, or raise to cancel the copy.
     """
 
     source: Log
-    there: Log
+    destination: Log
     writer: Writer
     clock: Clock
-    is_back: bool = False
+    is_restore: bool = False
     sent_bytes: int = 0
     notes: list[str] = field(default_factory=list)
     pause: Callable[[], None] = field(default=lambda: None)
-    _counting: threading.Lock = field(default_factory=threading.Lock, repr=False)
+    _sent_bytes_lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
-    def put_facts(self) -> None:
-        """Copy run.json. Raise Refused if the destination has another run's."""
-        mine, raw = read_sealed(self.source.tier, paths.RUN, "run", RunFacts)
-        if self.is_back:
-            self.carry_file(paths.RUN, raw)
+    def copy_run_facts(self) -> None:
+        """Copy run.json, which identifies the run.
+
+        A restore replaces the destination's file. Otherwise this raises Refused if that file is
+        another run's.
+        """
+        facts, raw = read_sealed(self.source.tier, paths.RUN, "run", RunFacts)
+        if self.is_restore:
+            self.copy_file(paths.RUN, raw)
             return
         with suppress(FileExistsError):
-            self.there.tier.create(paths.RUN, [raw])
-        require_same_run(facts_at(self.there.tier), mine.run_id, name_of(self.there.tier))
+            self.destination.tier.create(paths.RUN, [raw])
+        require_same_run(
+            read_run_facts(self.destination.tier), facts.run_id, name_of(self.destination.tier)
+        )
 
-    def follow(self) -> None:
-        """Replicate each generation after its preceding journals, which fences older writers there.
+    def copy_generations(self) -> None:
+        """Add the source's generations to the destination's log, which fences older writers there.
 
-        A branch's ancestors come first.
+        Each generation follows the journals of the earlier ones, and a branch's ancestors come
+        first. Raises Fenced if another job has continued the destination.
         """
-        self._follow_parent()
+        self._copy_parent()
         missing = self._missing_generations()
         if not missing:
             return
-        entries, newest = self._entries(), newest_number(self.there.state)
+        entries, newest = self._generation_entries(), newest_number(self.destination.state)
         for generation in self.source.state.generations:
             if generation in missing:
-                # An entry that the source's log has lost lives on in its table of generations,
-                # which is all that is known then.
+                # The source's log may have lost the entry. Its table of generations still has the
+                # generation, which is all that is known then.
                 entry = entries.get(generation.number) or GenerationEntry(
                     generation=generation, source="disk" if generation.number else "fresh"
                 )
-                self._propose(lambda state, entry=entry: self._new_generation(state, entry))  # type: ignore[misc]
+                self._append_unless_present(partial(self._new_generation, entry=entry))
                 failpoint("copying.followed")
             if newest <= generation.number < missing[-1].number:
-                self.carry_journal(generation)
+                self.copy_journal(generation)
 
-    def _follow_parent(self) -> None:
-        """Copy the parent's generations and journals, which the certificate needs, then the branch
-        entry.
+    def _copy_parent(self) -> None:
+        """For a branch, copy its parent's generations and journals, and then the branch entry.
 
-        The branch has its own base checkpoint. A parent already at the destination has its own
-        writer and is left alone.
+        The branch's certificate needs those journals. The parent's checkpoints are not needed,
+        because a branch has its own base checkpoint.
         """
         branch = branch_of(self.source.state)
-        if branch is None or branch_of(self.there.state) is not None:
+        if branch is None or branch_of(self.destination.state) is not None:
             return
-        source, there = (Log.open(end.tier, branch.parent) for end in (self.source, self.there))
-        parent = Carrier(
+        source, destination = (
+            Log.open(end.tier, branch.parent) for end in (self.source, self.destination)
+        )
+        parent = CheckpointCopier(
             source=source,
-            there=there,
+            destination=destination,
             writer=self.writer,
             clock=self.clock,
-            is_back=self.is_back,
+            is_restore=self.is_restore,
             pause=self.pause,
         )
-        if not (self.is_back and parent.there.state.commits):
-            parent.follow()
+        # In a restore, a parent that has checkpoints in the folder has its own writer, and is left
+        # alone.
+        if not (self.is_restore and parent.destination.state.commits):
+            parent.copy_generations()
             for generation in parent.source.state.generations:
                 if generation.number <= branch.generation:
-                    parent.carry_journal(generation)
+                    parent.copy_journal(generation)
         self.sent_bytes += parent.sent_bytes
         self.notes += parent.notes
 
-        def beget(state: LogState) -> BranchEntry:
+        def new_branch_entry(state: LogState) -> BranchEntry:
             if branch_of(state) is not None:
-                raise Passed
+                raise CopyNotNeeded
             return branch
 
-        self._propose(beget)
+        self._append_unless_present(new_branch_entry)
         failpoint("copying.begotten")
 
-    def carry(self, commit: CommitEntry) -> None:
-        """Copy packs, manifests, generations, journal and launch record, then commit.
+    def copy_checkpoint(self, commit: CommitEntry) -> None:
+        """Copy a checkpoint's files, and commit the checkpoint at the destination.
 
-        Raises Passed if the copy is no longer needed, and Damaged for a bad object in the source or
-        an irreplaceable one at the destination.
+        Raises:
+            CopyNotNeeded: The destination has the checkpoint, or a rollback has abandoned it.
+            Damaged: An object of the source is bad, or a bad one at the destination may not be
+                replaced.
+            Fenced: Another job has continued the destination.
         """
-        if not self.is_back:
-            self.follow()
-            self._check(self.there.state, commit)
-        self.carry_objects(commit)
+        if not self.is_restore:
+            self.copy_generations()
+            self._require_needed(self.destination.state, commit)
+        self.copy_objects(commit)
         failpoint("copying.objects")
-        self.publish(commit)
+        self.commit_checkpoint(commit)
 
-    def publish(self, commit: CommitEntry) -> None:
-        """Commit a checkpoint whose packs and manifests have been copied."""
-        self.follow()
+    def commit_checkpoint(self, commit: CommitEntry) -> None:
+        """Copy the generations, journals and launch record, and then commit the checkpoint.
+
+        Call after `copy_objects`.
+        """
+        self.copy_generations()
         for generation in self.source.state.generations:
             if generation.number in (commit.generation, newest_number(self.source.state)):
-                self.carry_journal(generation)
-        copy_launch_files(self.source.tier, self.there.tier, is_back=self.is_back)
+                self.copy_journal(generation)
+        copy_launch_files(self.source.tier, self.destination.tier, is_restore=self.is_restore)
         failpoint("copying.before_commit")
-        self._propose(lambda state: self._check(state, commit))
+        self._append_unless_present(lambda state: self._require_needed(state, commit))
         failpoint("copying.committed")
 
-    def carry_objects(self, commit: CommitEntry) -> list[str]:
-        """Copy a checkpoint's missing packs and manifests, and return those written."""
+    def copy_objects(self, commit: CommitEntry) -> list[str]:
+        """Copy the packs and manifests that the destination lacks, and return their paths."""
         manifests = load_manifests(self.source.tier, commit)
-        num = _OBJECTS_AT_ONCE if self.is_back else 1
+        at_once = _OBJECTS_AT_ONCE if self.is_restore else 1
 
-        def carried(path: str) -> list[str]:
+        def copy_object(path: str) -> str | None:
             if paths.pack_origin(path) is None:
-                return [path] * self.carry_file(path, read_bounded(self.source.tier, path))
-            found = [path] * self.carry_pack(path, manifests)
+                is_written = self.copy_file(path, read_bounded(self.source.tier, path))
+                return path if is_written else None
+            is_written = self.copy_pack(path, manifests)
             progress.advance()
             failpoint("copying.pack")
-            return found
+            return path if is_written else None
 
         packs = sorted({chunk.pack for manifest in manifests for chunk in manifest.chunks})
         progress.begin(f"Copying the packs of step {commit.step}", len(packs))
         written = []
-        # A manifest is there only after its packs.
-        for kind in (packs, [ref.path for ref in commit.manifests]):
-            written += [path for found in side_by_side(kind, carried, num) for path in found]
+        # Packs come first, so that a manifest never names a pack that is missing.
+        for group in (packs, [ref.path for ref in commit.manifests]):
+            written += [path for path in side_by_side(group, copy_object, at_once) if path]
         return written
 
-    def carry_pack(self, path: str, manifests: Iterable[Manifest]) -> bool:
-        """Copy a pack if it is missing and return whether it was written.
+    def copy_pack(self, path: str, manifests: Iterable[Manifest]) -> bool:
+        """Copy a pack unless the destination has a usable one. Returns True if it was written.
 
-        Raise Damaged if it does not match the manifests.
+        Raises Damaged if the source's pack does not match the manifests.
         """
-        tier, size = self.there.tier, size_of(self.there.tier, path)
-        if size is not None and not self.is_back:
+        tier, size = self.destination.tier, size_of(self.destination.tier, path)
+        if size is not None and not self.is_restore:
             if size != self.source.tier.size(path):
-                raise _bad_there(tier, path)
-            if _answers_reads(tier, path):
+                raise _conflicting_object(tier, path)
+            if _is_readable(tier, path):
                 return False
-        elif size is not None and not fault_of_pack(tier, path, manifests):
+        elif size is not None and not find_pack_damage(tier, path, manifests):
             return False
-        parts = PackParts(self.source.tier, path, _BLOCKS_AT_ONCE if self.is_back else 1)
+        parts = PackParts(self.source.tier, path, _BLOCKS_AT_ONCE if self.is_restore else 1)
         _require_chunks(parts, path, manifests)
         if size is None:
-            self._create(path, _Paced(parts, self.pause))
+            self._create(path, _PartsWithPauses(parts, self.pause))
         else:
-            _read_through(parts)  # the bad one goes only when there is a good one
-            self._count(replace_object(tier, path, _Paced(parts, self.pause)))
+            # Replace the bad pack only when the source's is known to be good.
+            _read_and_verify(parts)
+            self._count(replace_object(tier, path, _PartsWithPauses(parts, self.pause)))
         return True
 
-    def carry_file(self, path: str, raw: bytes) -> bool:
-        """Copy a small file if it is missing, or differs during a restore.
-
-        Return whether it was written.
-        """
-        tier = self.there.tier
+    def copy_file(self, path: str, raw: bytes) -> bool:
+        """Write a small file if it is missing, or differs in a restore. Returns True if written."""
+        tier = self.destination.tier
         size = size_of(tier, path)
         if size is not None:
-            if size == len(raw) and (not self.is_back or tier.read(path) == raw):
+            if size == len(raw) and (not self.is_restore or tier.read(path) == raw):
                 return False
-            if not self.is_back:
-                raise _bad_there(tier, path)
+            if not self.is_restore:
+                raise _conflicting_object(tier, path)
             tier.delete(path)
         self._create(path, [raw])
         return True
 
-    def carry_journal(self, generation: Generation) -> None:
-        """Append the complete lines that the destination's journal lacks.
+    def copy_journal(self, generation: Generation) -> None:
+        """Append the complete lines that the destination's journal of a generation lacks.
 
-        Raise Damaged if the journals diverge.
+        Raises Damaged if the two journals diverge.
         """
         path = paths.journal(self.source.lineage, generation.number)
-        size, done = size_of(self.source.tier, path), size_of(self.there.tier, path) or 0
+        size, copied_bytes = (
+            size_of(self.source.tier, path),
+            size_of(self.destination.tier, path) or 0,
+        )
         if size is None:
             return
-        common = min(size, done)
-        start = max(0, common - _TAIL_BYTES)
-        if common and self.source.tier.read(path, start, common - start) != self.there.tier.read(
+        common = min(size, copied_bytes)
+        start = max(0, common - _JOURNAL_TAIL_BYTES)
+        if common and self.source.tier.read(
             path, start, common - start
-        ):
+        ) != self.destination.tier.read(path, start, common - start):
             raise Damaged(
                 path,
-                f"is not the same in {name_of(self.source.tier)} and {name_of(self.there.tier)}",
+                f"is not the same in {name_of(self.source.tier)} and "
+                f"{name_of(self.destination.tier)}",
             )
-        if self.is_back and done < size:
-            self._check_journal(generation)
-        while done < size:
-            block = self.source.tier.read(path, done, min(_BLOCK_BYTES, size - done))
-            whole = block.rfind(b"\n") + 1
-            if not whole:  # torn by a crash, or just being written
+        if self.is_restore and copied_bytes < size:
+            self._note_journal_damage(generation)
+        while copied_bytes < size:
+            block = self.source.tier.read(
+                path, copied_bytes, min(_JOURNAL_BLOCK_BYTES, size - copied_bytes)
+            )
+            whole_lines_bytes = block.rfind(b"\n") + 1
+            if not whole_lines_bytes:  # the last line is torn by a crash, or is being written
                 return
-            self.there.tier.append(path, block[:whole])
-            self.sent_bytes += whole
-            done += whole
+            self.destination.tier.append(path, block[:whole_lines_bytes])
+            self.sent_bytes += whole_lines_bytes
+            copied_bytes += whole_lines_bytes
 
-    def _check_journal(self, generation: Generation) -> None:
+    def _note_journal_damage(self, generation: Generation) -> None:
         try:
             for _ in read_journal(
                 self.source.tier, self.source.lineage, generation.number, generation.nonce
             ):
                 pass
         except Damaged as error:
-            # Only warn: the state does not depend on it, and `verify` reports it at both sites.
+            # Only warn: a resume does not need the journal, and `verify` reports the damage.
             self.notes.append(
                 f"{error.path} is damaged in {name_of(self.source.tier)}: {error.reason}"
             )
@@ -404,106 +456,130 @@ class Carrier:
     def _create(self, path: str, parts: Iterable[Buffer]) -> None:
         # Names are unique, so an existing object has the same contents.
         with suppress(FileExistsError):
-            self._count(self.there.tier.create(path, parts))
+            self._count(self.destination.tier.create(path, parts))
 
     def _count(self, size_bytes: int) -> None:
-        with self._counting:
+        with self._sent_bytes_lock:
             self.sent_bytes += size_bytes
 
     def _missing_generations(self) -> list[Generation]:
-        known = {g.number for g in self.there.state.generations}
-        self._check_histories(self.there.state)
+        known = {g.number for g in self.destination.state.generations}
+        self._require_same_history(self.destination.state)
         return [g for g in self.source.state.generations if g.number not in known]
 
-    def _check_histories(self, state: LogState) -> None:
-        check = check_histories if self.is_back else check_ahead
+    def _require_same_history(self, state: LogState) -> None:
+        check = require_same_history if self.is_restore else require_not_ahead
         check(
-            self.source.state, state, name_of(self.source.tier if self.is_back else self.there.tier)
+            self.source.state,
+            state,
+            name_of(self.source.tier if self.is_restore else self.destination.tier),
         )
 
-    def _entries(self) -> dict[int, GenerationEntry]:
-        found: dict[int, GenerationEntry] = {}
+    def _generation_entries(self) -> dict[int, GenerationEntry]:
+        """Read the source's whole log, and return each generation's entry by its number."""
+        entries: dict[int, GenerationEntry] = {}
 
         def see(line: LogEntry) -> None:
             if isinstance(line.entry, GenerationEntry):
-                found.setdefault(line.entry.generation.number, line.entry)
+                entries.setdefault(line.entry.generation.number, line.entry)
 
         self.source.audit(see)
-        return found
+        return entries
 
     def _new_generation(self, state: LogState, entry: GenerationEntry) -> GenerationEntry:
-        self._check_histories(state)
+        """Return the entry if it may be appended to the destination's log `state`, or raise."""
+        self._require_same_history(state)
         if any(g.number == entry.generation.number for g in state.generations):
-            raise Passed
-        if not self.is_back:
-            require_known_milestones(self.source, self.there.tier, state, entry.generation)
+            raise CopyNotNeeded
+        if not self.is_restore:
+            require_known_milestones(self.source, self.destination.tier, state, entry.generation)
         return entry
 
-    def _check(self, state: LogState, commit: CommitEntry) -> CommitEntry:
-        self._check_histories(state)
+    def _require_needed(self, state: LogState, commit: CommitEntry) -> CommitEntry:
+        """Return the commit if the destination's log `state` needs it, or raise CopyNotNeeded."""
+        self._require_same_history(state)
+        # A later generation has resumed from before this step.
         if commit.step > reach(state).get(commit.generation, -1):
-            raise Passed
+            raise CopyNotNeeded
         known = next((c for c in state.commits if key_of(c) == key_of(commit)), None)
         is_known = known is not None and (known.milestone or not commit.milestone)
         if is_known or key_of(commit) in {key_of(condemned) for condemned in state.condemned}:
-            raise Passed
+            raise CopyNotNeeded
         return commit
 
-    def _propose(
+    def _append_unless_present(
         self, make: Callable[[LogState], GenerationEntry | CommitEntry | BranchEntry]
     ) -> None:
-        with suppress(Passed):
-            self.there.propose(make, writer=self.writer, clock=self.clock)
+        """Append the entry that `make` builds from the destination's current log state."""
+        with suppress(CopyNotNeeded):
+            self.destination.propose(make, writer=self.writer, clock=self.clock)
 
 
-class Thinner:
-    """Applies retention to a copy, as the owner of its newest generation. Milestones are kept."""
+class CopyRetention:
+    """Deletes old checkpoints from a copy. Milestones are kept.
 
-    def __init__(self, there: Log) -> None:
-        self._there = there
-        self._catalog = Catalog(there.tier)
-        self._others = OtherLineages(there.tier, there.lineage)
+    Only the writer of the copy's newest generation may use this class.
+
+    Attributes:
+        holds: The objects that must be spared, and the objects that are waiting for deletion.
+    """
+
+    def __init__(self, destination: Log) -> None:
+        self._destination = destination
+        self._catalog = Catalog(destination.tier)
+        self._others = OtherLineages(destination.tier, destination.lineage)
         self.holds = Holds()
 
-    def abandon(self, objects: Iterable[str]) -> None:
-        """Delete these objects of a failed copy in the next `run`, unless a checkpoint needs them
-        by then.
+    def discard_objects(self, objects: Iterable[str]) -> None:
+        """Have the next `delete_old_checkpoints` delete these objects of a failed copy.
+
+        An object stays if a checkpoint needs it by then.
         """
         self.holds.doomed.update(objects)
 
-    def run(self, keep_newest: int, opened: int, *, writer: Writer, clock: Clock) -> list[str]:
-        """Withdraw and delete; return the paths.
+    def delete_old_checkpoints(
+        self, keep_newest: int, known_generation: int, *, writer: Writer, clock: Clock
+    ) -> list[str]:
+        """Delete all but the milestones and the `keep_newest` newest checkpoints.
 
-        `opened`: the newest generation that we know. Fenced if a newer one is there.
+        Returns the deleted paths. Raises Fenced if the copy has a newer generation than
+        `known_generation`, because another job then writes the copy.
         """
-        check_collector(self._there.state, opened)
+        check_collector(self._destination.state, known_generation)
         collector = Collector(
-            self._there.tier, self._there, self._catalog, self._others, self.holds, opened=opened
+            self._destination.tier,
+            self._destination,
+            self._catalog,
+            self._others,
+            self.holds,
+            opened=known_generation,
         )
         collector.withdraw(Keep(newest=keep_newest), {}, set(), writer=writer, clock=clock)
         collector.list_older()
         return Removal(
-            self._there.tier, *collector.choose(), sweeps=True, deleted=self.holds.deleted
+            self._destination.tier, *collector.choose(), sweeps=True, deleted=self.holds.deleted
         ).run()
 
 
-def candidates(local: LogState, copy: LogState) -> list[CommitEntry]:
-    """Checkpoints of the copy that a start may resume from, newest first: visible in the folder
-    once it has the copy's history, too.
+def resumable_from_copy(local: LogState, copy: LogState) -> list[CommitEntry]:
+    """Return the copy's checkpoints from which the local folder may resume, newest first.
+
+    A checkpoint is left out if a rollback in either log has abandoned it, or if the folder has
+    marked it as damaged.
     """
     merged = LogState(
         generations=tuple({g.number: g for g in (*copy.generations, *local.generations)}.values()),
         commits=(*local.commits, *copy.commits),
         condemned=local.condemned,
     )
-    there = {key_of(commit) for commit in visible(copy)}
-    return [commit for commit in reversed(visible(merged)) if key_of(commit) in there]
+    in_copy = {key_of(commit) for commit in visible(copy)}
+    return [commit for commit in reversed(visible(merged)) if key_of(commit) in in_copy]
 
 
 def is_plausible(tier: Tier, commit: CommitEntry) -> bool:
-    """Return True if the manifests verify and the packs exist with sufficient sizes.
+    """Return True if a checkpoint's manifests verify, and its packs exist and are long enough.
 
-    Reads no data.
+    Reads no tensor data.
     """
     try:
         manifests = [load_manifest(tier, ref, commit) for ref in commit.manifests]
@@ -522,20 +598,22 @@ def is_plausible(tier: Tier, commit: CommitEntry) -> bool:
     return True
 
 
-def fault_of_pack(tier: Tier, path: str, manifests: Iterable[Manifest]) -> str:
-    """Read a pack and check it against the manifests. Returns the problem, or ""."""
+def find_pack_damage(tier: Tier, path: str, manifests: Iterable[Manifest]) -> str:
+    """Read a whole pack, and check it against the manifests. Returns what is wrong, or ""."""
     try:
         parts = PackParts(tier, path)
         _require_chunks(parts, path, manifests)
-        _read_through(parts)
+        _read_and_verify(parts)
     except Damaged as error:
         return error.reason
     return ""
 
 
-def _answers_reads(tier: Tier, path: str) -> bool:
-    """New checkpoints share old packs, such as those of frozen weights. One that a lifecycle rule
-    has moved to Glacier still tells its size, but cannot be read.
+def _is_readable(tier: Tier, path: str) -> bool:
+    """Return False for a pack that tells its size but refuses reads.
+
+    A bucket's lifecycle rule may have moved the pack to Glacier. That matters because new
+    checkpoints share old packs, such as the packs of frozen weights.
     """
     try:
         tier.read(path, 0, 1)
@@ -545,6 +623,7 @@ def _answers_reads(tier: Tier, path: str) -> bool:
 
 
 def _require_chunks(parts: PackParts, path: str, manifests: Iterable[Manifest]) -> None:
+    """Raise Damaged unless the pack's index has every chunk that the manifests expect there."""
     for manifest in manifests:
         for chunk in manifest.chunks:
             if chunk.pack == path and packed(chunk) not in parts.lines:
@@ -555,13 +634,13 @@ def _require_chunks(parts: PackParts, path: str, manifests: Iterable[Manifest]) 
                 )
 
 
-def _read_through(parts: Iterable[Buffer]) -> None:
+def _read_and_verify(parts: Iterable[Buffer]) -> None:
     for _ in parts:
         pass
 
 
-class _Paced:
-    """A re-iterable sequence of parts that runs a callback between them."""
+class _PartsWithPauses:
+    """Yields the parts of a pack, and calls `pause` before each. A retry can iterate again."""
 
     def __init__(self, parts: PackParts, pause: Callable[[], None]) -> None:
         self._parts = parts
@@ -573,7 +652,7 @@ class _Paced:
             yield part
 
 
-def _bad_there(tier: Tier, path: str) -> Damaged:
+def _conflicting_object(tier: Tier, path: str) -> Damaged:
     return Damaged(
         path,
         f"is another object in {name_of(tier)}: `unbroken repair` replaces it from the run's "

@@ -1,10 +1,17 @@
-"""Promote a copy to the primary site, and prepare the old primary for failing back.
+"""Promote a run's copy to the primary site, and prepare the old primary for failing back.
 
-A promotion is an ordinary generation entry, so it fences older writers like any restart (I6). Its
-`source` distinguishes it from one.
+For example, site A replicates to site B, and is then cut off. `unbroken failover B` calls
+`promote`, and the job resumes at B. When A returns, it may have trained steps that B never got,
+which `has_diverged` finds. `keep_as_branch` sets those steps aside, so that B can be replicated to
+A.
+
+A promotion is an ordinary generation entry in the log, like the entry of any restart. It therefore
+fences older writers (I6): their next write fails. Only its `source` field differs.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,21 +29,29 @@ from unbroken.core.journal.records import (
 from unbroken.core.ports import Clock, Nonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_begun, lineage_names, require_unmarked
-from unbroken.store.copies.copying import check_ahead, is_plausible, size_of
+from unbroken.store.copies.copying import is_plausible, require_not_ahead, size_of
 from unbroken.store.logs.journal import clone_journal, durable_head
 from unbroken.store.logs.log import Log, branch_of, key_of, newest_generation, reach, visible
 from unbroken.store.tiers.choose import name_of
 
-_PROMOTION = "failover"
+_PROMOTION_SOURCE = "failover"
+"""The `source` of a promotion's generation entry. It is stored."""
+
+
+class _LoggedGeneration(NamedTuple):
+    """A generation's entry, and the entry's position in the log."""
+
+    position: int
+    entry: GenerationEntry
 
 
 def promote(log: Log, *, writer: Writer, clock: Clock, nonces: Nonces) -> CommitEntry:
-    """Fence all earlier writers and return the newest checkpoint.
+    """Fence all earlier writers of a copy, and return the checkpoint from which a job will resume.
 
-    Raises NoCheckpoint, without fencing, if there is none.
+    Raises NoCheckpoint, without fencing, if the copy has no checkpoint.
     """
 
-    def make(state: LogState) -> GenerationEntry:
+    def promotion_entry(state: LogState) -> GenerationEntry:
         if not visible(state):
             raise NoCheckpoint("The copy has no complete checkpoint yet, so it cannot be promoted.")
         base, last = visible(state)[-1], state.generations[-1]
@@ -49,16 +64,19 @@ def promote(log: Log, *, writer: Writer, clock: Clock, nonces: Nonces) -> Commit
         )
         head = durable_head(log.tier, log.lineage, last.number, last.nonce)
         return GenerationEntry(
-            generation=generation, base_root=base.state_root, source=_PROMOTION, parent_head=head
+            generation=generation,
+            base_root=base.state_root,
+            source=_PROMOTION_SOURCE,
+            parent_head=head,
         )
 
-    log.propose(make, writer=writer, clock=clock)
+    log.propose(promotion_entry, writer=writer, clock=clock)
     return visible(log.state)[-1]
 
 
-def check_not_promoted(copy: Log, origin: Log) -> None:
+def require_not_promoted(copy: Log, origin: Log) -> None:
     """Raise Fenced if `copy` has a promotion that `origin` lacks."""
-    if promotion := _promotion(copy, origin):
+    if promotion := _unseen_promotion(copy, origin):
         raise Fenced(
             f"{name_of(copy.tier)} was promoted at step {promotion.base_step} and no longer "
             f"accepts checkpoints from {name_of(origin.tier)}. To fail back, replicate in the "
@@ -67,23 +85,24 @@ def check_not_promoted(copy: Log, origin: Log) -> None:
 
 
 def is_promoted(copy: Log) -> bool:
-    """Return True if no job has resumed from a copy since its promotion."""
+    """Return True if the copy has been promoted, and no job has resumed from it since."""
     newest = newest_generation(copy.state)
-    opened = _generation_entries(copy)
-    return newest in opened and opened[newest][1].source == _PROMOTION
+    logged = _generation_entries(copy)
+    return newest in logged and logged[newest].entry.source == _PROMOTION_SOURCE
 
 
 def has_diverged(source: Log, destination: Log) -> bool:
-    """Return whether replication would discard training done at the destination.
+    """Return True if replication would discard training that was done at the destination.
 
-    Raises Fenced if that is the newer site.
+    Raises Fenced if the destination is the newer site.
     """
-    is_failback = _promotion(source, destination) is not None
+    is_failback = _unseen_promotion(source, destination) is not None
     if not is_failback:
-        check_not_promoted(destination, source)
-    if _unknown(destination, source) and _unknown(source, destination):
+        require_not_promoted(destination, source)
+    # Each site has started the job without the other's knowledge.
+    if _generations_only_in(destination, source) and _generations_only_in(source, destination):
         return True
-    check_ahead(source.state, destination.state, name_of(destination.tier))
+    require_not_ahead(source.state, destination.state, name_of(destination.tier))
     limits = reach(source.state)
     hidden = {
         commit.generation
@@ -91,7 +110,7 @@ def has_diverged(source: Log, destination: Log) -> bool:
         if commit.step > limits.get(commit.generation, -1)
     }
     # A rollback at the source also hides checkpoints, but then the source has journalled their
-    # steps.
+    # steps. A longer journal at the destination shows steps that the source has never seen.
     journals = [paths.journal(source.lineage, number) for number in hidden]
     return any(
         is_failback or (size_of(destination.tier, path) or 0) > (size_of(source.tier, path) or 0)
@@ -100,12 +119,10 @@ def has_diverged(source: Log, destination: Log) -> bool:
 
 
 def keep_as_branch(source: Log, old: Log, name: str, *, writer: Writer, clock: Clock) -> None:
-    """Move the diverged history of `old` to the lineage `name`, so that `old` can follow `source`.
+    """Move the diverged history of `old` to a branch `name`, so that `old` can follow `source`.
 
-    Reopen `old` afterwards.
-
-    No checkpoint data is copied, and nothing is deleted until the branch is complete. Repeating an
-    interrupted call completes it.
+    Reopen `old` afterwards. No checkpoint data is copied, and nothing is deleted until the branch
+    is complete. Repeating an interrupted call completes it.
 
     Raises:
         Refused: The name is taken, the log is damaged or being written, or another branch depends
@@ -113,9 +130,9 @@ def keep_as_branch(source: Log, old: Log, name: str, *, writer: Writer, clock: C
     """
     tier = old.tier
     head = old.head
-    diverged = _unknown(old, source)
-    opened = _generation_entries(old)
-    if old.damage or len(opened) < len(old.state.generations):
+    diverged = _generations_only_in(old, source)
+    logged = _generation_entries(old)
+    if old.damage or len(logged) < len(old.state.generations):
         raise Refused(
             f"The log of {name_of(tier)} is damaged. Replicate to an empty location instead."
         )
@@ -130,21 +147,22 @@ def keep_as_branch(source: Log, old: Log, name: str, *, writer: Writer, clock: C
                 f"Branch {child!r} starts in the diverged history. Remove it, or replicate to an "
                 "empty location."
             )
-    _clone(old, Log.open(tier, name), [entry for _, entry in opened.values()], writer, clock)
+    _clone_lineage(old, Log.open(tier, name), [one.entry for one in logged.values()], writer, clock)
     old.refresh()
     if old.head != head:
         raise Refused(f"A job is still writing to {name_of(tier)}. Stop it and repeat the command.")
-    if diverged:  # both sites used these generation numbers
+    # Both sites have used these generation numbers, so the entries of `old` must make room.
+    if diverged:
         for generation in diverged:
             tier.delete(paths.journal(old.lineage, generation.number))
-        for number in range(head, opened[diverged[0]][0] - 1, -1):
+        for number in range(head, logged[diverged[0]].position - 1, -1):
             tier.delete(paths.log_entry(old.lineage, number))
 
 
 def withdraw_deleted(log: Log, *, writer: Writer, clock: Clock) -> None:
-    """Withdraw commits whose files are gone.
+    """Remove the commits whose files are gone from a log. Call after `keep_as_branch`.
 
-    They reappear when `keep_as_branch` removes the entries that pruned them.
+    That function may delete the log entries which had pruned these commits, so they reappear.
     """
     if gone := tuple(
         key_of(commit) for commit in log.state.commits if not is_plausible(log.tier, commit)
@@ -152,16 +170,23 @@ def withdraw_deleted(log: Log, *, writer: Writer, clock: Clock) -> None:
         log.propose(lambda state: PruneEntry(commits=gone), writer=writer, clock=clock)
 
 
-def _clone(
+def _clone_lineage(
     old: Log, branch: Log, generations: list[GenerationEntry], writer: Writer, clock: Clock
 ) -> None:
-    """Give `branch` the journals, generations and checkpoints of `old` that it lacks."""
+    """Give `branch` the journals, generations and checkpoints of `old` that it lacks.
+
+    Raises Refused if `branch` exists, and is not the result of an interrupted earlier call.
+    """
 
     def append(entry: Entry) -> None:
         branch.propose(lambda state: entry, writer=writer, clock=clock)
 
     require_unmarked(old.tier, branch.lineage)
-    is_unrelated = _unknown(old, branch) if is_begun(branch.state) else _unknown(branch, old)
+    is_unrelated = (
+        _generations_only_in(old, branch)
+        if is_begun(branch.state)
+        else _generations_only_in(branch, old)
+    )
     if (
         is_unrelated
         or branch.damage
@@ -180,39 +205,39 @@ def _clone(
         if entry.generation not in branch.state.generations:
             append(entry)
     limits = reach(branch.state)
-    done = max((commit.step for commit in branch.state.commits), default=-1)
+    last_cloned_step = max((commit.step for commit in branch.state.commits), default=-1)
     for commit in visible(old.state, lossy=True):
-        if done < commit.step <= limits.get(commit.generation, -1):
+        if last_cloned_step < commit.step <= limits.get(commit.generation, -1):
             append(commit)
 
 
-def _unknown(log: Log, other: Log) -> list[Generation]:
+def _generations_only_in(log: Log, other: Log) -> list[Generation]:
     """Return the generations of `log` that `other` lacks."""
     known = set(other.state.generations)
     return [generation for generation in log.state.generations if generation not in known]
 
 
-def _promotion(log: Log, other: Log) -> Generation | None:
+def _unseen_promotion(log: Log, other: Log) -> Generation | None:
     """Return the first promotion in `log` that `other` lacks."""
-    unknown = _unknown(log, other) if other.state.generations else []
-    opened = _generation_entries(log) if unknown else {}
+    unknown = _generations_only_in(log, other) if other.state.generations else []
+    logged = _generation_entries(log) if unknown else {}
     return next(
         (
             generation
             for generation in unknown
-            if generation in opened and opened[generation][1].source == _PROMOTION
+            if generation in logged and logged[generation].entry.source == _PROMOTION_SOURCE
         ),
         None,
     )
 
 
-def _generation_entries(log: Log) -> dict[Generation, tuple[int, GenerationEntry]]:
+def _generation_entries(log: Log) -> dict[Generation, _LoggedGeneration]:
     """Read the whole log, and return each generation's entry with its position."""
-    found: dict[Generation, tuple[int, GenerationEntry]] = {}
+    logged: dict[Generation, _LoggedGeneration] = {}
 
     def see(line: LogEntry) -> None:
         if isinstance(line.entry, GenerationEntry):
-            found.setdefault(line.entry.generation, (line.n, line.entry))
+            logged.setdefault(line.entry.generation, _LoggedGeneration(line.n, line.entry))
 
     log.audit(see)
-    return found
+    return logged

@@ -1,7 +1,7 @@
-"""At start-up, restore a newer checkpoint from the run's copy or repair a damaged one.
+"""When a job starts, download a newer checkpoint from the run's copy, or repair a damaged one.
 
-All data is verified as it is read. The log entry follows the data and run.json comes last, so an
-interrupted restore is never mistaken for a run and is repeated.
+All data is verified as it is read. The log entry follows the data, and run.json comes last. An
+interrupted download is therefore never mistaken for a run, and the next start repeats it.
 """
 
 from __future__ import annotations
@@ -25,30 +25,30 @@ from unbroken.core.journal.records import CommitEntry, LogState, RunFacts, Write
 from unbroken.core.ports import Clock, Tier
 from unbroken.store import paths
 from unbroken.store.copies.archived import (
-    Archived,
+    ArchivedMilestone,
     ArchiveReader,
-    adopt_milestones,
-    commit_in,
     describe_archived,
+    list_milestones_of_copy,
+    milestone_commit,
     only_archived,
 )
 from unbroken.store.copies.copying import (
-    Carrier,
-    Passed,
-    candidates,
-    check_histories,
-    facts_at,
+    CheckpointCopier,
+    CopyNotNeeded,
     is_plausible,
+    read_run_facts,
+    require_same_history,
     require_same_run,
+    resumable_from_copy,
 )
-from unbroken.store.copies.failover import check_not_promoted
+from unbroken.store.copies.failover import require_not_promoted
 from unbroken.store.copies.launch_files import has_launch_files, require_launch_files
 from unbroken.store.copies.ownership import (
-    Guest,
+    PendingTakeover,
     has_other_owner,
     is_handed_over,
-    mark_guest,
-    read_guest,
+    mark_pending_takeover,
+    read_pending_takeover,
     require_writer_gone,
 )
 from unbroken.store.copies.repair import Repair
@@ -61,21 +61,28 @@ RETRY_S = 5.0
 """Retry time beyond the client's own, kept short so that a dead server does not delay start-up."""
 
 PROBE_S = 5.0
-"""Timeout for the copy's first response when the folder has a checkpoint.
+"""The timeout for the copy's first response, if the folder has a checkpoint to fall back on.
 
-Without one, the normal timeouts apply.
+A folder without a checkpoint waits for the normal timeouts.
 """
 
 
-FENCED = "WARNING: this folder trains on without a copy, because another has taken over: {reason}"
+FENCED_WARNING = (
+    "WARNING: this folder trains on without a copy, because another has taken over: {reason}"
+)
 
 
 @dataclass
-class Found:
-    """The result of a restore.
+class FetchResult:
+    """The result of a download or a repair.
 
-    `lacking` is added to the error if the folder has no checkpoint either. `has_new_record` means
-    that the folder had no run, and has now got one with a launch record.
+    Attributes:
+        notes: What to tell the user.
+        lacking: Why the copy gave no checkpoint. The caller adds this text to its error if the
+            folder has no checkpoint either.
+        written_bytes: The bytes written to the folder.
+        has_new_record: The folder had no run, and has now got one with a launch record. A set-up
+            that has already run did not see that record's seeds and names.
     """
 
     notes: list[str] = field(default_factory=list)
@@ -85,7 +92,7 @@ class Found:
 
 
 class Folder(Protocol):
-    """The local folder to resume in, before its lease is taken."""
+    """The local run folder in which the job will resume. Its lease need not be held yet."""
 
     directory: str
     lineage: str
@@ -93,48 +100,61 @@ class Folder(Protocol):
     clock: Clock
 
     def take_lease(self) -> None:
-        """Take the lease unless it is already held. Raise Fenced naming another holder."""
+        """Become the folder's only writer. Idempotent. Raises Fenced if it has another."""
 
 
 @dataclass
-class _Local:
+class _LocalRun:
+    """What the folder holds before the download.
+
+    Attributes:
+        facts: The contents of run.json, or None if that file is missing or damaged.
+        newest: The newest checkpoint whose files are present, or None.
+    """
+
     facts: RunFacts | None
     log: Log
     newest: CommitEntry | None
 
 
-def bring_back(
+def restore_from_copy(
     folder: Folder,
     url: str,
     say: Callable[[str], None],
     *,
     reports_wait: bool = True,
     will_train: bool = True,
-) -> Found:
-    """Restore the copy's newest intact checkpoint if the folder is behind.
+) -> FetchResult:
+    """Download the copy's newest intact checkpoint, if the folder is behind the copy.
 
-    Takes the folder's lease only then, and writes nothing to the copy. `say` reports progress.
-    Without `will_train`, the caller may only want to read, which it can beside the copy's writer.
+    The folder's lease is taken only to write there, and nothing is written to the copy. If the
+    folder has a checkpoint, a copy that is unreachable or fenced only gives a note.
+
+    Args:
+        say: Reports progress.
+        reports_wait: Also report the wait for the copy's first answer.
+        will_train: Pass False for a caller that may only read. A reader is allowed while the copy's
+            writer is alive.
 
     Raises:
         Refused: The copy belongs to another run, or the folder is new and the copy's writer alive.
         NoCheckpoint: The copy is unusable, and the folder has no checkpoint either. Starting fresh
             could lose the run.
     """
-    local = _look(folder)
+    local = _inspect_folder(folder)
     if reports_wait:
         say(f"waiting for an answer from the copy in {url}")
     try:
         if local.newest is not None:
             _require_answer(url)
-        found = _bring(folder, url, local, say, will_train=will_train)
-        found.notes += _archived_elsewhere(local.log, url)
-        return found
+        result = _check_and_download(folder, url, local, say, will_train=will_train)
+        result.notes += _notes_on_earlier_urls(local.log, url)
+        return result
     except (OSError, UnbrokenError) as error:
         if local.newest is not None and isinstance(error, Fenced):
-            return Found([FENCED.format(reason=error)])
+            return FetchResult([FENCED_WARNING.format(reason=error)])
         if local.newest is not None and not isinstance(error, Refused):
-            return Found(
+            return FetchResult(
                 [
                     f"the copy in {url} could not be checked, step {local.newest.step} is here: "
                     f"{describe(error)}"
@@ -149,29 +169,38 @@ def bring_back(
         ) from error
 
 
-def fetch_archived(folder: Folder, archived: Archived, say: Callable[[str], None]) -> Found:
-    """Commit an archived milestone in the folder again. A failure is only reported."""
+def fetch_archived(
+    folder: Folder, archived: ArchivedMilestone, say: Callable[[str], None]
+) -> FetchResult:
+    """Download a milestone that only a copy has, and commit it in the folder again.
+
+    A failure is reported in the result, and not raised.
+    """
     step, url = archived.commit.step, archived.url
     say(f"fetching step {step} from the archive in {url}")
     try:
         here = Repository.open(tier_at(folder.directory), folder.lineage)
-        holder = ArchiveReader(here.log, here.facts.run_id, RETRY_S).holder_of(archived)
-        with suppress(Passed):
-            carrier = Carrier(holder.log, here.log, folder.writer, folder.clock, is_back=True)
-            carrier.carry(commit_in(holder))
+        holder = ArchiveReader(here.log, here.facts.run_id, RETRY_S).open_milestone(archived)
+        with suppress(CopyNotNeeded):
+            copier = CheckpointCopier(
+                holder.log, here.log, folder.writer, folder.clock, is_restore=True
+            )
+            copier.copy_checkpoint(milestone_commit(holder))
     except (OSError, UnbrokenError) as error:
         text = f"step {step} could not be fetched from the archive in {url}: {describe(error)}"
-        return Found([text], lacking=text)
-    return Found([f"Fetched step {step} from the archive in {url}."])
+        return FetchResult([text], lacking=text)
+    return FetchResult([f"Fetched step {step} from the archive in {url}."])
 
 
-def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], None]) -> Found:
-    """Repair one corrupt checkpoint from the backup.
+def repair_checkpoint(
+    folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], None]
+) -> FetchResult:
+    """Replace the damaged files of one checkpoint in the folder with the files in the copy.
 
-    The result has no notes if that is impossible.
+    If that is impossible, the result has no `notes`, and `lacking` says why.
     """
     say(f"step {commit.step} is damaged and is being repaired from the copy in {url}")
-    work = Repair(
+    repair = Repair(
         tier_at(folder.directory),
         tier_at(url, RETRY_S),
         folder.lineage,
@@ -179,34 +208,35 @@ def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], Non
         folder.clock,
     )
     try:
-        is_whole = work.mend(commit)
+        is_intact = repair.repair_checkpoint(commit)
     except (OSError, UnbrokenError) as error:
-        # The checkpoint is then skipped, condemned and reported.
-        return Found(
+        # The caller then skips the checkpoint, marks it as damaged, and reports it.
+        return FetchResult(
             lacking=f"step {commit.step} could not be repaired from {url}: {describe(error)}"
         )
-    if not is_whole:
+    if not is_intact:
         why = next(
-            (f"{fault.path}: {fault.why}" for fault in work.faults.values() if fault.why), ""
+            (f"{fault.path}: {fault.why}" for fault in repair.faults.values() if fault.why), ""
         )
-        return Found(lacking=f"step {commit.step} could not be repaired from {url}: {why}")
-    if not work.faults:
-        return Found(lacking=f"step {commit.step}: nothing to repair was found")
-    named = ", ".join(sorted(work.faults)[:4]) + (" and more" if len(work.faults) > 4 else "")
-    return Found(
+        return FetchResult(lacking=f"step {commit.step} could not be repaired from {url}: {why}")
+    if not repair.faults:
+        return FetchResult(lacking=f"step {commit.step}: nothing to repair was found")
+    named = ", ".join(sorted(repair.faults)[:4]) + (" and more" if len(repair.faults) > 4 else "")
+    return FetchResult(
         [f"step {commit.step} was damaged and has been repaired from {url}: {named}"],
-        written_bytes=work.written_bytes,
+        written_bytes=repair.written_bytes,
     )
 
 
-def _look(folder: Folder) -> _Local:
-    """Inspect the folder. Raises ForeignFolder or NewerFormat, as any start does."""
+def _inspect_folder(folder: Folder) -> _LocalRun:
+    """Read what the folder holds. Raises ForeignFolder or NewerFormat, as any start does."""
     tier: Tier = tier_at(folder.directory)
     facts: RunFacts | None = None
-    # run.json is bad or missing, and its checkpoints are there: it can be brought back, too.
+    # If run.json is bad or missing although the checkpoints are there, the download restores it
+    # too.
     with suppress(Damaged):
         if not Repository.exists(tier):
-            return _Local(None, Log(tier, folder.lineage), None)
+            return _LocalRun(None, Log(tier, folder.lineage), None)
         facts = read_sealed(tier, paths.RUN, "run", RunFacts)[0]
     log = Log.open(tier, folder.lineage)
     newest = (
@@ -214,33 +244,34 @@ def _look(folder: Folder) -> _Local:
         if facts is not None
         else None
     )
-    return _Local(facts, log, newest)
+    return _LocalRun(facts, log, newest)
 
 
 def _require_answer(url: str) -> None:
-    """Transient if an object store says nothing at all for PROBE_S."""
+    """Raise Transient if an object store gives no answer at all for `PROBE_S`."""
     if is_object(url):
-        with suppress(FileNotFoundError, Permanent):  # both are answers
+        with suppress(FileNotFoundError, Permanent):  # an error is an answer too
             tier_at(url, 0, PROBE_S).size(paths.RUN)
 
 
-def _bring(
-    folder: Folder, url: str, local: _Local, say: Callable[[str], None], *, will_train: bool
-) -> Found:
+def _check_and_download(
+    folder: Folder, url: str, local: _LocalRun, say: Callable[[str], None], *, will_train: bool
+) -> FetchResult:
+    """Check that the folder may continue the copy's history, and download what is newer."""
     tier = tier_at(url, RETRY_S)
-    facts = facts_at(tier)
+    facts = read_run_facts(tier)
     if facts is None:
-        return Found(lacking=f"its copy in {url} holds no run either")
+        return FetchResult(lacking=f"its copy in {url} holds no run either")
     if local.facts is not None:
         require_same_run(facts, local.facts.run_id, url)
     elif will_train:
         require_writer_gone(tier, folder.writer, folder.clock)
     copy = Log.open(tier, folder.lineage)
-    guest = read_guest(folder.directory, url)
-    # A restart at the old site must not take a promoted copy back.
-    if local.newest is not None and not (guest and guest.is_download):
-        check_not_promoted(copy, local.log)
-    check_histories(copy.state, local.log.state, url)
+    takeover = read_pending_takeover(folder.directory, url)
+    # A restart at the old site must not take a promoted copy back. A download is no old site.
+    if local.newest is not None and not (takeover and takeover.is_download):
+        require_not_promoted(copy, local.log)
+    require_same_history(copy.state, local.log.state, url)
     if local.facts is None:
         if local.log.state.generations and not _share_a_generation(local.log, copy):
             raise Refused(
@@ -251,41 +282,54 @@ def _bring(
     elif local.newest is not None:
         _require_own_milestones(local.log, copy)
     if will_train:
-        _mark_if_guest(folder, url, local, copy, guest)
+        _note_takeover(folder, url, local, copy, takeover)
     return _download(folder, url, local, copy, say)
 
 
 def _require_own_milestones(folder: Log, copy: Log) -> None:
     """Raise Fenced if following the copy's history would cost the folder a milestone.
 
-    That happens if another site has gone on from an earlier step, and has not saved this one again.
+    For example, the folder has a milestone at step 20. Another site has resumed from step 10, which
+    abandons that milestone, and has not saved a milestone at step 20 again.
     """
     generations = {one.number: one for one in (*copy.state.generations, *folder.state.generations)}
     limits = reach(LogState(generations=tuple(generations.values())))
-    there = {commit.step for commit in visible(copy.state, lossy=True) if commit.milestone}
+    steps_in_copy = {commit.step for commit in visible(copy.state, lossy=True) if commit.milestone}
     archived = (one.commit for one in only_archived(folder))
     for commit in (*visible(folder.state, lossy=True), *archived):
         is_hidden = commit.step > limits.get(commit.generation, -1)
-        if commit.milestone and is_hidden and commit.step not in there:
+        if commit.milestone and is_hidden and commit.step not in steps_in_copy:
             raise Fenced(
                 f"{name_of(copy.tier)} has gone on without the milestone of step {commit.step}"
             )
 
 
-def _mark_if_guest(folder: Folder, url: str, local: _Local, copy: Log, known: Guest | None) -> None:
-    # A folder that has only lost its run.json still has its log.
+def _note_takeover(
+    folder: Folder, url: str, local: _LocalRun, copy: Log, known: PendingTakeover | None
+) -> None:
+    """Mark the folder with a `PendingTakeover` if the copy is another folder's.
+
+    `known` is the mark that an earlier launch has left.
+    """
+    # A folder without a log has had no run. A folder that has only lost its run.json still has its
+    # log.
     is_download = known.is_download if known else not local.log.state.generations
     if not is_download and not has_other_owner(copy.tier, folder.directory):
         return
-    guest = Guest(url, is_download, is_handed_over(copy))
-    if guest != known:
+    takeover = PendingTakeover(url, is_download, is_handed_over(copy))
+    if takeover != known:
         folder.take_lease()
-        if known is not None:  # a launch was refused, and the person has run `failover`
-            Carrier(copy, local.log, folder.writer, folder.clock, is_back=True).follow()
-        mark_guest(folder.directory, guest)
+        # An earlier launch was refused, and the user has run `unbroken failover` since. The folder
+        # needs the generation of that promotion.
+        if known is not None:
+            CheckpointCopier(
+                copy, local.log, folder.writer, folder.clock, is_restore=True
+            ).copy_generations()
+        mark_pending_takeover(folder.directory, takeover)
 
 
-def _archived_elsewhere(log: Log, url: str) -> list[str]:
+def _notes_on_earlier_urls(log: Log, url: str) -> list[str]:
+    """Tell the user of archived milestones that are still at an earlier `copy_to`."""
     elsewhere = [one for one in only_archived(log) if one.url != url]
     if not elsewhere:
         return []
@@ -296,42 +340,54 @@ def _archived_elsewhere(log: Log, url: str) -> list[str]:
 
 
 def _download(
-    folder: Folder, url: str, local: _Local, copy: Log, say: Callable[[str], None]
-) -> Found:
-    carrier = Carrier(
-        source=copy, there=local.log, writer=folder.writer, clock=folder.clock, is_back=True
+    folder: Folder, url: str, local: _LocalRun, copy: Log, say: Callable[[str], None]
+) -> FetchResult:
+    """Download the copy's newest intact checkpoint that is newer than the folder's.
+
+    Raises NoCheckpoint if neither side has a usable checkpoint, unless the folder holds the run and
+    the copy has never had a checkpoint.
+    """
+    copier = CheckpointCopier(
+        source=copy,
+        destination=local.log,
+        writer=folder.writer,
+        clock=folder.clock,
+        is_restore=True,
     )
     newest = local.newest.step if local.newest is not None else -1
-    found = Found(lacking=f"its copy in {url} has no usable checkpoint either")
+    result = FetchResult(lacking=f"its copy in {url} has no usable checkpoint either")
     for commit in [
-        commit for commit in candidates(local.log.state, copy.state) if commit.step > newest
+        commit
+        for commit in resumable_from_copy(local.log.state, copy.state)
+        if commit.step > newest
     ]:
         folder.take_lease()
         say(f"restoring a checkpoint from the copy: step {commit.step} of {url}")
         try:
-            carrier.carry(commit)
+            copier.copy_checkpoint(commit)
         except (CheckFailed, FileNotFoundError) as error:
-            found.notes.append(f"step {commit.step} in {url} was passed over: {error}")
+            result.notes.append(f"step {commit.step} in {url} was passed over: {error}")
             continue
-        adopt_milestones(local.log, copy, url)
-        carrier.put_facts()
-        found.notes.append(
-            f"step {commit.step} from {url}: restored into the folder, {carrier.sent_bytes} bytes"
+        list_milestones_of_copy(local.log, copy, url)
+        copier.copy_run_facts()
+        result.notes.append(
+            f"step {commit.step} from {url}: restored into the folder, {copier.sent_bytes} bytes"
         )
-        found.notes += carrier.notes
-        found.written_bytes = carrier.sent_bytes
-        found.has_new_record = local.facts is None and has_launch_files(copy.tier)
-        return found
+        result.notes += copier.notes
+        result.written_bytes = copier.sent_bytes
+        result.has_new_record = local.facts is None and has_launch_files(copy.tier)
+        return result
     state = copy.state
     if local.newest is None and (
         local.facts is None or state.commits or state.condemned or state.pruned or copy.damage
     ):
-        tried = "".join(f"\n  {text}" for text in (*found.notes, *copy.damage[:8]))
+        tried = "".join(f"\n  {text}" for text in (*result.notes, *copy.damage[:8]))
         raise NoCheckpoint(f"it holds a run without a usable checkpoint{tried}")
-    return found
+    return result
 
 
 def _share_a_generation(a: Log, b: Log) -> bool:
+    """Return True if two logs have a generation in common, and so belong to one run."""
     return bool(
         {(g.number, g.nonce) for g in a.state.generations}
         & {(g.number, g.nonce) for g in b.state.generations}

@@ -10,10 +10,11 @@ a new folder is the run in it. For example, `runs/a` trains with `copy_to=s3://b
     `unbroken failover`, then anything     takes the copy over, and `a` is fenced
 
 The copy stores its `Owner`, and the owner's process renews a `CopyLease` there. A folder that has
-read another folder's copy is a `Guest` until it has trained a step, and writes nothing there.
+read another folder's copy is marked with a `PendingTakeover`. It writes nothing to the copy until
+it has trained a step.
 
-The lease only keeps writers apart. Safety comes from the copy's log, which fences older generations
-(I6), and from `require_known_milestones`.
+The lease only keeps writers apart. Safety comes from the copy's log, which refuses the writes of an
+older start of the job (I6), and from `require_known_milestones`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from unbroken.core.host.os import hostname
 from unbroken.core.journal.records import Writer
 from unbroken.core.ports import Clock, Tier
 from unbroken.store import paths
-from unbroken.store.copies.copying import facts_at, require_same_run
+from unbroken.store.copies.copying import read_run_facts, require_same_run
 from unbroken.store.copies.failover import is_promoted
 from unbroken.store.logs.lease import BucketLease, LeaseRecord
 from unbroken.store.logs.log import Log
@@ -40,14 +41,14 @@ from unbroken.store.tiers.choose import identity_of, name_of, tier_at
 T = TypeVar("T")
 
 TRAIN_ANEW = "To train anew, use a new run folder and give the job its own copy_to."
-"""It never advises to remove the refused folder, which may hold more than the download."""
+"""The remedy for another training. Removing the refused folder could lose the user's own files."""
 
-_LOOK_S = 5.0
-"""The owner may be a bucket at a site that is lost."""
+_OWNER_TIMEOUT_S = 5.0
+"""The timeout for a look at the owner's folder, which may be a bucket at a site that is lost."""
 
 
 class Owner(Struct, frozen=True):
-    """The folder that has written a copy last. It is stored: see docs/format.md."""
+    """The folder that has last written a copy. The fields' names are stored: see docs/format.md."""
 
     folder: str
     host: str
@@ -56,12 +57,16 @@ class Owner(Struct, frozen=True):
         return f"{self.folder} on {self.host}"
 
 
-class Guest(Struct, frozen=True):
-    """Marks a folder that has yet to show that it is the copy's training. It is stored.
+class PendingTakeover(Struct, frozen=True):
+    """Marks a folder that has read another folder's copy, and has not trained a step since.
+
+    Such a folder has yet to show that it runs the same training. The mark is stored in the folder's
+    file `.guest`: see docs/format.md.
 
     Attributes:
-        is_download: The folder had no run of its own. Otherwise somebody has duplicated the
-            owner's folder, which may train whatever it likes with another URL.
+        url: The copy.
+        is_download: The folder had no run of its own. Otherwise somebody has duplicated the owner's
+            folder, and the duplicate may train anything if it gets another URL.
         is_promoted: `unbroken failover` has handed the copy over, so any launch may take it.
     """
 
@@ -71,7 +76,10 @@ class Guest(Struct, frozen=True):
 
 
 class CopyLease(BucketLease):
-    """Shows that a copy's writer is alive. It also works in a folder."""
+    """A lease that the copy's writer renews, to show that it is alive.
+
+    Despite the base class, the copy may be a folder as well as a bucket.
+    """
 
     @staticmethod
     def register_of(tier: Tier, lineage: str) -> TierRegister:
@@ -84,38 +92,40 @@ class CopyLease(BucketLease):
 
 
 def read_owner(copy: Tier) -> Owner | None:
-    """Return None after `revoke`, and for a copy of release 0.5.0 or earlier."""
-    return _decoded(TierRegister(copy, paths.COPY_OWNER).read().value, Owner)
+    """Return the copy's owner, or None after `revoke` and for a copy of 0.5.0 or earlier."""
+    return _decode_last_line(TierRegister(copy, paths.COPY_OWNER).read().value, Owner)
 
 
 def is_owner(copy: Tier, directory: str) -> bool:
+    """Return True if the run folder `directory` is the copy's owner."""
     owner = read_owner(copy)
     return owner is not None and owner.folder == identity_of(directory)
 
 
 def has_other_owner(copy: Tier, directory: str) -> bool:
-    """Return True if another folder with this run has written the copy, and still exists.
+    """Return True if the copy's owner is another folder, which still exists and holds this run.
 
-    A folder that was moved or renamed is thus still the owner.
+    A folder that was moved or renamed therefore keeps its copy.
     """
     owner = read_owner(copy)
     if owner is None or owner.folder == identity_of(directory):
         return False
     try:
-        return tier_at(owner.folder, 0, _LOOK_S).read(paths.RUN) == copy.read(paths.RUN)
+        return tier_at(owner.folder, 0, _OWNER_TIMEOUT_S).read(paths.RUN) == copy.read(paths.RUN)
     except (OSError, UnbrokenError, ValueError):
         return False
 
 
 def claim(copy: Tier, directory: str, writer: Writer, clock: Clock) -> CopyLease:
-    """Make this folder the copy's writer. The caller releases the lease.
+    """Make the folder `directory` the copy's owner, and return the lease. The caller releases it.
 
-    Waits for the lease of a writer on another host to expire. Raises Fenced if it is renewed.
+    Waits for the lease of a writer on another host to expire. Raises Fenced if that lease is
+    renewed.
     """
     try:
         lease = CopyLease.acquire(copy, writer, clock=clock)
     except Fenced as error:
-        raise written_by_other(copy) from error
+        raise other_writer_error(copy) from error
     try:
         if not is_owner(copy, directory):
             register = TierRegister(copy, paths.COPY_OWNER)
@@ -128,31 +138,34 @@ def claim(copy: Tier, directory: str, writer: Writer, clock: Clock) -> CopyLease
 
 
 def require_writer_gone(copy: Tier, writer: Writer, clock: Clock) -> None:
-    """Wait as `claim` does, and raise the same error, but write nothing."""
+    """Raise Fenced if the copy's writer is alive. Waits as `claim` does, but writes nothing."""
     try:
         CopyLease(copy, writer, paths.MAIN).wait_until_free(clock)
     except Fenced as error:
-        raise written_by_other(copy) from error
+        raise other_writer_error(copy) from error
 
 
 def require_own_copy(directory: str, url: str) -> None:
-    """Raise Refused unless a launch in this folder may change which branch the copy continues."""
-    copy, facts = tier_at(url), facts_at(tier_at(directory))
-    theirs = facts_at(copy)
+    """Raise Refused unless a launch in this folder may change which branch the copy continues.
+
+    The copy's owner may do so, and after `unbroken failover` any folder may.
+    """
+    copy, facts = tier_at(url), read_run_facts(tier_at(directory))
+    copy_facts = read_run_facts(copy)
     if facts is not None:
-        require_same_run(theirs, facts.run_id, url)
-    guest = read_guest(directory, url)
-    is_guest = guest is not None or (facts is None and theirs is not None)
-    if (is_guest or has_other_owner(copy, directory)) and not is_handed_over(Log.open(copy)):
+        require_same_run(copy_facts, facts.run_id, url)
+    takeover = read_pending_takeover(directory, url)
+    is_newcomer = takeover is not None or (facts is None and copy_facts is not None)
+    if (is_newcomer or has_other_owner(copy, directory)) and not is_handed_over(Log.open(copy)):
         raise Refused(
             f"{url} is the copy of {read_owner(copy) or 'another folder'}, and this launch would "
-            f"leave its history. {remedy(directory, url, guest)}"
+            f"leave its history. {takeover_remedy(directory, url, takeover)}"
         )
 
 
-def remedy(directory: str, url: str, guest: Guest | None) -> str:
-    """Say how a launch goes on that is not the copy's training."""
-    if guest is not None and not guest.is_download:
+def takeover_remedy(directory: str, url: str, takeover: PendingTakeover | None) -> str:
+    """Return the advice for a launch that is refused because the copy is another training's."""
+    if takeover is not None and not takeover.is_download:
         return f"To train on in {directory}, give it its own copy_to."
     return (
         f"{TRAIN_ANEW} To continue that run with this command, run `unbroken failover {url}` first."
@@ -160,22 +173,27 @@ def remedy(directory: str, url: str, guest: Guest | None) -> str:
 
 
 def revoke(copy: Tier) -> None:
-    """Leave the copy without an owner, and end its lease, so that a new site need not wait."""
+    """Leave the copy without an owner, and end its lease, so that a new site need not wait.
+
+    `unbroken failover` calls this.
+    """
     for prefix in (paths.COPY_LEASE, paths.COPY_OWNER):
         register = TierRegister(copy, prefix)
         while (version := register.read().version) and not register.swap(version, b"null"):
-            pass  # it was renewed meanwhile
+            pass  # the holder has renewed the lease meanwhile
 
 
 def is_handed_over(copy: Log) -> bool:
     """Return True from `unbroken failover` until a job resumes from the copy.
 
-    A replica of such a copy has the promotion in its log too, but it has an owner.
+    The promotion in the log is not enough. A replica of a promoted copy has that entry too, but the
+    replica has an owner.
     """
     return read_owner(copy.tier) is None and is_promoted(copy)
 
 
-def written_by_other(copy: Tier) -> Fenced:
+def other_writer_error(copy: Tier) -> Fenced:
+    """Return the error for a copy whose lease another folder holds."""
     url = name_of(copy)
     return Fenced(
         f"{url} is the copy of {read_owner(copy) or 'another folder'}, which is writing it. Give "
@@ -184,25 +202,32 @@ def written_by_other(copy: Tier) -> Fenced:
     )
 
 
-def read_guest(directory: str, url: str | None) -> Guest | None:
-    """Return the mark of a folder, if it applies to a launch with this `copy_to`."""
+def read_pending_takeover(directory: str, url: str | None) -> PendingTakeover | None:
+    """Return the folder's mark, if it applies to a launch whose `copy_to` is `url`.
+
+    The mark of a download applies with any URL, because the folder's checkpoint is still the other
+    training's.
+    """
     try:
-        guest = _decoded(tier_at(directory).read(paths.GUEST), Guest)
+        takeover = _decode_last_line(tier_at(directory).read(paths.GUEST), PendingTakeover)
     except (OSError, UnbrokenError):  # opening the run reports a folder that cannot be read
         return None
-    return guest if guest is not None and (guest.is_download or guest.url == url) else None
+    return (
+        takeover if takeover is not None and (takeover.is_download or takeover.url == url) else None
+    )
 
 
-def mark_guest(directory: str, guest: Guest) -> None:
-    tier_at(directory).append(paths.GUEST, b"\n" + msgspec.json.encode(guest))
+def mark_pending_takeover(directory: str, takeover: PendingTakeover) -> None:
+    """Store the mark in the folder, in place of an earlier one."""
+    tier_at(directory).append(paths.GUEST, b"\n" + msgspec.json.encode(takeover))
 
 
-def admit_guest(directory: str) -> None:
-    """Remove the mark, once the folder has trained a step."""
+def complete_takeover(directory: str) -> None:
+    """Remove the folder's mark. Call once the folder has trained a step."""
     tier_at(directory).delete(paths.GUEST)
 
 
-def _decoded(lines: bytes, kind: type[T]) -> T | None:
+def _decode_last_line(lines: bytes, kind: type[T]) -> T | None:
     """Return the last line that parses. A kill may have torn one."""
     for line in reversed(lines.split(b"\n")):
         with suppress(msgspec.MsgspecError, UnicodeError):

@@ -1,4 +1,8 @@
-"""Replicate a run to a second site from outside the training job. The source is only read."""
+"""Replicate a run to a second site from outside the training job, for `unbroken replicate`.
+
+The source is only read, so its job may be running. That job may delete a checkpoint while it is
+being copied, and may roll back. This module copes with both.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,13 @@ from unbroken.core.journal.records import CommitEntry, RunFacts, Writer
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.store import paths
-from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, next_to_copy
+from unbroken.store.copies.copying import (
+    CheckpointCopier,
+    CopyInterval,
+    CopyNotNeeded,
+    CopyRetention,
+    next_to_copy,
+)
 from unbroken.store.copies.failover import has_diverged
 from unbroken.store.copies.ownership import CopyLease, claim, is_owner
 from unbroken.store.copies.transfer import ArchiveTransfer
@@ -51,11 +61,15 @@ class Lag(Struct, frozen=True, kw_only=True):
 
 
 class Replica:
-    """Copies the newest checkpoint and all milestones of one lineage.
+    """Copies the newest checkpoint and all milestones of a run, or of one of its branches.
 
-    `keep` limits the other checkpoints at the destination. `spool` is a local directory that holds
-    each checkpoint during its upload, because this process cannot stop the source's retention from
-    deleting it.
+    Call `sync` to copy once, or iterate over `follow` to keep copying.
+
+    Args:
+        source, destination: The logs of the run and of its copy.
+        keep: How many checkpoints the destination keeps besides milestones. None keeps all.
+        spool: A local directory that holds each checkpoint during its upload. Use it if the source
+            deletes checkpoints faster than they are uploaded, which this process cannot prevent.
     """
 
     def __init__(
@@ -74,7 +88,7 @@ class Replica:
         self._clock = clock
         self._keep = keep
         self._spool = spool
-        self._thinner = Thinner(destination)
+        self._retention = CopyRetention(destination)
         self._sent_bytes = 0
         self._left_out: str | None = None
         self._lease: CopyLease | None = None
@@ -95,10 +109,12 @@ class Replica:
             self._release()
 
     def _sync(self) -> Lag:
-        if not self._destination.is_there():  # it has been emptied or replaced
+        """Do the work of `sync`, but keep the destination's lease."""
+        # Somebody has emptied or replaced the destination since its log was read.
+        if not self._destination.is_there():
             self._release()
             self._destination = Log.open(self._destination.tier, self._destination.lineage)
-            self._thinner = Thinner(self._destination)
+            self._retention = CopyRetention(self._destination)
         source, destination = self._source, self._destination
         source.refresh()
         destination.refresh()
@@ -109,26 +125,28 @@ class Replica:
             )
         head = destination.head
         if self._lease is None:
-            self._carrier(source, destination).put_facts()
+            self._copier(source, destination).copy_run_facts()
             self._claim()
         self._copy_rollback_base()
-        self._carrier(source, destination).follow()
-        with suppress(Passed):
-            while commit := next_to_copy(source.state, destination.state, Cadence()):
+        self._copier(source, destination).copy_generations()
+        with suppress(CopyNotNeeded):
+            while commit := next_to_copy(source.state, destination.state, CopyInterval()):
                 self._copy(source, commit)
+        # Look at the archive in the first round, after a failure, and whenever something was
+        # copied.
         if self._left_out is None or destination.head != head:
             self._copy_archive()
         if self._keep is not None and destination.head != head:
-            self._thinner.run(
+            self._retention.delete_old_checkpoints(
                 self._keep, newest_number(source.state), writer=self._writer, clock=self._clock
             )
         source.refresh()
         return self.lag()
 
     def follow(self, interval_s: float) -> Iterator[Lag]:
-        """Call `sync` until it is refused, and yield the lag after each attempt.
+        """Copy repeatedly, and yield the lag after each attempt. Waits `interval_s` when idle.
 
-        Outages and corrupt checkpoints are retried.
+        Outages and corrupt checkpoints are retried. Raises Fenced or Refused as `sync` does.
         """
         try:
             while True:
@@ -178,6 +196,7 @@ class Replica:
             self._lease = None
 
     def _copy_archive(self) -> None:
+        """Copy the milestones that the source has only in its own archive."""
         self._left_out = None
         run_id = read_sealed(self._source.tier, paths.RUN, "run", RunFacts)[0].run_id
         transfer = ArchiveTransfer(
@@ -189,8 +208,10 @@ class Replica:
         self._left_out = transfer.describe_left_out()
 
     def _copy_rollback_base(self) -> None:
-        """If a rollback at the source will hide every copied checkpoint, first copy one from before
-        the rollback.
+        """Keep the destination usable when the source has rolled back past every copied checkpoint.
+
+        For example, the destination has only step 30, and the source has gone back to step 20. The
+        source's new generation would hide step 30 there, so step 20 is copied first.
         """
         state, limits = self._destination.state, reach(self._source.state)
         if not visible(state) or any(
@@ -208,12 +229,14 @@ class Replica:
                 "the next one arrives."
             )
             return
+        # A view of the source without its new generations, so that they are not copied yet.
         before = copy.copy(self._source)
         before.state = replace(before.state, generations=state.generations)
         self._copy(before, older[-1])
 
     def _copy(self, source: Log, commit: CommitEntry) -> None:
-        carrier = self._carrier(source, self._destination)
+        """Copy one checkpoint. Raises Transient if the source deletes it meanwhile."""
+        copier = self._copier(source, self._destination)
         objects = {ref.path for ref in commit.manifests}
         try:
             objects |= {
@@ -222,12 +245,12 @@ class Replica:
                 for chunk in manifest.chunks
             }
             if self._spool is None:
-                carrier.carry(commit)
+                copier.copy_checkpoint(commit)
             else:
                 self._upload_through_spool(commit)
-                carrier.publish(commit)
+                copier.commit_checkpoint(commit)
         except (Damaged, FileNotFoundError, StoreError) as error:
-            self._thinner.abandon(objects)
+            self._retention.discard_objects(objects)
             self._source.refresh()
             if isinstance(error, Transient) or commit in self._source.state.commits:
                 raise
@@ -236,15 +259,18 @@ class Replica:
                 "DIR, or keep more checkpoints there."
             ) from error
         finally:
-            self._sent_bytes += carrier.sent_bytes
+            self._sent_bytes += copier.sent_bytes
 
     def _upload_through_spool(self, commit: CommitEntry) -> None:
+        """Copy a checkpoint's files to local disk first, and from there to the destination."""
         with tempfile.TemporaryDirectory(prefix="unbroken-spool-", dir=self._spool) as directory:
             spool = Log(DiskTier(directory))
-            self._carrier(self._source, spool).carry_objects(commit)
-            upload = self._carrier(spool, self._destination)
-            upload.carry_objects(commit)
+            self._copier(self._source, spool).copy_objects(commit)
+            upload = self._copier(spool, self._destination)
+            upload.copy_objects(commit)
             self._sent_bytes += upload.sent_bytes
 
-    def _carrier(self, source: Log, destination: Log) -> Carrier:
-        return Carrier(source=source, there=destination, writer=self._writer, clock=self._clock)
+    def _copier(self, source: Log, destination: Log) -> CheckpointCopier:
+        return CheckpointCopier(
+            source=source, destination=destination, writer=self._writer, clock=self._clock
+        )

@@ -1,4 +1,8 @@
-"""Bring a run's archived milestones to a copy that lacks them, such as one at a new URL."""
+"""Bring a run's archived milestones to a copy that lacks them.
+
+An archived milestone is a checkpoint that the run folder has deleted, because a copy has it. If the
+user changes `copy_to` or replicates the run, such a milestone must come from the old copy.
+"""
 
 from __future__ import annotations
 
@@ -9,48 +13,53 @@ from unbroken.core.errors import Fenced, UnbrokenError
 from unbroken.core.journal.records import Writer
 from unbroken.core.ports import Clock
 from unbroken.store.copies.archived import (
-    Archived,
+    ArchivedMilestone,
     ArchiveReader,
     add_archived,
-    commit_in,
     describe_archived,
     is_same_state,
+    milestone_commit,
     only_archived,
     read_archived,
 )
-from unbroken.store.copies.copying import Carrier, Passed
+from unbroken.store.copies.copying import CheckpointCopier, CopyNotNeeded
 from unbroken.store.logs.log import Log, key_of
 
 
 class ArchiveTransfer:
     """Copies the milestones that `source` has only in its archive to `destination`.
 
+    Call `copy_next` until it returns False.
+
     Attributes:
         left_out: The milestones that could not be read, each with the reason. The destination lists
             them too, so that `failover` and a second site can name them.
+        sent_bytes: The bytes copied so far.
     """
 
     def __init__(
         self, source: Log, destination: Log, run_id: str, *, writer: Writer, clock: Clock
     ) -> None:
-        self.left_out: list[tuple[Archived, str]] = []
+        self.left_out: list[tuple[ArchivedMilestone, str]] = []
         self.sent_bytes = 0
         self._source = source
         self._destination = destination
         self._reader = ArchiveReader(source, run_id)
         self._writer = writer
         self._clock = clock
-        there = {key_of(commit): commit for commit in destination.state.commits}
+        at_destination = {key_of(commit): commit for commit in destination.state.commits}
         self._pending = [
             one
             for one in only_archived(source)
-            if not (found := there.get(key_of(one.commit))) or not is_same_state(found, one.commit)
+            if not (found := at_destination.get(key_of(one.commit)))
+            or not is_same_state(found, one.commit)
         ]
 
     def copy_next(self, pause: Callable[[], None] = lambda: None) -> bool:
-        """Copy the newest milestone that can be read. Returns False once there is none.
+        """Copy the newest pending milestone that can be read. Returns False once there is none.
 
-        Raises the errors of the destination, after which the transfer must begin anew.
+        `pause` is called before each block. Raises the errors of the destination, after which the
+        caller must create a new transfer.
         """
         while self._pending:
             archived = self._pending.pop()
@@ -73,16 +82,22 @@ class ArchiveTransfer:
         steps = describe_archived(one for one, _ in self.left_out)
         return f"The copy lacks the archived {steps}: {self.left_out[0][1]}"
 
-    def _copy(self, archived: Archived, pause: Callable[[], None]) -> None:
-        holder = self._reader.holder_of(archived)
-        commit = commit_in(holder)
-        objects = Carrier(holder.log, self._destination, self._writer, self._clock, pause=pause)
-        objects.carry_objects(commit)
-        self.sent_bytes += objects.sent_bytes
-        with suppress(Passed):
-            Carrier(self._source, self._destination, self._writer, self._clock).publish(commit)
+    def _copy(self, archived: ArchivedMilestone, pause: Callable[[], None]) -> None:
+        """Copy the files from the old copy, and commit them with the history of the run folder."""
+        holder = self._reader.open_milestone(archived)
+        commit = milestone_commit(holder)
+        copier = CheckpointCopier(
+            holder.log, self._destination, self._writer, self._clock, pause=pause
+        )
+        copier.copy_objects(commit)
+        self.sent_bytes += copier.sent_bytes
+        with suppress(CopyNotNeeded):
+            CheckpointCopier(
+                self._source, self._destination, self._writer, self._clock
+            ).commit_checkpoint(commit)
 
-    def _list_at_destination(self, archived: Archived) -> None:
+    def _list_at_destination(self, archived: ArchivedMilestone) -> None:
+        """Record at the destination where a milestone that it lacks is archived."""
         tier, lineage = self._destination.tier, self._destination.lineage
         if read_archived(tier, lineage).get(key_of(archived.commit)) != archived:
             add_archived(tier, lineage, archived)

@@ -49,7 +49,12 @@ from unbroken.same_training.rule import (
 from unbroken.same_training.settings import LaunchSettings
 from unbroken.state.settings import Edit, branch_flags, edits
 from unbroken.state.training_state import TrainingState
-from unbroken.store.copies.ownership import TRAIN_ANEW, Guest, read_guest, remedy
+from unbroken.store.copies.ownership import (
+    TRAIN_ANEW,
+    PendingTakeover,
+    read_pending_takeover,
+    takeover_remedy,
+)
 from unbroken.store.heads import Head, Heads, find_head, free_name, read_heads, write_heads
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.journal import read_outline
@@ -133,7 +138,7 @@ class _Assessment(Struct, frozen=True):
     progress: Progress = Progress.UNFINISHED
     differences: list[Difference] = []
     start: Start = Start()
-    guest: Guest | None = None
+    guest: PendingTakeover | None = None
 
 
 def begin_anew_if_untrained(
@@ -262,7 +267,7 @@ class Relaunch:
 
     def explain(self, error: LayoutMismatch, folder: str) -> None:
         """Add the likely cause and its remedy, if the checkpoint is a download from a copy."""
-        guest = read_guest(folder, None)
+        guest = read_pending_takeover(folder, None)
         if guest is not None and not guest.is_promoted:
             cause = _OTHER_MODEL.format(url=guest.url, remedy=TRAIN_ANEW)
             command = _anew_advice("\nThis command trains anew:", self._copy_to)
@@ -324,7 +329,7 @@ class Relaunch:
             ]
             told = set(map(str, ignored))
             self._state.notes[:] = [note for note in self._state.notes if note not in told]
-        guest = read_guest(folder, config.copies_to)
+        guest = read_pending_takeover(folder, config.copies_to)
         is_guest = guest is not None and not guest.is_promoted
         if is_guest and before is not None:
             differences += [
@@ -478,7 +483,7 @@ def _refusal(directory: str, step: int, found: _Assessment, copy_to: str | None)
     anew = _anew_advice("\nThis command trains anew:", copy_to)
     if found.guest is not None and is_stranger(found.differences, found.start):
         url = found.guest.url
-        advice = remedy(directory, url, found.guest)
+        advice = takeover_remedy(directory, url, found.guest)
         text = _OTHER_THAN_COPY.format(
             url=url, step=step, differences=_listed(certain), remedy=advice
         )
