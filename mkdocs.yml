@@ -11,7 +11,7 @@ nav:
   - Run on a cluster: [clusters.md, resizing.md, schedulers.md, devices.md]
   - Operate: [monitoring.md, alerts.md, health.md, risk.md, storage.md]
   - Handle a problem: [failures.md, bad-steps.md, troubleshooting.md]
-  - Rules for attached jobs: [restarts.md, relaunch.md, job-files.md]
+  - Rules for attached jobs: [restarts.md, relaunch.md, job-files.md, patches.md]
   - Reference: [cli.md, configuration.md, api.md, guarantees.md, benchmarks.md, SECURITY.md, CHANGELOG.md]
   - Develop: [CONTRIBUTING.md, architecture.md, adapters.md, format.md]
   - 中文: [README.zh.md, getting-started.zh.md]

@@ -24,12 +24,12 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from statistics import median
 from typing import Any
+from unittest import mock
 
 import torch
 
 import unbroken
 from tests.rigs.forked_ranks import Jobs
-from unbroken.core.interpreter.patches import Patch
 from unbroken.training.own_loops import step_report
 from unbroken.training.own_loops.gradient_norm import GradientNorm
 from unbroken.training.own_loops.step_checks import StepChecks
@@ -158,7 +158,7 @@ def cost() -> dict[str, float]:
     ]
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         for owner, name in parts:
-            patches.enter_context(Patch(owner, **{name: timed(getattr(owner, name))}))
+            patches.enter_context(mock.patch.object(owner, name, timed(getattr(owner, name))))
         run = unbroken.follow(
             Path(folder, "run"),
             model=model,

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from rich.padding import Padding
 from rich.table import Table
+from rich.text import Text
 
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, styled
 from unbroken.cli.progress import showing_progress
@@ -38,7 +41,7 @@ def command(
         bool,
         typer.Option(
             "--patches",
-            help="Try and list what --attach patches in the installed libraries instead.",
+            help="List every patch and hook instead, and try those of the installed libraries.",
         ),
     ] = False,
     notify: Annotated[
@@ -159,19 +162,26 @@ def _patches() -> Finding:
 
 
 def _show_patches(as_json: bool) -> None:
-    from unbroken.integrations.patch_list import try_patches
+    from unbroken.integrations.patch_list import declared_patches, describe_phases, try_patches
 
+    declared = declared_patches()
     with showing_progress("Importing the libraries", as_json):
-        found = try_patches()
+        tried = try_patches()
     if as_json:
-        print_json({"patches": found})
+        print_json({"patches": tried, "declared": declared})
         return
-    for patch in found:
-        console().print(styled(patch.module, "bold", f": {patch.purpose}"))
-        for target in patch.targets:
-            console().print(f"    {target}")
-        if patch.error:
-            console().print(styled(f"    not applied: {patch.error}", "yellow"))
+    for (feature, off), patches in groupby(declared, lambda one: (one.feature, one.off)):
+        console().print(styled(feature, "bold", f". To turn off: {off}"))
+        for patch in patches:
+            console().print(Padding.indent(Text(patch.purpose), 2))
+            details = [*patch.targets, f"Phases: {describe_phases(patch)}"]
+            console().print(Padding.indent(styled("\n".join(details), "dim"), 6))
+        console().print()
+    fitting = ", ".join(one.module for one in tried if not one.error) or "none"
+    console().print(styled("The patches fit these installed modules", "bold", f": {fitting}"))
+    for one in tried:
+        if one.error:
+            console().print(styled(f"Not applied to {one.module}: {one.error}", "yellow"))
 
 
 def _print(report: Report) -> None:

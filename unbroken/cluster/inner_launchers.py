@@ -17,6 +17,7 @@ import msgspec
 from msgspec import structs
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import (
     ATTACHMENT,
@@ -48,7 +49,7 @@ def patch_torchrun(module: ModuleType) -> None:
             attachment, flags, [args.training_script, *rank_argument, *args.training_script_args]
         )
 
-    Patch(module, run=attached_run)
+    Patch(declared.INNER_LAUNCHERS, module, run=attached_run)
 
 
 def patch_deepspeed(module: ModuleType) -> None:
@@ -81,7 +82,7 @@ def patch_deepspeed(module: ModuleType) -> None:
             [args.training_script, *rank_argument, *args.training_script_args],
         )
 
-    Patch(module, main=attached_main)
+    Patch(declared.INNER_LAUNCHERS, module, main=attached_main)
 
 
 def patch_deepspeed_runner(module: ModuleType) -> None:
@@ -90,7 +91,7 @@ def patch_deepspeed_runner(module: ModuleType) -> None:
     """
     from unbroken.core.options.settings import PREFIX
 
-    Patch(module, EXPORT_ENVS=[*module.EXPORT_ENVS, PREFIX])
+    Patch(declared.INNER_LAUNCHERS, module, EXPORT_ENVS=[*module.EXPORT_ENVS, PREFIX])
 
 
 def _deepspeed_flags(args: Namespace, nodes: Sequence[Sequence[int]]) -> dict[str, str]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed as dist
+
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
 
 _CUSTOM = "_unbroken_reduce_scatter"
 
@@ -90,21 +92,12 @@ def _wrap_foreach_reduce() -> None:
                 custom(output, input, group, op)
 
         collectives = SimpleNamespace(reduce_scatter_tensor=reduce_scatter_tensor)
-        with _globals(
+        with Patch(
+            declared.FSDP_REDUCTION,
             _fsdp_collectives,
             dist=collectives,
             _get_gradient_divide_factors=lambda *_: (None, None, *operations),
         ):
             return theirs(**given)
 
-    vars(_fsdp_param_group)["foreach_reduce"] = foreach_reduce
-
-
-@contextmanager
-def _globals(module: Any, **values: Any) -> Iterator[None]:
-    before = {name: getattr(module, name) for name in values}
-    vars(module).update(values)
-    try:
-        yield
-    finally:
-        vars(module).update(before)
+    Patch(declared.FSDP_REDUCTION, _fsdp_param_group, foreach_reduce=foreach_reduce)

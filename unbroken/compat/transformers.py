@@ -15,6 +15,9 @@ import inspect
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
+
 HOOK = "_unbroken_epochs"
 """A function in this attribute runs all epochs. `_EPOCHS` shows its arguments."""
 
@@ -70,7 +73,7 @@ def split_epochs(kind: type) -> None:
     for base in kind.__mro__:
         method = vars(base).get(_METHOD)
         if method is not None and not is_split(method) and (split := _split(method)) is not None:
-            setattr(base, _METHOD, split)
+            Patch(declared.TRAINER_ENTRY, base, **{_METHOD: split})
 
 
 def is_split(method: Any) -> bool:

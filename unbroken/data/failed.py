@@ -14,6 +14,7 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import get_worker_info
 from torch.utils.data._utils import fetch as fetching
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 
 
@@ -80,4 +81,4 @@ def tolerate_in_worker() -> None:
                 )
             )
 
-    Patch(fetching._MapDatasetFetcher, fetch=tolerant)
+    Patch(declared.FETCHES, fetching._MapDatasetFetcher, fetch=tolerant)

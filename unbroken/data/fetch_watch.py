@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from torch.utils.data._utils import fetch as fetching
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.patches import Patch
 
@@ -64,9 +65,14 @@ def opened_files() -> list[str]:
 @functools.cache
 def _patch_fetchers() -> None:
     of_map, of_stream = fetching._MapDatasetFetcher, fetching._IterableDatasetFetcher
-    Patch(of_map, fetch=_observed(of_map.fetch))
+    Patch(declared.FETCHES, of_map, fetch=_observed(of_map.fetch))
     # The constructor calls the dataset's `__iter__`.
-    Patch(of_stream, __init__=_observed(of_stream.__init__), fetch=_observed(of_stream.fetch))
+    Patch(
+        declared.FETCHES,
+        of_stream,
+        __init__=_observed(of_stream.__init__),
+        fetch=_observed(of_stream.fetch),
+    )
 
 
 def _observed(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -40,8 +40,9 @@ from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 from typing_extensions import Self
 
 from unbroken.core.codec.metrics import with_valid_names
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import METER, decorated, metered, unmetered
-from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter.patches import Declaration, Patch
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
@@ -228,6 +229,8 @@ class Adapter:
     lowest: ClassVar[tuple[int, ...]] = ()
     untested: ClassVar[tuple[int, ...]] = ()
     may_train_unprotected: ClassVar[bool] = True
+    _declaration: ClassVar[Declaration] = declared.PLUG_IN
+    """The row of the table of patches that names what `wrap` replaces."""
 
     own_loop: OwnLoop
     safeguard: Safeguard | None = None
@@ -319,7 +322,7 @@ class Adapter:
         for name in replacements:
             self.original[name] = decorated(getattr(owner, name), unmetered)
         hooks = {name: decorated(value, metered) for name, value in replacements.items()}
-        self.exit_stack.enter_context(Patch(owner, **hooks))
+        self.exit_stack.enter_context(Patch(self._declaration, owner, **hooks))
 
     def open(self) -> bool:
         """Restore the newest snapshot into the objects of `describe`, or create the run from them.

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
@@ -65,7 +66,7 @@ def patch_transformers(module: ModuleType) -> None:
         finally:
             trainer.remove_callback(callback)
 
-    Patch(module.Trainer, train=attached_train)
+    Patch(declared.TRAINING_METHODS, module.Trainer, train=attached_train)
     give_way_to(module.Trainer, "_save_checkpoint", "save_model")
 
 
@@ -88,7 +89,11 @@ def patch_pretrained(module: ModuleType) -> None:
         with skipping_empty_transfers(module):
             return load(*args, **kwargs)
 
-    Patch(module.PreTrainedModel, from_pretrained=classmethod(from_pretrained))
+    Patch(
+        declared.PRETRAINED_ENTRY,
+        module.PreTrainedModel,
+        from_pretrained=classmethod(from_pretrained),
+    )
 
 
 def patch_lightning(module: ModuleType) -> None:
@@ -134,7 +139,7 @@ def patch_lightning(module: ModuleType) -> None:
             _adopt_num_nodes(trainer.strategy)
         return launch(trainer, *args, **kwargs)
 
-    Patch(module.Trainer, fit=elastic_fit, _fit_impl=_fit_impl)
+    Patch(declared.TRAINING_METHODS, module.Trainer, fit=elastic_fit, _fit_impl=_fit_impl)
     give_way_to(module.Trainer, "save_checkpoint")
 
 
@@ -155,7 +160,7 @@ def patch_torchtitan(module: ModuleType) -> None:
             with TitanLoop(trainer, directory):
                 return train(trainer)
 
-    Patch(module.Trainer, train=attached_train)
+    Patch(declared.TRAINING_METHODS, module.Trainer, train=attached_train)
 
 
 def patch_megatron(module: ModuleType) -> None:
@@ -182,7 +187,7 @@ def patch_megatron(module: ModuleType) -> None:
                     return pretrain(*args, **kwargs)
                 return loop.pretrain(pretrain, args, kwargs)
 
-    Patch(module, pretrain=attached_pretrain)
+    Patch(declared.TRAINING_METHODS, module, pretrain=attached_pretrain)
     give_way_to(module, "save_checkpoint")
 
 

@@ -1,4 +1,4 @@
-"""List what `--attach` patches in the installed libraries, for `unbroken doctor`."""
+"""List our patches and hooks, and try those of the installed libraries, for `unbroken doctor`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from importlib.util import find_spec
 from msgspec import Struct
 
 from unbroken.core.errors import describe
+from unbroken.core.interpreter import patch_table
 from unbroken.core.interpreter.patches import applied_patches
+from unbroken.core.interpreter.phase import ProcessPhase
 from unbroken.worker.attach import import_hooks
 
 
@@ -27,6 +29,51 @@ class ModulePatch(Struct, frozen=True, kw_only=True):
     purpose: str
     targets: list[str]
     error: str = ""
+
+
+class DeclaredPatch(Struct, frozen=True, kw_only=True):
+    """One row of `patch_table.py`, as `doctor --patches --json` prints it.
+
+    Attributes:
+        feature: The title of the group that it belongs to.
+        off: How to turn that group off.
+    """
+
+    name: str
+    feature: str
+    targets: list[str]
+    purpose: str
+    phases: list[str]
+    is_permanent: bool
+    off: str
+
+
+def declared_patches() -> list[DeclaredPatch]:
+    """Return every patch and hook, whether its library is installed or not."""
+    return [
+        DeclaredPatch(
+            name=name.lower(),
+            feature=row.feature.title,
+            targets=row.expanded_targets(),
+            purpose=row.purpose,
+            phases=[phase.value for phase in row.phases],
+            is_permanent=row.is_permanent,
+            off=row.feature.off,
+        )
+        for name, row in patch_table.ROWS.items()
+    ]
+
+
+def describe_phases(patch: DeclaredPatch) -> str:
+    """Say when a patch can be in place, such as "all but first set-up; never removed"."""
+    missing = [phase.value for phase in ProcessPhase if phase.value not in patch.phases]
+    if not missing:
+        text = "all"
+    elif len(missing) < len(patch.phases) - 1:
+        text = f"all but {', '.join(missing)}"
+    else:
+        text = ", ".join(patch.phases) or "not in a job"
+    return f"{text}; never removed" if patch.is_permanent else text
 
 
 def patched_libraries() -> list[str]:

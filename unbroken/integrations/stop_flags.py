@@ -12,7 +12,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter.patches import Declaration, Patch
 
 _HOOKS_WITH_METRICS = frozenset(
     ("on_evaluate", "on_log", "on_validation_end", "on_validation_epoch_end")
@@ -23,12 +23,14 @@ _CLOCKS_AND_FILES = frozenset(
 )
 
 
-def watch_stop_flag(kind: type, name: str, on_pause: Callable[[Any, str], None]) -> Patch:
+def watch_stop_flag(
+    declaration: Declaration, kind: type, name: str, on_pause: Callable[[Any, str], None]
+) -> Patch:
     """Call `on_pause` with the instance and the requester's name whenever the flag is set for a
     pause.
     """
     flag: dict[str, Any] = {name: _StopFlag(name, on_pause)}
-    return Patch(kind, may_add=True, **flag)
+    return Patch(declaration, kind, may_add=True, **flag)
 
 
 class _StopFlag:

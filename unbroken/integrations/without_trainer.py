@@ -7,6 +7,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import Attachment, attachment_in_force
@@ -86,7 +87,7 @@ def patch_autograd(module: ModuleType) -> None:
             _noticing.call(notice)
         return backward(*args, **kwargs)
 
-    patch = Patch(module, backward=first_backward)
+    patch = Patch(declared.FIRST_STEP, module, backward=first_backward)
 
 
 def patch_optimizer(module: ModuleType) -> None:
@@ -108,7 +109,7 @@ def patch_optimizer(module: ModuleType) -> None:
         _noticing.call(lambda: notice(optimizer))
 
     if hasattr(module.Optimizer, "_optimizer_step_code"):
-        patch = Patch(module.Optimizer, _optimizer_step_code=after_first_step)
+        patch = Patch(declared.FIRST_STEP, module.Optimizer, _optimizer_step_code=after_first_step)
 
 
 def patch_keras(module: ModuleType) -> None:
@@ -121,7 +122,7 @@ def patch_keras(module: ModuleType) -> None:
         _noticing.call(lambda: _warn_if_unprotected(KERAS))
         return apply(*args, **kwargs)
 
-    patch = Patch(module.BaseOptimizer, apply=apply_first)
+    patch = Patch(declared.FIRST_STEP, module.BaseOptimizer, apply=apply_first)
 
 
 def _may_open_run() -> bool:

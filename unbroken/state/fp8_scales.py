@@ -15,6 +15,8 @@ from typing import Any
 import torch
 
 from unbroken.core.errors import Damaged
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.interpreter.pickles import Global, Made, Table, describe_pickle
 from unbroken.core.log import logger
 
@@ -36,8 +38,13 @@ def allow_loading() -> None:
             module, "pickle"
         )
         if refuses_pickles and not isinstance(module.pickle, _SafePickle):
-            module.pickle = _SafePickle(module)
-            module.should_load_extra_state_pickle = module.pickle.should_load
+            safe = _SafePickle(module)
+            Patch(
+                declared.FP8_SCALES,
+                module,
+                pickle=safe,
+                should_load_extra_state_pickle=safe.should_load,
+            )
 
 
 class _SafePickle:

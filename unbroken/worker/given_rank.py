@@ -12,6 +12,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, environment
@@ -45,7 +46,7 @@ def patch_rendezvous(module: ModuleType) -> None:
             wait_for_job(Ranked(rank, world_size, hostname, port))
         return create(hostname, port, rank, world_size, *args, **kwargs)
 
-    Patch(module, _create_c10d_store=create_in_job)
+    Patch(declared.GIVEN_RANKS, module, _create_c10d_store=create_in_job)
 
 
 def wait_for_job(ranked: Ranked) -> None:

@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.interpreter.installed import is_in_site_packages
-from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter.patches import Declaration, Patch
 
 _LIBRARY_FOLDERS = (
     os.path.join(sysconfig.get_path("stdlib"), ""),
@@ -32,6 +32,7 @@ from a seeded one.
 
 
 def around_each_load(
+    declaration: Declaration,
     wrapper: Callable[[Callable[[ModuleSpec], Any], ModuleSpec], Any],
 ) -> Callable[[], None]:
     """Call `wrapper(load, spec)` to load each module from now on.
@@ -41,7 +42,7 @@ def around_each_load(
     # The public hooks see neither the end of an import nor all lazy imports.
     bootstrap: Any = sys.modules["importlib._bootstrap"]
     return Patch(
-        bootstrap, _load_unlocked=functools.partial(wrapper, bootstrap._load_unlocked)
+        declaration, bootstrap, _load_unlocked=functools.partial(wrapper, bootstrap._load_unlocked)
     ).undo
 
 

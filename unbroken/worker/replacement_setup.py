@@ -14,6 +14,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.options.policy_options import policy_in_force
 from unbroken.core.ports import environment, temporary_environment
@@ -102,4 +103,4 @@ def _patch(owner: Any, name: str, during_setup: Callable[..., Any]) -> None:
     def patched(*args: Any, **kwargs: Any) -> Any:
         return (during_setup if _is_replacing() else original)(*args, **kwargs)
 
-    _changes.enter_context(Patch(owner, **{name: patched}))
+    _changes.enter_context(Patch(declared.REPLACEMENT_SET_UP, owner, **{name: patched}))

@@ -25,6 +25,7 @@ from types import FrameType
 from typing import Any, cast
 
 from unbroken.core.host.os import HANG_EXIT_CODE
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.ports import environment, stop_signals, temporary_environment
@@ -71,7 +72,7 @@ def support_spawned_ranks() -> None:
             if is_attached and len(ranks) == 1:
                 _fail_with_ranks(sys.modules["torch.multiprocessing.spawn"])
 
-    Patch(BaseProcess, start=start_child)
+    Patch(declared.SPAWNED_RANKS, BaseProcess, start=start_child)
 
 
 @dataclass
@@ -94,6 +95,7 @@ class _Child:
         rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
         if rendezvous is not None:
             Patch(
+                declared.SPAWNED_RANKS,
                 rendezvous,
                 _create_c10d_store=partial(self._create_store, rendezvous._create_c10d_store),
             )
@@ -130,7 +132,7 @@ def _fail_with_ranks(spawn: Any) -> None:
             report_error(error)
             exit_without_unwinding(report_exit(1))
 
-    Patch(spawn.ProcessContext, join=join_or_exit)
+    Patch(declared.SPAWNED_RANKS, spawn.ProcessContext, join=join_or_exit)
 
 
 def _forward_stop_signals(ranks: list[BaseProcess]) -> None:

@@ -14,6 +14,7 @@ import os
 import re
 from collections.abc import Iterable
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 
 TABLE = "/proc/self/mountinfo"
@@ -109,5 +110,5 @@ def guard_folders() -> None:
             mounts.require(mounts.point_of(os.fsdecode(path)))
         mkdir(path, mode, dir_fd=dir_fd)
 
-    Patch(os, mkdir=guarded_mkdir)
+    Patch(declared.LOST_MOUNTS, os, mkdir=guarded_mkdir)
     os.supports_dir_fd.add(guarded_mkdir)

@@ -13,6 +13,7 @@ from numbers import Integral
 from types import FrameType, TracebackType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.interpreter.patches import Patch
 
@@ -44,7 +45,13 @@ def name_samples_in_worker() -> None:
         wrap(self, *args, **kwargs)
         setattr(self, _ATTRIBUTE, describe_sample(sys.exc_info()[2]))
 
-    Patch(wrapper, may_add=True, __init__=wrap_with_sample, **{_ATTRIBUTE: ""})
+    Patch(
+        declared.SAMPLE_IN_ERROR,
+        wrapper,
+        may_add=True,
+        __init__=wrap_with_sample,
+        **{_ATTRIBUTE: ""},
+    )
 
 
 # This reaches every loader, also that of an evaluation. `WorkerStart` covers spawned workers.

@@ -1,17 +1,76 @@
-"""The one way to change another library's module, class or object.
+"""The one way to change another library's module, class or object (I36).
 
-A patch checks its target, is recorded, and can be undone.
+Each change is first declared as a row of `patch_table.py`, which users read:
+
+    with Patch(declared.SKIPPED_STEP, optimizer, step=do_nothing):
+        ...
+
+A patch refuses an attribute that its row does not name, checks its target, and can be undone.
 """
 
 from __future__ import annotations
 
-from types import ModuleType
-from typing import Any
+import functools
+import itertools
+import re
+from collections.abc import Callable
+from enum import Enum
+from types import FrameType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from unbroken.core.interpreter.phase import ProcessPhase
 
 _ABSENT: Any = object()
+_FUNCTION_TYPES = (FunctionType, MethodType, functools.partial)
 
 _applied: dict[Patch, None] = {}
 """An ordered set."""
+
+
+class Feature(Enum):
+    """A group of patches that are turned off together. Each value has a title and the switch."""
+
+    WORKER = "Every worker", "Start the job without `unbroken run`."
+    FORK_SERVER = "The fork server", 'Pass `--preload ""`.'
+    RECORD = "The launch record", "Pass `--launch-record off`."
+    ATTACH = "Attaching", "Leave `--attach` out."
+    LOOPS = "Loops without a trainer", "Leave `--loops` out."
+    RUN = "An open run", "Leave `--attach` out, and do not call unbroken from the program."
+    RESIZE = "Another number of ranks", "Resume on as many ranks as the run began with."
+    SKIP = "Skipping bad steps", "Leave `UNBROKEN_SKIP_BAD_STEPS` at 0, and its rules unset."
+    STANDBY = "Hot standbys", "Leave `--standby hot` out, and pass `--health-prepare-s 0`."
+    OWN_LOOP = "`Run`", "Only a program that creates a `Run` gets these."
+    COMMAND = "Single commands", "Only the command that is named applies these."
+
+    def __init__(self, title: str, off: str) -> None:
+        self.title = title
+        self.off = off
+
+
+class Declaration(NamedTuple):
+    """One row of the table of patches and hooks.
+
+    Attributes:
+        feature: What it belongs to, and so what turns it off.
+        targets: The replaced attributes, separated by spaces. `os.{stat,lstat}` stands for two, as
+            in a shell. `<loader>.batch_sampler` is an attribute of one object, and not of its
+            class. For a hook, these are the interfaces through which it is registered.
+        purpose: What the job gains, as a sentence.
+        phases: When it can be in place.
+        is_permanent: It is never undone.
+        registered_in: The modules that register a hook, below `unbroken`. Empty for a patch.
+    """
+
+    feature: Feature
+    targets: str
+    purpose: str
+    phases: tuple[ProcessPhase, ...]
+    is_permanent: bool = False
+    registered_in: str = ""
+
+    def expanded_targets(self) -> list[str]:
+        """Return each target by its full name."""
+        return [name for pattern in self.targets.split() for name in _expand_braces(pattern)]
 
 
 class Patch:
@@ -23,22 +82,37 @@ class Patch:
     scheduler's state depends on that.
 
     Args:
+        declaration: The row of `patch_table.py` that names these attributes.
         owner: A module, a class or an instance.
         may_add: Allow attributes that the owner lacks.
-        **replacements: The new values, by name.
+        **replacements: The new values, by name. A callable object that is no function needs a
+            method `switch_off`, for the case that `undo` describes.
 
     Raises:
         AttributeError: The owner lacks an attribute, as it may in another version of its library.
             Nothing is changed.
+        ValueError: The row does not name an attribute.
     """
 
-    def __init__(self, owner: Any, /, *, may_add: Any = False, **replacements: Any) -> None:
+    def __init__(
+        self, declaration: Declaration, owner: Any, /, *, may_add: Any = False, **replacements: Any
+    ) -> None:
+        declared = _attribute_names(declaration)
+        if "*" not in declared and (undeclared := sorted(replacements.keys() - declared)):
+            raise ValueError(
+                f"{_name_of(owner)}.{undeclared[0]} is not declared: add it to its row in "
+                "patch_table.py"
+            )
         missing = [name for name in replacements if not may_add and not hasattr(owner, name)]
         if missing:
             raise AttributeError(f"{_name_of(owner)} has no {', '.join(missing)}")
         self._owner = owner
-        self._before = {name: vars(owner).get(name, _ABSENT) for name in replacements}
-        for name, value in replacements.items():
+        self._changes: dict[str, _Change] = {}
+        for name, replacement in replacements.items():
+            value, switch_off = replacement, getattr(replacement, "switch_off", None)
+            if not declaration.is_permanent and isinstance(value, _FUNCTION_TYPES):
+                value, switch_off = _with_switch(value, getattr(owner, name, value))
+            self._changes[name] = _Change(vars(owner).get(name, _ABSENT), value, switch_off)
             _assign(owner, name, value)
         # The record would keep an instance alive, with its tensors.
         if isinstance(owner, type | ModuleType):
@@ -47,12 +121,22 @@ class Patch:
     @property
     def targets(self) -> list[str]:
         """The full names of the replaced attributes."""
-        return [f"{_name_of(self._owner)}.{name}" for name in self._before]
+        return [f"{_name_of(self._owner)}.{name}" for name in self._changes]
 
     def undo(self) -> None:
-        """Put the earlier values back. Idempotent."""
-        while self._before:
-            _assign(self._owner, *self._before.popitem())
+        """Put the earlier values back. Idempotent.
+
+        If another library has wrapped one of our functions since, its wrapper stays. It still calls
+        our function, which from now on only calls the function that it has replaced.
+        """
+        while self._changes:
+            name, change = self._changes.popitem()
+            present = vars(self._owner).get(name, change.installed)
+            is_code = callable(change.installed) or hasattr(change.installed, "__get__")
+            if present is change.installed or not is_code:
+                _assign(self._owner, name, change.before)
+            elif change.switch_off is not None:
+                change.switch_off()
         _applied.pop(self, None)
 
     def __enter__(self) -> None:
@@ -62,9 +146,61 @@ class Patch:
         self.undo()
 
 
+class _Change(NamedTuple):
+    before: Any
+    installed: Any
+    switch_off: Callable[[], None] | None
+
+
 def applied_patches() -> list[Patch]:
     """Return the patches of modules and classes that are in force, oldest first."""
     return list(_applied)
+
+
+def real_caller(frame: FrameType) -> FrameType:
+    """Return `frame`, or the frame above if it only belongs to the switch around a replacement."""
+    return frame.f_back if frame.f_globals is globals() and frame.f_back else frame
+
+
+def _with_switch(
+    replacement: Callable[..., Any], original: Callable[..., Any]
+) -> tuple[Callable[..., Any], Callable[[], None]]:
+    """Return a callable that calls `replacement`, and a function that makes it call `original`.
+
+    The callable has the type of `replacement`: a class binds only a function, and torch's
+    schedulers read `optimizer.step.__func__`.
+    """
+    is_method = isinstance(replacement, MethodType)
+    target = replacement
+
+    @functools.wraps(getattr(replacement, "__func__", replacement))
+    def switch(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return target(*args[is_method:], **kwargs)  # a method has its `self` already
+        except BaseException as error:
+            # Hide this frame.
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
+
+    def switch_off() -> None:
+        nonlocal target
+        target = original
+
+    if isinstance(replacement, MethodType):
+        return MethodType(switch, replacement.__self__), switch_off
+    if isinstance(replacement, functools.partial):
+        return functools.partial(switch), switch_off
+    return switch, switch_off
+
+
+@functools.cache
+def _attribute_names(declaration: Declaration) -> frozenset[str]:
+    return frozenset(target.rpartition(".")[2] for target in declaration.expanded_targets())
+
+
+def _expand_braces(pattern: str) -> list[str]:
+    choices = [part.split(",") for part in re.split("[{}]", pattern)]
+    return ["".join(parts) for parts in itertools.product(*choices)]
 
 
 def _assign(owner: Any, name: str, value: Any) -> None:

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
@@ -107,7 +108,9 @@ def skipping_weight_sync(
             return prepare(*objects, **options)
 
     with contextlib.ExitStack() as patch:
-        patch.enter_context(Patch(trainer.accelerator, prepare=prepare_for_restore))
+        patch.enter_context(
+            Patch(declared.WEIGHT_SYNC, trainer.accelerator, prepare=prepare_for_restore)
+        )
         yield
 
 
@@ -207,7 +210,7 @@ def _without_ddp_sync() -> Iterator[None]:
             given["params_and_buffers_to_ignore"] = {*given["params_and_buffers_to_ignore"], *names}
         return sync(*args, **given)
 
-    with Patch(ddp, may_add=True, _sync_module_states=sync_buffers):
+    with Patch(declared.WEIGHT_SYNC, ddp, may_add=True, _sync_module_states=sync_buffers):
         yield
 
 
@@ -221,10 +224,18 @@ def _without_deepspeed_sync() -> Iterator[None]:
             with contextlib.suppress(ImportError, AttributeError):
                 kind = getattr(importlib.import_module(module), class_name)
                 method = getattr(kind, name)
-                patches.enter_context(Patch(kind, **{name: without_collective(method, collective)}))
+                patches.enter_context(
+                    Patch(
+                        declared.WEIGHT_SYNC, kind, **{name: without_collective(method, collective)}
+                    )
+                )
         # ZeRO 3 formats the values of all parameters, for a message that it does not log.
         patches.enter_context(
-            Patch(torch.nn.Parameter, __repr__=lambda one: f"Parameter of shape {list(one.shape)}")
+            Patch(
+                declared.WEIGHT_SYNC,
+                torch.nn.Parameter,
+                __repr__=lambda one: f"Parameter of shape {list(one.shape)}",
+            )
         )
         yield
 
@@ -242,7 +253,7 @@ def without_collective(method: Callable[..., Any], name: str) -> Callable[..., A
 
     @functools.wraps(method)
     def local_method(*args: Any, **given: Any) -> Any:
-        with Patch(comm, **{name: skip}):
+        with Patch(declared.WEIGHT_SYNC, comm, **{name: skip}):
             return method(*args, **given)
 
     return local_method

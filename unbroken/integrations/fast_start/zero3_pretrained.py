@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.fast_start.weight_sync import all_agree, is_from, without_collective
 from unbroken.integrations.fast_start.zero3_unread import leaving_unread
@@ -97,9 +98,13 @@ class _EmptyWeights:
                 self._empty.pop(id(parameter), None)
             return partition(zero, param_list, *args, **given)
 
-        self._patches.enter_context(Patch(nn.Embedding, reset_parameters=reset_parameters))
+        self._patches.enter_context(
+            Patch(declared.ZERO3_LOADING, nn.Embedding, reset_parameters=reset_parameters)
+        )
         for method in (_post_init_method, _zero_init_param, _partition):
-            self._patches.enter_context(Patch(self._zero_init, **{method.__name__: method}))
+            self._patches.enter_context(
+                Patch(declared.ZERO3_LOADING, self._zero_init, **{method.__name__: method})
+            )
 
     def _is_restart(self) -> bool:
         device = (
@@ -126,11 +131,13 @@ class _EmptyWeights:
             if self._is_restart():
                 with leaving_unread(self._empty):
                     return load(*args, **given)
-            with Patch(self._zero_init, _all_gather=_all_gather):
+            with Patch(declared.ZERO3_LOADING, self._zero_init, _all_gather=_all_gather):
                 return load(*args, **given)
 
         self._patches.enter_context(
-            Patch(modeling_utils, _load_state_dict_into_zero3_model=load_files)
+            Patch(
+                declared.ZERO3_LOADING, modeling_utils, _load_state_dict_into_zero3_model=load_files
+            )
         )
 
 

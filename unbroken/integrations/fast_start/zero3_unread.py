@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.state import zero3
 
@@ -60,8 +61,8 @@ def leaving_unread(weights: Container[int]) -> Iterator[None]:
         load(layer, values, prefix, *args)
 
     with (
-        Patch(zero, GatheredParameters=gather_others),
-        Patch(nn.Module, _load_from_state_dict=load_others),
+        Patch(declared.ZERO3_LOADING, zero, GatheredParameters=gather_others),
+        Patch(declared.ZERO3_LOADING, nn.Module, _load_from_state_dict=load_others),
     ):
         yield
 
@@ -106,5 +107,9 @@ def _install_triggers() -> None:
         _read(given["model"].parameters() if "model" in given else list(_unread.values()))
         create(engine, *args, **given)
 
-    _triggers.enter_context(Patch(deepspeed.zero.Init, _all_gather=read_and_gather))
-    _triggers.enter_context(Patch(deepspeed.DeepSpeedEngine, __init__=read_and_create))
+    _triggers.enter_context(
+        Patch(declared.ZERO3_LOADING, deepspeed.zero.Init, _all_gather=read_and_gather)
+    )
+    _triggers.enter_context(
+        Patch(declared.ZERO3_LOADING, deepspeed.DeepSpeedEngine, __init__=read_and_create)
+    )

@@ -18,6 +18,7 @@ from typing import Any
 from unbroken.compat.private_names import missing_names
 from unbroken.compat.transformers import is_split, split_epochs
 from unbroken.core.errors import Refused
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions
@@ -194,7 +195,7 @@ def _wrap_train(kind: Any) -> None:
         return theirs(self, *args, **given)
 
     vars(train)["asks_unbroken"] = True
-    Patch(kind, train=train)
+    Patch(declared.TRAINER_ENTRY, kind, train=train)
 
 
 def _trainer_of(callback: TrainerCallback) -> Any:

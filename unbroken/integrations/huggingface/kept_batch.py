@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.floors import installed, numbers
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
@@ -57,7 +58,9 @@ class TrainerBatch:
             return
         self._stored = find_plan(given)
         self._create_loader = trainer.get_train_dataloader
-        self._hook.enter_context(Patch(trainer, get_train_dataloader=self._get_train_dataloader))
+        self._hook.enter_context(
+            Patch(declared.TRAINER_LOOP, trainer, get_train_dataloader=self._get_train_dataloader)
+        )
 
     def begin(self) -> None:
         """Call when training begins.
@@ -89,7 +92,7 @@ class TrainerBatch:
         if self.dealt is None:
             return get_batch_samples(source, count)
         self._number = step * self.dealt.kept.accumulation
-        with Patch(self._trainer.args, average_tokens_across_devices=False):
+        with Patch(declared.TRAINER_BATCH, self._trainer.args, average_tokens_across_devices=False):
             fetched = [get_batch_samples(iter([batch]), 1) for batch in islice(source, count)]
         self._num_items = [num_items for _, num_items in fetched]
         if self._num_items[0] is not None:
@@ -114,13 +117,24 @@ class TrainerBatch:
         weight = dealt.weight(self._number)
         self._number += 1
         with (
-            Patch(trainer, current_gradient_accumulation_steps=dealt.planned_accumulation(step)),
-            Patch(trainer.args, gradient_accumulation_steps=plan.accumulation),
             Patch(
+                declared.TRAINER_BATCH,
+                trainer,
+                current_gradient_accumulation_steps=dealt.planned_accumulation(step),
+            ),
+            Patch(
+                declared.TRAINER_BATCH, trainer.args, gradient_accumulation_steps=plan.accumulation
+            ),
+            Patch(
+                declared.TRAINER_BATCH,
                 type(accelerator),
                 num_processes=accelerator.num_processes * plan.ranks // dealt.kept.ranks,
             ),
-            Patch(accelerator, backward=lambda loss, **options: backward(loss * weight, **options)),
+            Patch(
+                declared.TRAINER_BATCH,
+                accelerator,
+                backward=lambda loss, **options: backward(loss * weight, **options),
+            ),
         ):
             return training_step(model, inputs, self._num_items[index]) * weight
 
@@ -160,7 +174,11 @@ class TrainerBatch:
         given = self._given()
         plan = KeptBatch.choose(self._stored, given).plan
         # It decides the order of `group_by_length`.
-        with Patch(self._trainer.args, gradient_accumulation_steps=plan.accumulation):
+        with Patch(
+            declared.TRAINER_BATCH,
+            self._trainer.args,
+            gradient_accumulation_steps=plan.accumulation,
+        ):
             loader = self._create_loader(*args, **named)
         can_deal = OptionalPart("keeping each step's samples").call(
             lambda: self._can_deal(loader, given.ranks)
@@ -172,7 +190,9 @@ class TrainerBatch:
         if not kept.can_deal:  # its sampler may need the true accumulation
             return self._create_loader(*args, **named)
         self.dealt = _dealt(loader.batch_sampler, kept)
-        self._patches.enter_context(Patch(loader.base_dataloader, batch_sampler=self.dealt))
+        self._patches.enter_context(
+            Patch(declared.TRAINER_BATCH, loader.base_dataloader, batch_sampler=self.dealt)
+        )
         return loader
 
     def _can_deal(self, loader: Any, ranks: int) -> bool:
@@ -203,13 +223,15 @@ class TrainerBatch:
         trainer = self._trainer
         accelerator = trainer.accelerator
         self._patches.enter_context(
-            Patch(trainer.args, gradient_accumulation_steps=kept.accumulation)
+            Patch(
+                declared.TRAINER_BATCH, trainer.args, gradient_accumulation_steps=kept.accumulation
+            )
         )
         if kept.plan.accumulation == 1 and _can_accumulate_shards(accelerator):
             # Under `no_sync`, each rank would hold all gradients, for which the plan has no room.
             state = accelerator.gradient_state
             options = state.plugin_kwargs | {"sync_each_batch": True}
-            self._patches.enter_context(Patch(state, plugin_kwargs=options))
+            self._patches.enter_context(Patch(declared.TRAINER_BATCH, state, plugin_kwargs=options))
         if not trainer.is_deepspeed_enabled:
             return
         config = accelerator.state.deepspeed_plugin.hf_ds_config

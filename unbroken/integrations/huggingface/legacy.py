@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.compat.transformers import HOOK
 from unbroken.core.codec.metrics import with_valid_names
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.huggingface.loop import TrainerLoop
 from unbroken.integrations.huggingface.state import WRAPPED
@@ -67,7 +68,9 @@ class LegacyLoop(TrainerLoop):
     def _take_over_methods(self) -> None:
         super()._take_over_methods()
         self.original["_run_epoch"] = self._rest_of_epoch
-        self.exit_stack.enter_context(Patch(self.trainer, may_add=True, **{HOOK: self._run_epoch}))
+        self.exit_stack.enter_context(
+            Patch(declared.TRAINER_LOOP, self.trainer, may_add=True, **{HOOK: self._run_epoch})
+        )
 
     def stepped(self) -> None:
         if self._engine is None or self.skips_step:

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
@@ -45,6 +46,7 @@ class TrainerLoop(Adapter):
     It runs the epochs itself, because the Trainer does not know where the run resumes.
     """
 
+    _declaration = declared.TRAINER_LOOP
     package = "transformers"
     untested = (6,)
 
@@ -177,7 +179,9 @@ class TrainerLoop(Adapter):
         self._take_over_methods()
         self.exit_stack.callback(self._skipping.close)  # it lies on top of what `wrap` has replaced
         self.exit_stack.enter_context(
-            watch_stop_flag(type(self.trainer.control), "should_training_stop", self._paused)
+            watch_stop_flag(
+                self._declaration, type(self.trainer.control), "should_training_stop", self._paused
+            )
         )
 
     def _paused(self, control: Any, by: str) -> None:
@@ -484,6 +488,7 @@ class TrainerLoop(Adapter):
         loss = zero + _recent_loss(trainer) / num_batches
         self._skipping.enter_context(
             Patch(
+                declared.SKIPPED_STEP,
                 trainer,
                 may_add=True,
                 training_step=lambda *_, **__: loss,
@@ -491,10 +496,14 @@ class TrainerLoop(Adapter):
             )
         )
         self._skipping.enter_context(
-            Patch(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero)
+            Patch(declared.SKIPPED_STEP, trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero)
         )
-        self._skipping.enter_context(Patch(trainer.optimizer, step=do_nothing))
-        self._skipping.enter_context(Patch(trainer.lr_scheduler, may_add=True, step=do_nothing))
+        self._skipping.enter_context(
+            Patch(declared.SKIPPED_STEP, trainer.optimizer, step=do_nothing)
+        )
+        self._skipping.enter_context(
+            Patch(declared.SKIPPED_STEP, trainer.lr_scheduler, may_add=True, step=do_nothing)
+        )
         return [{} for _ in batches], None
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:

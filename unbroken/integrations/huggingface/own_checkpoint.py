@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.leaving import OwnCheckpoint
 
@@ -18,7 +19,9 @@ def save_own_checkpoint(trainer: Any, *, has_other_split: bool) -> OwnCheckpoint
     """Write `checkpoint-STEP` in the output folder. Call on all ranks."""
     args = trainer.args
     # It must hold the optimizer, and must not push any of the job's checkpoints out.
-    with Patch(args, save_only_model=False, save_total_limit=None, push_to_hub=False):
+    with Patch(
+        declared.LEAVING_SAVE, args, save_only_model=False, save_total_limit=None, push_to_hub=False
+    ):
         trainer._save_checkpoint(trainer.model_wrapped, trial=None)
     # Stacks add files of their own here, such as a value head.
     trainer.callback_handler.on_save(args, trainer.state, trainer.control)

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
@@ -199,6 +200,7 @@ class FittedLoop(Adapter):
     The run opens when the training loader and the optimizers exist.
     """
 
+    _declaration = declared.LIGHTNING_LOOP
     package = _PACKAGE
     untested = UNTESTED
 
@@ -268,7 +270,9 @@ class FittedLoop(Adapter):
         )
         for owner, replacements in hooks:
             self.wrap(owner, **replacements)
-        self.exit_stack.enter_context(watch_stop_flag(type(trainer), "should_stop", self._paused))
+        self.exit_stack.enter_context(
+            watch_stop_flag(self._declaration, type(trainer), "should_stop", self._paused)
+        )
 
     def _paused(self, trainer: Any, by: str) -> None:
         if trainer is self.trainer:

@@ -14,6 +14,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.data.kept_batch import DealtBatchSampler, KeptBatch, StepSplit
 from unbroken.integrations.hooks import length_of
@@ -89,7 +90,7 @@ class LightningBatch:
         return self.dealt.weight(self._loop.batch_idx) * kept.accumulation / kept.plan.accumulation
 
     def _patch(self, owner: Any, **replacements: Any) -> None:
-        self._patches.enter_context(Patch(owner, **replacements))
+        self._patches.enter_context(Patch(declared.LIGHTNING_BATCH, owner, **replacements))
 
     def _can_deal(self, loader: Any, kept: KeptBatch) -> bool:
         trainer = self._trainer
@@ -171,7 +172,7 @@ class LightningBatch:
     ) -> None:
         """A scheduler's `frequency` counts batches."""
         current = self._loop.batch_progress.current
-        with Patch(current, ready=self._planned(kept, current.ready)):
+        with Patch(declared.LIGHTNING_BATCH, current, ready=self._planned(kept, current.ready)):
             update(*args, **given)
 
     def _validates(
@@ -183,10 +184,12 @@ class LightningBatch:
         last = self._planned(dealt.kept, progress.current.ready)
         for done in range(first, last + 1):
             with (
-                Patch(self._trainer, val_check_batch=interval),
-                Patch(progress.current, ready=done),
+                Patch(declared.LIGHTNING_BATCH, self._trainer, val_check_batch=interval),
+                Patch(declared.LIGHTNING_BATCH, progress.current, ready=done),
                 Patch(
-                    progress.total, ready=self._trainer.current_epoch * dealt.planned_length + done
+                    declared.LIGHTNING_BATCH,
+                    progress.total,
+                    ready=self._trainer.current_epoch * dealt.planned_length + done,
                 ),
             ):
                 if validates(*args):

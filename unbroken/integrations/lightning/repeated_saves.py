@@ -11,6 +11,7 @@ import os
 from contextlib import ExitStack
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.named_checkpoints import lightning_step
 from unbroken.worker.job_files.current import job_files
@@ -23,7 +24,11 @@ def replacing_lost_saves(trainer: Any) -> ExitStack:
     for callback in trainer.checkpoint_callbacks:
         if hasattr(callback, "file_exists"):
             patches.enter_context(
-                Patch(callback, file_exists=_FileExists(callback.file_exists, asked))
+                Patch(
+                    declared.LIGHTNING_LOOP,
+                    callback,
+                    file_exists=_FileExists(callback.file_exists, asked),
+                )
             )
     return patches
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.hooks import do_nothing
 
@@ -44,7 +45,9 @@ class SkippedStep:
             (loop, {"update_lr_schedulers": update_epoch_schedulers}),
             (loop._warning_cache, {"warn": do_nothing}),
         ):
-            self._hidden.enter_context(Patch(owner, may_add=True, **attributes))
+            self._hidden.enter_context(
+                Patch(declared.SKIPPED_STEP, owner, may_add=True, **attributes)
+            )
 
     def _take(self, batch: Any, **_: Any) -> None:
         self._batches.append(batch)

@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from unbroken.core.errors import LayoutMismatch, SaveWarning
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
@@ -364,11 +365,23 @@ class RankPart:
         connector = self._trainer._checkpoint_connector
         with ExitStack() as stack:
             stack.enter_context(
-                Patch(connector, _get_lightning_module_state_dict=self._local_weights)
+                Patch(
+                    declared.LIGHTNING_SNAPSHOT,
+                    connector,
+                    _get_lightning_module_state_dict=self._local_weights,
+                )
             )
-            stack.enter_context(Patch(trainer.strategy, optimizer_state=_local_optimizer_state))
+            stack.enter_context(
+                Patch(
+                    declared.LIGHTNING_SNAPSHOT,
+                    trainer.strategy,
+                    optimizer_state=_local_optimizer_state,
+                )
+            )
             for owner in (self._module, *trainer.callbacks):
-                stack.enter_context(Patch(owner, on_save_checkpoint=do_nothing))
+                stack.enter_context(
+                    Patch(declared.LIGHTNING_SNAPSHOT, owner, on_save_checkpoint=do_nothing)
+                )
             return dict(connector.dump_checkpoint(False))
 
     def _local_weights(self) -> dict[str, Any]:

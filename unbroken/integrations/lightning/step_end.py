@@ -10,6 +10,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 
 _WITHOUT_BATCH = {"Callback", "ModelHooks", "ModelCheckpoint", "TQDMProgressBar", "RichProgressBar"}
@@ -45,7 +46,9 @@ def repeat_step_end(trainer: Any, fetcher: Any, *, validates: bool | None = None
         if validates is None:
             _end_batch(trainer, loop)
         else:  # the interval may be a time
-            stack.enter_context(Patch(loop, _should_check_val_fx=lambda *_: validates))
+            stack.enter_context(
+                Patch(declared.LIGHTNING_LOOP, loop, _should_check_val_fx=lambda *_: validates)
+            )
         loop.on_advance_end(fetcher)
 
 

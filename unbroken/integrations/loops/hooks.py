@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
@@ -128,7 +129,7 @@ def patch_data_loader(module: ModuleType) -> None:
         LOADERS.install()
         return LOADERS.iterate(loader, is_constructing=True)
 
-    Patch(module.DataLoader, __iter__=early_iter)
+    Patch(declared.EARLY_LOADERS, module.DataLoader, __iter__=early_iter)
 
 
 class _Entered:

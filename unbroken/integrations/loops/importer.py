@@ -13,6 +13,7 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
@@ -52,8 +53,9 @@ def install() -> None:
             _add_training_packages(path)
         return details
 
-    Patch(SourceFileLoader, get_code=get_code_with_hooks)
+    Patch(declared.LOOP_COMPILER, SourceFileLoader, get_code=get_code_with_hooks)
     Patch(
+        declared.LOOP_COMPILER,
         runpy,
         _get_code_from_file=from_file_with_hooks,
         _get_module_details=module_details_with_hooks,

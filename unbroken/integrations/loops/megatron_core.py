@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.integrations.adapter import TrainingSetup
@@ -132,7 +133,7 @@ class CoreTraining:
         self.engine = parts.engine
         self.engine.progress = {"iteration": self.engine.updates, FLOPS: 0.0}
         self._plain_step = self._optimizer.step
-        exits.enter_context(Patch(self._optimizer, step=self._step))
+        exits.enter_context(Patch(declared.MEGATRON_CORE_STEP, self._optimizer, step=self._step))
         for optimizer in self.engine.optimizers:
             exits.callback(after_each_step(self._updated, optimizer).remove)
         return True

@@ -24,8 +24,9 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered, unmetered_next
-from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter.patches import Patch, real_caller
 from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
@@ -116,14 +117,18 @@ class Loaders:
 
     def install(self) -> None:
         def tracked_iter(loader: Any) -> Any:
-            return self.iterate(loader, is_constructing=is_constructor_of(loader, sys._getframe(1)))
+            caller = real_caller(sys._getframe(1))
+            return self.iterate(loader, is_constructing=is_constructor_of(loader, caller))
 
         torchdata = sys.modules.get("torchdata.stateful_dataloader")
         kinds: set[Any] = {DataLoader, getattr(torchdata, "StatefulDataLoader", DataLoader)}
         for kind in kinds - self._patches.keys():
             _own_iters[kind] = kind.__iter__
             self._patches[kind] = Patch(
-                kind, __iter__=tracked_iter, _get_iterator=_TrackedGetIterator(kind._get_iterator)
+                declared.LOADER_POSITIONS,
+                kind,
+                __iter__=tracked_iter,
+                _get_iterator=_TrackedGetIterator(kind._get_iterator),
             )
         self._owner = os.getpid()
 

@@ -18,6 +18,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.levels import Level
@@ -69,7 +70,9 @@ def suppressed_updates(
     ]
     with contextlib.ExitStack() as patches:
         for optimizer in optimizers:
-            patches.enter_context(Patch(optimizer, step=_idle_step(optimizer, on_step)))
+            patches.enter_context(
+                Patch(declared.SKIPPED_STEP, optimizer, step=_idle_step(optimizer, on_step))
+            )
         yield
     with torch.no_grad():
         for buffer, before in buffers:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.data.kept_batch import StepSplit
 from unbroken.integrations.adapter import Adapter, TrainingSetup
@@ -45,6 +46,7 @@ class MegatronLoop(Adapter):
     Megatron builds its loaders after the restore, from the numbers of samples.
     """
 
+    _declaration = declared.MEGATRON_LOOP
     package = "megatron-core"
     untested = (0, 22)
 
@@ -318,7 +320,7 @@ class MegatronLoop(Adapter):
             return (lambda **_: [{}]) if value is given["forward_backward_func"] else value
 
         # Keywords stay keywords, because another library's wrapper may look for them.
-        with Patch(given["optimizer"], step=lambda: (False, None, None)):
+        with Patch(declared.SKIPPED_STEP, given["optimizer"], step=lambda: (False, None, None)):
             return train_step(
                 *map(without_passes, args),
                 **{name: without_passes(value) for name, value in kwargs.items()},

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import structs
 
 from unbroken.core.host.os import USABLE_MEMORY
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import ATTACHMENT, attachment_in_force
 from unbroken.core.ports import environment
@@ -30,7 +31,7 @@ def patch_services(module: ModuleType) -> None:
             kwargs["env_updates"] = (kwargs.get("env_updates") or {}) | {ATTACHMENT: marked}
         return start(*args, **kwargs)
 
-    Patch(module, start_ray_process=start_managed)
+    Patch(declared.RAY_PROCESSES, module, start_ray_process=start_managed)
     unwrappers.append(root_error)
     before_training.append(_respect_memory_limit)
 
@@ -45,7 +46,7 @@ def patch_tune(module: ModuleType) -> None:
             del os.environ[ATTACHMENT]
         create(*args, **kwargs)
 
-    Patch(module.Trainable, __init__=create_detached)
+    Patch(declared.RAY_PROCESSES, module.Trainable, __init__=create_detached)
 
 
 def _respect_memory_limit(trainer: str) -> None:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from unbroken.core.host.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
@@ -63,7 +64,7 @@ def patch_worker(module: ModuleType) -> None:
         connect(node, *args, **kwargs)
         part.call(lambda: _start_gateway(attachment, driver))
 
-    Patch(module, connect=attached_connect)
+    Patch(declared.RAY_PROCESSES, module, connect=attached_connect)
 
 
 def job_variables(given: dict[str, str], attachment: Attachment, driver: Driver) -> dict[str, str]:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.named_checkpoints import of_torchtitan
@@ -34,6 +35,7 @@ class TitanLoop(Adapter):
     torchtitan's loaders save their own position.
     """
 
+    _declaration = declared.TORCHTITAN_LOOP
     package = "torchtitan"
     untested = (0, 4)
 

@@ -12,6 +12,7 @@ import functools
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import logger
@@ -41,7 +42,7 @@ def patch_trainer(module: ModuleType) -> None:
 
         Controller(trainer, attachment).open(functools.partial(load, trainer))
 
-    Patch(module.PPOTrainer, _load_checkpoint=attached_load)
+    Patch(declared.TRAINING_METHODS, module.PPOTrainer, _load_checkpoint=attached_load)
 
 
 def patch_resources(module: ModuleType) -> None:
@@ -65,4 +66,6 @@ def patch_resources(module: ModuleType) -> None:
             SystemClock().sleep(RETRY_S)
         check(pools)
 
-    Patch(module.ResourcePoolManager, _check_resource_available=patient_check)
+    Patch(
+        declared.RAY_PROCESSES, module.ResourcePoolManager, _check_resource_available=patient_check
+    )

@@ -19,6 +19,7 @@ from typing import Any
 import ray
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import Attachment
@@ -79,7 +80,7 @@ class Controller:
         else:
             self._resume(start.controller, is_early=start.is_early)
         if start is not None:
-            Patch(trainer, fit=partial(self._fit, trainer.fit))
+            Patch(declared.VERL_LOOP, trainer, fit=partial(self._fit, trainer.fit))
 
     def _resume(self, saved: dict[str, Any], *, is_early: bool) -> None:
         trainer = self._trainer
@@ -112,9 +113,12 @@ class Controller:
         timeout = configure(None, None, Options()).hang_timeout
         with ExitStack() as stack:
             stack.enter_context(Watch(trainer, manager, timeout).watching())
-            stack.enter_context(Patch(buffer, sample=partial(self._sample, buffer.sample)))
+            stack.enter_context(
+                Patch(declared.VERL_LOOP, buffer, sample=partial(self._sample, buffer.sample))
+            )
             stack.enter_context(
                 Patch(
+                    declared.VERL_LOOP,
                     trainer,
                     step=partial(self._step, trainer.step),
                     prepare_step=partial(self._prepare_step, trainer.prepare_step),

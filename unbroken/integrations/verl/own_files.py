@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.adapter import Origin
 from unbroken.integrations.named_checkpoints import NamedCheckpoint
@@ -46,10 +47,15 @@ def continued_log(step: int) -> Patch:
     create = tracking.FileLogger.__init__
 
     def continue_log(*args: Any, **kwargs: Any) -> None:
-        with Patch(tracking, may_add=True, open=lambda path, *_, **__: open_after(path, step)):
+        with Patch(
+            declared.VERL_LOOP,
+            tracking,
+            may_add=True,
+            open=lambda path, *_, **__: open_after(path, step),
+        ):
             create(*args, **kwargs)
 
-    return Patch(tracking.FileLogger, __init__=continue_log)
+    return Patch(declared.VERL_LOOP, tracking.FileLogger, __init__=continue_log)
 
 
 def open_after(path: str, step: int) -> BinaryIO:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NoReturn
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
@@ -72,9 +73,14 @@ class Watch:
         generate = partial(self._generate, self._manager.generate_sequences)
         poll = partial(self._poll, buffer._wait_for_next_poll)
         with (
-            Patch(trainer, **timed),
-            Patch(buffer, sample=partial(self._sample, buffer.sample), _wait_for_next_poll=poll),
-            Patch(self._manager, generate_sequences=generate),
+            Patch(declared.VERL_LOOP, trainer, **timed),
+            Patch(
+                declared.VERL_LOOP,
+                buffer,
+                sample=partial(self._sample, buffer.sample),
+                _wait_for_next_poll=poll,
+            ),
+            Patch(declared.VERL_LOOP, self._manager, generate_sequences=generate),
         ):
             look = partial(OptionalPart("hang detection").call, self._keep_looking)
             threading.Thread(target=look, name="unbroken-watch", daemon=True).start()

@@ -12,6 +12,7 @@ import sys
 import weakref
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 
 
@@ -47,4 +48,4 @@ def _patch(cls: Any) -> None:
         handle.progress = weakref.ref(progress)
         return handle
 
-    Patch(cls, add_task=add_task)
+    Patch(declared.PROGRESS_TASKS, cls, add_task=add_task)

@@ -28,6 +28,7 @@ from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, Writ
 
 from unbroken.core.errors import Damaged
 from unbroken.core.host.os import sync_directory
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.journal.records import StoredPiece
 from unbroken.state import pointers, tensors
@@ -240,7 +241,11 @@ def _save(planner: _Planner, writer: FileSystemWriter) -> None:
     (plan,) = writer.prepare_global_plan(plans)
     written = writer.write_data(plan, planner).wait()
     # Early versions of Python 3.11 pickle an enum member through `getattr`, which Megatron refuses.
-    with Patch(Enum, __reduce_ex__=lambda member, _: (type(member), (member.value,))):
+    with Patch(
+        declared.EXPORTED_ENUMS,
+        Enum,
+        __reduce_ex__=lambda member, _: (type(member), (member.value,)),
+    ):
         writer.finish(metadata, [written])
 
 

@@ -17,6 +17,7 @@ from typing import Any, cast
 import torch
 from torch.nn.utils import clip_grad, get_total_norm
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
@@ -67,7 +68,11 @@ class GradientNorm:
         for owner, name in targets:
             if hasattr(owner, name):
                 self._hooks.enter_context(
-                    Patch(owner, **{name: self._observed(getattr(owner, name))})
+                    Patch(
+                        declared.GRADIENT_NORM,
+                        owner,
+                        **{name: self._observed(getattr(owner, name))},
+                    )
                 )
         if not self._parts.engines:
             self._hooks.enter_context(after_each_step(self._stepped, switch=self._computing))

@@ -18,6 +18,7 @@ from weakref import WeakSet
 
 from torch.distributed.algorithms.join import Join
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 
 _watchers: WeakSet[JoinWatcher] = WeakSet()
@@ -99,7 +100,11 @@ def _wrap_join() -> None:
 
     def enter_block(join: Any) -> Any:
         if join._enable and _watchers:
-            in_block.enter_context(Patch(kind, notify_join_context=staticmethod(notify_and_keep)))
+            in_block.enter_context(
+                Patch(
+                    declared.UNEVEN_INPUTS, kind, notify_join_context=staticmethod(notify_and_keep)
+                )
+            )
             for watcher in _watchers:
                 watcher._enter(join)
         return enter(join)
@@ -127,4 +132,4 @@ def _wrap_join() -> None:
             for watcher in watchers:
                 watcher._exit(has_met=has_met)
 
-    Patch(kind, __enter__=enter_block, __exit__=leave_block)
+    Patch(declared.UNEVEN_INPUTS, kind, __enter__=enter_block, __exit__=leave_block)

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from torch import nn
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.trial import EVENTS, PROGRESS, Course, Trial
 from unbroken.core.ports import Clock
@@ -92,4 +93,4 @@ def _notice_evaluations() -> None:
         PROGRESS.events.add("evaluation")
         return set_mode(module)
 
-    Patch(nn.Module, eval=noting_eval)
+    Patch(declared.TRIAL_EVALUATIONS, nn.Module, eval=noting_eval)

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.timestamps import without_time
@@ -59,7 +60,7 @@ def patch_logger_version(module: ModuleType) -> None:
         earlier = _logs.call(lambda: _earlier_version(kind.__name__, new))
         return new if earlier is None else earlier
 
-    Patch(kind, _get_next_version=first_version)
+    Patch(declared.LOG_FILES, kind, _get_next_version=first_version)
 
 
 def _earlier_version(logger_name: str, new: int) -> Any:
@@ -92,7 +93,12 @@ def _patch_csv_writer(writer_class: Any) -> None:
             if logged is not None:
                 save(writer)
 
-    Patch(writer_class, _check_log_dir_exists=_check_log_dir_exists, log_metrics=log_new_metrics)
+    Patch(
+        declared.LOG_FILES,
+        writer_class,
+        _check_log_dir_exists=_check_log_dir_exists,
+        log_metrics=log_new_metrics,
+    )
 
 
 def _continue_csv(writer: Any) -> bool:
@@ -145,7 +151,7 @@ def patch_tensorboard(module: ModuleType) -> None:
         if not _logs.call(lambda: _is_logged(writer, module.event_pb2.Event, summary, global_step)):
             add_summary(writer, summary, global_step, *args, **kwargs)
 
-    Patch(module.FileWriter, add_summary=add_new_summary)
+    Patch(declared.LOG_FILES, module.FileWriter, add_summary=add_new_summary)
 
 
 def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 
 
@@ -27,4 +28,4 @@ def give_way_to(kind: type | ModuleType, *names: str) -> None:
 
     for name in names:
         if hasattr(kind, name):
-            Patch(kind, **{name: pausing(getattr(kind, name))})
+            Patch(declared.OWN_SAVES_FIRST, kind, **{name: pausing(getattr(kind, name))})

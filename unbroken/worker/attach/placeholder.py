@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import adopt_orphans, die_with_parent
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import Attachment, attachment_in_force
 from unbroken.worker.attached_link import (
@@ -134,7 +135,7 @@ def patch_hydra(module: ModuleType) -> None:
                 sys.last_value = end.__context__
             raise
 
-    Patch(module, run_and_report=run_and_remember)
+    Patch(declared.HYDRA_ERRORS, module, run_and_report=run_and_remember)
 
 
 def _set_title(title: str) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.ports import environment
@@ -43,7 +44,7 @@ def patch_wandb(module: ModuleType) -> None:
             _wandb.call(lambda: None if run.disabled else made.keep(run.id))
         return run
 
-    Patch(module, init=continuing_init)
+    Patch(declared.TRACKERS, module, init=continuing_init)
 
 
 def _leave_out_logged_rows(run: Any) -> None:
@@ -145,13 +146,13 @@ def patch_mlflow(module: ModuleType) -> None:
             _mlflow.call(lambda: made.keep(run.info.run_id))
         return run
 
-    Patch(kind, create_run=continue_run)
+    Patch(declared.TRACKERS, kind, create_run=continue_run)
     for name, is_left in (
         ("log_metric", _is_new_metric),
         ("log_param", _is_new_parameter),
         ("log_batch", _trim_batch),
     ):
-        Patch(kind, **{name: _without_repeats(getattr(kind, name), is_left)})
+        Patch(declared.TRACKERS, kind, **{name: _without_repeats(getattr(kind, name), is_left)})
 
 
 def _reopen(client: Any, run_id: str) -> Any:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
@@ -42,7 +43,7 @@ def attach(
         ):
             return train(trainer, *args, **kwargs)
 
-    Patch(trainer_class, **{method: attached_train})
+    Patch(declared.PLUG_IN, trainer_class, **{method: attached_train})
 
 
 def process_rank() -> int:

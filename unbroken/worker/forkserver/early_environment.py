@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.worker.standby.parking import parking
@@ -60,7 +61,7 @@ def variables_read() -> Iterator[set[str]]:
         names.add(name)
         return original(self, name)
 
-    with Patch(kind, __getitem__=getitem):
+    with Patch(declared.EARLY_VARIABLES, kind, __getitem__=getitem):
         yield names
 
 
@@ -100,4 +101,4 @@ def watch(argv: Sequence[str]) -> None:
                 )
         return original(name, *args, **kwargs)
 
-    patch = Patch(builtins, __import__=checked_import)
+    patch = Patch(declared.EARLY_VARIABLES, builtins, __import__=checked_import)

@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.modules import (
     around_each_load,
@@ -95,7 +96,10 @@ def record(path: str, argv: Sequence[str]) -> None:
 
     `argv` is the worker's command line.
     """
-    around_each_load(_Recorder(path, argv[1].partition(".")[0] if argv[0] == "-m" else "").load)
+    around_each_load(
+        declared.IMPORT_LOG,
+        _Recorder(path, argv[1].partition(".")[0] if argv[0] == "-m" else "").load,
+    )
 
 
 class _Recorder:
@@ -116,7 +120,7 @@ class _Recorder:
         self._unseeded_now()
         self._has_own_rank = False
         self._putenv = os.putenv
-        Patch(os, putenv=self._note_variable)
+        Patch(declared.IMPORT_LOG, os, putenv=self._note_variable)
 
     def _note_variable(self, name: Any, value: Any) -> None:
         """Notice a script that sets LOCAL_RANK.

@@ -29,6 +29,7 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.host.os import die_with_parent, num_threads
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.launch.preload import ONE_THREAD
 from unbroken.core.restarts.devices import VARIABLES
@@ -269,7 +270,7 @@ def _import(
 ) -> None:
     with variables_read() as read:
         checker = _Checker(read, on_offence)
-        stop_checking = around_each_load(checker.load)
+        stop_checking = around_each_load(declared.IMPORT_LOG, checker.load)
         for name in names:
             try:
                 importlib.import_module(name)

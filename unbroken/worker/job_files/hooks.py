@@ -24,6 +24,7 @@ from importlib.util import spec_from_file_location
 from typing import Any
 
 from unbroken.core.host.os import memory_file
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.decide import Action
@@ -52,14 +53,19 @@ class FileHooks(ExitStack):
         self.writes = Writes(files, self.view)
 
         opening = Hook(io.open, self._open)
-        self.enter_context(Patch(builtins, open=opening))
-        self.enter_context(Patch(io, open=opening, open_code=Hook(io.open_code, self._open_code)))
+        self.enter_context(Patch(declared.FILE_OPENS, builtins, open=opening))
+        self.enter_context(
+            Patch(
+                declared.FILE_OPENS, io, open=opening, open_code=Hook(io.open_code, self._open_code)
+            )
+        )
         self._hook_imports()
         if record.process.is_standby:
             self.enter_context(files.effects).watch()
         if record.has_outputs or record.process.is_standby:
             hook_os(
                 self,
+                declared.FILE_CHANGES,
                 open=self._open_descriptor,
                 mkdir=self._mkdir,
                 rename=self._rename,
@@ -70,12 +76,18 @@ class FileHooks(ExitStack):
                 unlink=self._remove,
                 rmdir=self._remove,
             )
-            self.enter_context(Patch(shutil, rmtree=Hook(shutil.rmtree, self._remove)))
+            self.enter_context(
+                Patch(declared.FILE_CHANGES, shutil, rmtree=Hook(shutil.rmtree, self._remove))
+            )
         if record.has_outputs:
-            self.enter_context(Patch(time, strftime=Hook(time.strftime, self._strftime)))
-            self.enter_context(Patch(uuid, uuid4=Hook(uuid.uuid4, self._uuid4)))
+            self.enter_context(
+                Patch(declared.OUTPUT_NAMES, time, strftime=Hook(time.strftime, self._strftime))
+            )
+            self.enter_context(
+                Patch(declared.OUTPUT_NAMES, uuid, uuid4=Hook(uuid.uuid4, self._uuid4))
+            )
         if accessor := getattr(pathlib, "_NormalAccessor", None):  # Python 3.10
-            self.enter_context(Patch(accessor, open=opening))
+            self.enter_context(Patch(declared.FILE_OPENS, accessor, open=opening))
 
     # Code
 
@@ -98,11 +110,15 @@ class FileHooks(ExitStack):
         def recorded_data(loader: SourceFileLoader, path: str) -> bytes:
             return replayed[path] if path in replayed else get_data(loader, path)
 
-        self.enter_context(Patch(SourceFileLoader, path_stats=stats_unless_edited))
+        self.enter_context(
+            Patch(declared.RECORDED_CODE, SourceFileLoader, path_stats=stats_unless_edited)
+        )
         if self._record.inputs.is_restart:
-            self.enter_context(Patch(SourceFileLoader, get_data=recorded_data))
+            self.enter_context(
+                Patch(declared.RECORDED_CODE, SourceFileLoader, get_data=recorded_data)
+            )
             # Triton and TorchScript compile the text that `inspect` reads.
-            self.enter_context(Patch(tokenize, _builtin_open=builtins.open))
+            self.enter_context(Patch(declared.FILE_OPENS, tokenize, _builtin_open=builtins.open))
             sys.meta_path.append(self)
             self.callback(sys.meta_path.remove, self)
 

@@ -21,6 +21,7 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.errors import Refused
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
@@ -275,7 +276,7 @@ def _report_calls(
             weakref.finalize(result, written).atexit = False
         return result
 
-    Patch(module, **{name: reporting})
+    Patch(declared.NATIVE_SAVES, module, **{name: reporting})
 
 
 def patch_torch_save(module: ModuleType) -> None:

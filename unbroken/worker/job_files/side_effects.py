@@ -19,6 +19,7 @@ from contextlib import ExitStack
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.decide import Action, Operation, PathFacts, Start, before_change
@@ -177,7 +178,7 @@ class SideEffects(ExitStack):
                 standby.wait(f"before it {action}")
             return original(*args, **kwargs)
 
-        self.enter_context(Patch(owner, **{name: guarded}))
+        self.enter_context(Patch(declared.STANDBY_EFFECTS, owner, **{name: guarded}))
 
 
 def _locked_build(path: str) -> str:

@@ -13,7 +13,8 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from unbroken.core.errors import Refused, UnbrokenError
-from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Declaration, Patch
 from unbroken.core.launch.permissions import (
     Permission,
     allowing,
@@ -45,15 +46,17 @@ def absent(path: Any) -> FileNotFoundError:
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
 
 
-def hook_os(patches: ExitStack, **handlers: Callable[..., Any]) -> None:
+def hook_os(
+    patches: ExitStack, declaration: Declaration, /, **handlers: Callable[..., Any]
+) -> None:
     """Hook functions of `os`, and the copies that `pathlib` keeps in Python 3.10."""
     accessor = getattr(pathlib, "_NormalAccessor", None)
     for name, handler in handlers.items():
         original = getattr(os, name)
         hook: dict[str, Any] = {name: Hook(original, handler)}
-        patches.enter_context(Patch(os, **hook))
+        patches.enter_context(Patch(declaration, os, **hook))
         if getattr(accessor, name, None) is original:
-            patches.enter_context(Patch(accessor, **hook))
+            patches.enter_context(Patch(declaration, accessor, **hook))
 
 
 class View(ExitStack):
@@ -88,6 +91,7 @@ class View(ExitStack):
         if is_needed and not self._is_hooked:
             hook_os(
                 self,
+                declared.FILE_VIEW,
                 stat=self._stat,
                 lstat=self._stat,
                 access=self._access,

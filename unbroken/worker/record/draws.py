@@ -19,6 +19,7 @@ from typing import Any
 
 from xxhash import xxh3_128_intdigest
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.worker import modules
 from unbroken.worker.record.callers import call_site, job_caller
@@ -50,7 +51,7 @@ class Draws(ExitStack):
         }
         for name in [name for name in self._waiting if name in sys.modules]:
             self._waiting.pop(name)(sys.modules[name])
-        self.callback(modules.around_each_load(self._load))
+        self.callback(modules.around_each_load(declared.UNSEEDED_DRAWS, self._load))
 
     def change_rank(self, rank: int) -> None:
         """Give a hot standby the draws of the rank that it has become, in the generators that the
@@ -102,8 +103,8 @@ class Draws(ExitStack):
 
         module.seed(self._derived("python", 128))
         self._remember_keys("python")
-        self.enter_context(Patch(module.Random, seed=seed))
-        self.enter_context(Patch(module, seed=module._inst.seed))
+        self.enter_context(Patch(declared.UNSEEDED_DRAWS, module.Random, seed=seed))
+        self.enter_context(Patch(declared.UNSEEDED_DRAWS, module, seed=module._inst.seed))
 
     def _seed_numpy(self, module: Any) -> None:
         def randbits(original: Callable[[int], int], bits: int) -> int:
@@ -113,7 +114,11 @@ class Draws(ExitStack):
         self._remember_keys("numpy")
         if hasattr(module.bit_generator, "randbits"):  # the entropy of every `SeedSequence`
             self.enter_context(
-                Patch(module.bit_generator, randbits=Hook(module.bit_generator.randbits, randbits))
+                Patch(
+                    declared.UNSEEDED_DRAWS,
+                    module.bit_generator,
+                    randbits=Hook(module.bit_generator.randbits, randbits),
+                )
             )
 
     def _seed_torch(self, module: Any) -> None:
@@ -122,7 +127,7 @@ class Draws(ExitStack):
             return original() if value is None else int(module.manual_seed(value).initial_seed())
 
         module.manual_seed(self._derived("torch", 63))
-        self.enter_context(Patch(module, seed=Hook(module.seed, seed)))
+        self.enter_context(Patch(declared.UNSEEDED_DRAWS, module, seed=Hook(module.seed, seed)))
 
     def _remember_keys(self, name: str) -> None:
         self._own_keys[name] = modules.next_keys(modules.twister_keys()[name])

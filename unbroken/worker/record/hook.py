@@ -33,6 +33,11 @@ class Hook:
             error.__traceback__ = None
             raise
 
+    def switch_off(self) -> None:
+        """Only call the original from now on, because `Patch.undo` cannot remove this hook."""
+        self._handler = lambda original, /, *args, **kwargs: original(*args, **kwargs)
+        self._metered = functools.partial(self._original)
+
     def __eq__(self, other: object) -> bool:
         return other is self or other == self._original
 

@@ -8,7 +8,8 @@ from contextlib import ExitStack
 from types import FrameType
 from typing import Any
 
-from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch, real_caller
 
 
 class VariableReads(ExitStack):
@@ -33,13 +34,15 @@ class VariableReads(ExitStack):
 
         def encodekey(name: str) -> bytes:
             key: bytes = encode(name)
-            caller = sys._getframe(1)
+            caller = real_caller(sys._getframe(1))
             # A copy looks up the very strings that it has got from the iterator.
             if caller.f_code.co_name == "__getitem__" and listed.get(name) is not name:
                 self.readers.setdefault(name, set()).add(_outside_os(caller))
             return key
 
-        self.enter_context(Patch(environ, encodekey=encodekey, decodekey=decodekey))
+        self.enter_context(
+            Patch(declared.VARIABLE_READS, environ, encodekey=encodekey, decodekey=decodekey)
+        )
 
     def assigned(self) -> set[str]:
         """Return the variables that the program has changed itself."""
@@ -51,5 +54,5 @@ def _outside_os(frame: FrameType) -> str:
     """Return the file of the innermost caller that is neither `os` nor a hot standby's hook."""
     passed = ("os", "collections.abc", "posixpath", "unbroken.worker.standby.parking")
     while frame.f_back is not None and frame.f_globals.get("__name__") in passed:
-        frame = frame.f_back
+        frame = real_caller(frame.f_back)
     return frame.f_code.co_filename

@@ -19,6 +19,7 @@ from torch.utils import _python_dispatch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.standby.parking import Parking
 
@@ -41,8 +42,12 @@ class AllocationLimit:
         ) -> Any:
             return submit(executor, self._run, functools.partial(task, *args, **kwargs))
 
-        parking.after_set_up.enter_context(Patch(ThreadPoolExecutor, submit=submit_limited))
-        parking.after_set_up.enter_context(Patch(torch.storage, _to=self._move_storage))
+        parking.after_set_up.enter_context(
+            Patch(declared.STANDBY_MEMORY, ThreadPoolExecutor, submit=submit_limited)
+        )
+        parking.after_set_up.enter_context(
+            Patch(declared.STANDBY_MEMORY, torch.storage, _to=self._move_storage)
+        )
         parking.after_set_up.callback(_Mode(self).leave)
 
     def admit(self, operator: Any, args: Any, kwargs: dict[str, Any]) -> None:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from unbroken.compat.kernels import Interception, operators_of
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.limits import MAX_RANKS_READ
 from unbroken.core.ports import environment
@@ -64,7 +65,9 @@ class CollectiveGate:
                 self._meet(f"new-{hash(tuple(ranks))}", size)
             return create(size, rank, ranks, *args, **kwargs)
 
-        parking.after_set_up.enter_context(Patch(c10d, _new_process_group_helper=create_together))
+        parking.after_set_up.enter_context(
+            Patch(declared.STANDBY_GROUPS, c10d, _new_process_group_helper=create_together)
+        )
 
     @functools.cached_property
     def _store(self) -> Any:

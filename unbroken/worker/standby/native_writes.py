@@ -19,6 +19,7 @@ from collections.abc import Callable
 from importlib.machinery import PathFinder
 from typing import Any
 
+from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.worker.standby import tracer
 
@@ -150,4 +151,4 @@ class KnownWriters(contextlib.ExitStack):
                 self._wait(f"before it writes with {module}")
             return original(*args, **kwargs)
 
-        self.enter_context(Patch(owner, **{attribute: guarded}))
+        self.enter_context(Patch(declared.STANDBY_NATIVE_WRITES, owner, **{attribute: guarded}))

@@ -24,7 +24,8 @@ from msgspec import Struct
 from setproctitle import setproctitle
 
 from unbroken.core.host.os import set_oom_score
-from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch, real_caller
 from unbroken.core.restarts.devices import VARIABLES
 from unbroken.diagnosis.stacks import current_stack, own_stack, script_line
 from unbroken.worker.link import LAUNCH_FILE, Parked, Unparked, tell
@@ -109,6 +110,7 @@ class Parking:
         _current = self
         # A method of `environ`.
         self._patch = Patch(
+            declared.STANDBY_VARIABLES,
             self._kind,
             __getitem__=lambda environ, name: self._look_up(environ, name),  # noqa: PLW0108
         )
@@ -204,7 +206,7 @@ class Parking:
             if name in self.rules.unknown and name not in self._names():
                 self.wait(f"at the script's lookup of {name}")
             with self._lock:
-                if not _is_own_copy(sys._getframe(2)):
+                if not _is_own_copy(real_caller(sys._getframe(2))):
                     self._read.add(name)
                 return self._getitem(environ, name)
         return self._getitem(environ, name)

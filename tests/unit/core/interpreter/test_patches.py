@@ -1,13 +1,17 @@
 """A patch checks its target, is recorded and can be undone."""
 
-from types import SimpleNamespace
+from functools import partial
+from types import MethodType, ModuleType, SimpleNamespace
 
 import pytest
 import torch
 
-from unbroken.core.interpreter.patches import Patch, applied_patches
+from unbroken.core.interpreter.patches import Declaration, Feature, Patch, applied_patches
 from unbroken.integrations import attaching, patch_list, versions
 from unbroken.worker.attach import import_hooks
+from unbroken.worker.record.hook import Hook
+
+ROW = Declaration(Feature.RUN, "<owner>.{value,renamed}", "Test the helper.", ())
 
 
 class Base:
@@ -23,15 +27,78 @@ class Derived(Base):
 @pytest.mark.parametrize("owner", [Base, Derived, Derived()], ids=["own", "inherited", "instance"])
 def test_undo_leaves_the_owner_as_it_was(owner):
     before = dict(vars(owner)), applied_patches()
-    with Patch(owner, value=lambda: 2):
+    with Patch(ROW, owner, value=lambda: 2):
         assert owner.value() == 2
     assert (dict(vars(owner)), applied_patches()) == before
 
 
 def test_a_missing_target_changes_nothing():
     with pytest.raises(AttributeError, match="Base has no renamed"):
-        Patch(Base, value=None, renamed=None)
+        Patch(ROW, Base, value=None, renamed=None)
     assert Base.value() == 1
+
+
+def test_I36_an_undeclared_attribute_is_refused():
+    owner = SimpleNamespace(value=1, other=1)
+    with pytest.raises(ValueError, match="other is not declared"):
+        Patch(ROW, owner, value=2, other=2)
+    assert owner == SimpleNamespace(value=1, other=1)
+
+
+def ours(*args):
+    return ["ours", *args[-1:]]
+
+
+def plain(*args):
+    return ["plain", *args[-1:]]
+
+
+REPLACEMENTS = {
+    "function": lambda: ours,
+    "method": lambda: MethodType(ours, object()),
+    "partial": lambda: partial(ours, None),
+    "hook": lambda: Hook(plain, ours),
+}
+
+
+@pytest.mark.parametrize("kind", REPLACEMENTS)
+@pytest.mark.parametrize("where", ["module", "class", "instance"])
+def test_a_later_wrapper_survives_our_undo_and_no_longer_reaches_us(where, kind):
+    if where == "module":
+        owner = user = ModuleType("library")
+        owner.value = plain
+    else:
+        user = type("Model", (), {"value": plain})()
+        owner = user if where == "instance" else type(user)
+    patch = Patch(ROW, owner, value=REPLACEMENTS[kind]())
+    inner = owner.value
+    owner.value = lambda *args: ["theirs", *inner(*args)]
+    assert user.value(7) == ["theirs", "ours", 7]
+    patch.undo()
+    assert user.value(7) == ["theirs", "plain", 7]
+
+
+def test_a_library_that_puts_our_function_back_after_our_undo_gets_the_plain_one(monkeypatch):
+    owner = SimpleNamespace(value=plain)
+    with Patch(ROW, owner, value=ours):
+        monkeypatch.setattr(owner, "value", print)
+    assert owner.value is print
+    monkeypatch.undo()
+    assert owner.value(7) == ["plain", 7]
+
+
+def test_a_traceback_shows_no_frame_of_the_patch():
+    owner = SimpleNamespace(value=plain)
+    with Patch(ROW, owner, value=lambda: 1 / 0), pytest.raises(ZeroDivisionError) as raised:
+        owner.value()
+    assert {entry.path.name for entry in raised.traceback} == {"test_patches.py"}
+
+
+def test_a_setting_is_put_back_although_the_library_has_assigned_it():
+    owner = SimpleNamespace(value=1)
+    with Patch(ROW, owner, value=2):
+        owner.value = 3
+    assert owner.value == 1
 
 
 def test_the_list_has_the_real_targets_of_installed_libraries_and_the_patches_that_do_not_fit(

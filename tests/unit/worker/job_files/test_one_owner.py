@@ -7,13 +7,14 @@ import pytest
 from tests.rigs.paths import ROOT
 
 HOOKS = (
-    r"Patch\(\s*(os|io|builtins|shutil|pathlib|tokenize),\s*(?!putenv|__import__)\w"
+    r"Patch\(\s*[\w.]+,\s*(os|io|builtins|shutil|pathlib|tokenize),\s*(?!putenv|__import__)\w"
     r"|\bhook_os\(|\"(os\.(rename|remove|mkdir|rmdir|link)|sqlite3\.connect)\"|event == \"open\""
     r"|_open_zipfile_writer|\bptrace\("
 )
 PATH_RULES = r"__pycache__|/\.cache/|torchinductor_|[\"|]\.(ckpt|pth)[\"|]|\(checkpoint\|"
 
 EXCEPTIONS = {
+    "core/interpreter/patch_table.py": "only names the targets",
     "core/host/mounts.py": "guards `mkdir` against a lost mount, also in unattached jobs",
     "data/fetch_watch.py": "only notes what a dataset opens, also in jobs that are not attached",
     "worker/standby/tracer.py": "runs as a file, without the package",

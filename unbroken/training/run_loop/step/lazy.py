@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import torch
 from torch.nn.parameter import is_lazy
 
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.order.streams import stream_seed
 from unbroken.state.rng import seed_torch
 from unbroken.state.training_state import TrainingState
@@ -27,9 +30,13 @@ class LazyModules:
         self._streams = state.streams
         self._buffers = buffers
         self._modules = state.models.lazy_modules()
+        self._patches = ExitStack()
         self.pending: dict[str, Any] = {}
         for name, module in self._modules.items():
-            module.initialize_parameters = partial(self._initialize, name, module)
+            initialize = partial(self._initialize, name, module)
+            self._patches.enter_context(
+                Patch(declared.LAZY_SEEDS, module, initialize_parameters=initialize)
+            )
             self.pending |= {
                 f"{name}.{key}": tensor
                 for key, tensor in (module._parameters | module._buffers).items()
@@ -64,8 +71,8 @@ class LazyModules:
 
     def close(self) -> None:
         """Restore the modules' own initialization. Idempotent."""
-        while self._modules:
-            vars(self._modules.popitem()[1]).pop("initialize_parameters", None)
+        self._patches.close()
+        self._modules.clear()
 
     def _initialize(self, name: str, module: Any, /, *args: Any, **kwargs: Any) -> None:
         with self._streams.aside():
