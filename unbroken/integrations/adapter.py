@@ -229,7 +229,7 @@ class Adapter:
     lowest: ClassVar[tuple[int, ...]] = ()
     untested: ClassVar[tuple[int, ...]] = ()
     may_train_unprotected: ClassVar[bool] = True
-    _declaration: ClassVar[Declaration] = declared.PLUG_IN
+    declaration: ClassVar[Declaration] = declared.PLUG_IN
     """The row of the table of patches that names what `wrap` replaces."""
 
     own_loop: OwnLoop
@@ -322,7 +322,7 @@ class Adapter:
         for name in replacements:
             self.original[name] = decorated(getattr(owner, name), unmetered)
         hooks = {name: decorated(value, metered) for name, value in replacements.items()}
-        self.exit_stack.enter_context(Patch(self._declaration, owner, **hooks))
+        self.exit_stack.enter_context(Patch(self.declaration, owner, **hooks))
 
     def open(self) -> bool:
         """Restore the newest snapshot into the objects of `describe`, or create the run from them.

@@ -46,7 +46,7 @@ class TrainerLoop(Adapter):
     It runs the epochs itself, because the Trainer does not know where the run resumes.
     """
 
-    _declaration = declared.TRAINER_LOOP
+    declaration = declared.TRAINER_LOOP
     package = "transformers"
     untested = (6,)
 
@@ -180,7 +180,7 @@ class TrainerLoop(Adapter):
         self.exit_stack.callback(self._skipping.close)  # it lies on top of what `wrap` has replaced
         self.exit_stack.enter_context(
             watch_stop_flag(
-                self._declaration, type(self.trainer.control), "should_training_stop", self._paused
+                self.declaration, type(self.trainer.control), "should_training_stop", self._paused
             )
         )
 

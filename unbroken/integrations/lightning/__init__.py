@@ -200,7 +200,7 @@ class FittedLoop(Adapter):
     The run opens when the training loader and the optimizers exist.
     """
 
-    _declaration = declared.LIGHTNING_LOOP
+    declaration = declared.LIGHTNING_LOOP
     package = _PACKAGE
     untested = UNTESTED
 
@@ -271,7 +271,7 @@ class FittedLoop(Adapter):
         for owner, replacements in hooks:
             self.wrap(owner, **replacements)
         self.exit_stack.enter_context(
-            watch_stop_flag(self._declaration, type(trainer), "should_stop", self._paused)
+            watch_stop_flag(self.declaration, type(trainer), "should_stop", self._paused)
         )
 
     def _paused(self, trainer: Any, by: str) -> None:

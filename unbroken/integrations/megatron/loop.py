@@ -46,7 +46,7 @@ class MegatronLoop(Adapter):
     Megatron builds its loaders after the restore, from the numbers of samples.
     """
 
-    _declaration = declared.MEGATRON_LOOP
+    declaration = declared.MEGATRON_LOOP
     package = "megatron-core"
     untested = (0, 22)
 

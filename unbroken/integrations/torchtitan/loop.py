@@ -35,7 +35,7 @@ class TitanLoop(Adapter):
     torchtitan's loaders save their own position.
     """
 
-    _declaration = declared.TORCHTITAN_LOOP
+    declaration = declared.TORCHTITAN_LOOP
     package = "torchtitan"
     untested = (0, 4)
 
