@@ -77,8 +77,7 @@ def patch_autograd(module: ModuleType) -> None:
         num_probes += 1
         if num_probes < MAX_PROBES and _may_open_run():
             return
-        if module.backward is first_backward:
-            patch.undo()
+        patch.undo()
         _warn_if_unprotected()
 
     @functools.wraps(backward)

@@ -80,7 +80,7 @@ def watch(argv: Sequence[str]) -> None:
     directory = os.getcwd()
 
     def checked_import(name: str, *args: Any, **kwargs: Any) -> Any:
-        if name.partition(".")[0] in _packages and builtins.__import__ is checked_import:
+        if name.partition(".")[0] in _packages and patch.targets:  # not undone yet
             patch.undo()
             changed = {key for key, _ in before.items() ^ os.environ.items()}
             if late := sorted(filter(affects_imports, changed)):
