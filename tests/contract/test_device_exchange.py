@@ -13,7 +13,7 @@ from unbroken.core.tensors.boxes import Box
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.routing import route
 from unbroken.training.run_loop.step.clipping import integer_norm
-from unbroken.training.run_loop.step.gather import Place, ShardGatherer
+from unbroken.training.run_loop.step.gather import ShardGatherer, ShardSpec
 
 pytestmark = pytest.mark.long
 
@@ -28,7 +28,7 @@ def test_gradients_that_are_offloaded_to_the_host_are_clipped_through_the_device
             whole[3 * rank : 3 * rank + 3],
         )
         exchange.connect("offload")
-        gatherer = ShardGatherer(exchange, [Place((6,), whole.dtype, Box((3 * rank,), (3,)))])
+        gatherer = ShardGatherer(exchange, [ShardSpec((6,), whole.dtype, Box((3 * rank,), (3,)))])
         (gathered,) = gatherer.ask(
             [part], lambda tensor: (tensor.device.type, tensor.tolist()), tuple[str, list[float]]
         )

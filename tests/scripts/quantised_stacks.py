@@ -170,10 +170,10 @@ def with_trainer(folder, is_protected, seed=0):
     return of_all_ranks(content_digest(list(model.parameters())))
 
 
-def count_walks(folder, bits):
+def count_walks(folder, bits, changes_at):
     """Return the steps after which a model of 32 quantized layers was walked.
 
-    Step 4 replaces a constant.
+    Step `changes_at` replaces a constant.
     """
     if bits == 4:
         layers = [
@@ -200,7 +200,7 @@ def count_walks(folder, bits):
     for index in run.steps(8):
         model(torch.randn(2, 64)).sum().backward()
         optimizer.step()
-        if index == 3:
+        if index + 1 == changes_at:
             holder, name = (
                 (layers[5].weight.quant_state, "offset") if bits == 4 else (layers[5].state, "SCB")
             )

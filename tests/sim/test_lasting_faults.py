@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.rigs.fleet import Fleet
 from unbroken.core.restarts.devices import Devices
-from unbroken.diagnosis.causes import Surrender
+from unbroken.diagnosis.causes import GiveUpReport
 
 ODD = {
     "kind": "script",
@@ -109,7 +109,7 @@ def test_a_job_that_cannot_do_without_a_broken_part_stops_and_names_it(symptom, 
     fleet = Fleet(on(place, symptom), **job).run()
     assert (fleet.job.exit_code, len(fleet.failures), fleet.skipped) == (5, 3, [])
     assert (
-        Surrender.of(fleet.job.reason, fleet.failures[-1], "a").remedy
+        GiveUpReport.of(fleet.job.reason, fleet.failures[-1], "a").remedy
         == f"Repair or replace {named}, or give the job a spare."
     )
 

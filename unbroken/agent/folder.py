@@ -64,7 +64,7 @@ def not_used(commits: Sequence[CommitEntry]) -> str:
     return f"not used: {why_not(found[-1])}" if found else ""
 
 
-def told_of_loss(choice: Choice, state: LogState | None, at_most: int | None) -> list[str]:
+def quantisation_notes(choice: Choice, state: LogState | None, at_most: int | None) -> list[str]:
     """Return a note if the run resumes from a quantised checkpoint, or skips a newer one because it
     is quantised.
     """
@@ -582,7 +582,7 @@ class RunFolder:
             *self._notes,
             *self._damage(),
             *choice.notes[:MAX_NOTES],
-            *told_of_loss(choice, state, request.at_most),
+            *quantisation_notes(choice, state, request.at_most),
         )
         chosen = choice.cut or choice.commit
         stored_world_size = choice.cut.world_size if choice.cut is not None else 0

@@ -73,13 +73,17 @@ class EventSink(Protocol):
 
 
 class Watchdog:
-    """Only the event loop uses it.
+    """Notices when this node's ranks stop making progress, and ends them once a hang is declared.
+
+    The agent's event loop calls `answer` for each rank that asks to be watched, `look` at least
+    every `patience_s`, and `obey` with the coordinator's alarm. No other thread may use this
+    object.
 
     An alarm is recorded in the journal, a file and `facts` before any process is ended.
 
     Attributes:
         stall: This node's report, or None while its ranks make progress. A node without ranks holds
-            up nobody, and has an empty one.
+            up nobody, and has an empty report.
     """
 
     def __init__(self, journal: EventSink, folder: RunFolder, clock: Clock) -> None:

@@ -27,7 +27,7 @@ from unbroken.core.options.values import as_choice, as_int
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
-from unbroken.store.commits.quantise import told
+from unbroken.store.commits.quantise import notes_after_loading
 from unbroken.store.copies.archived import only_archived, repository_with_step, verify_archive
 from unbroken.store.heads import locate
 from unbroken.store.logs.log import Log, key_of, replay_of
@@ -290,7 +290,7 @@ class Archive(Maintenance):
 
         with naming(self._root):
             found = reader.find(repository, step, use, lossy=allow_lossy)
-        for note in told(found.commit, self._root):
+        for note in notes_after_loading(found.commit, self._root):
             warnings.warn(note, CheckpointWarning, stacklevel=2)
         if found.passed_over:
             reasons = "; ".join(map(str, found.passed_over))

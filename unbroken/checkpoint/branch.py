@@ -311,7 +311,7 @@ def _journal(
         "parent": branch.parent,
         "step": base.step,
         "generation": base.generation,
-        "changes": [told(c) for c in changed.told],
+        "changes": [describe_change(c) for c in changed.told],
     }
     journal.add(begin)
     journal.add(BRANCHED.record(base.step, facts))
@@ -332,6 +332,6 @@ def _journal(
     return journal
 
 
-def told(change: Change) -> str:
+def describe_change(change: Change) -> str:
     """One change as text."""
     return f"{change.pointer}: {change.before} -> {change.after}"

@@ -101,7 +101,7 @@ def compare(
         side = ours.get(name) or theirs[name]
         form = _form(side.stored)
         is_added = name in theirs
-        found[name] = _told(
+        found[name] = _difference_at(
             side,
             "added" if is_added else "removed",
             before="" if is_added else form,
@@ -159,12 +159,12 @@ def _place(side: _Side) -> int:
 def _difference(a: Repository, mine: _Side, b: Repository, other: _Side) -> Difference:
     one, two = mine.stored.piece, other.stored.piece
     if (one.dtype, one.shape) != (two.dtype, two.shape):
-        return _told(mine, "type", before=_form(mine.stored), after=_form(other.stored))
+        return _difference_at(mine, "type", before=_form(mine.stored), after=_form(other.stored))
     if mine.stored.digest == other.stored.digest:
-        return _told(mine, "role", before=one.role, after=two.role)
+        return _difference_at(mine, "role", before=one.role, after=two.role)
     size = item_bytes(one.dtype)
     if not size:
-        return _told(mine, "value", before=_value(a, mine), after=_value(b, other))
+        return _difference_at(mine, "value", before=_value(a, mine), after=_value(b, other))
     apart = Apart(one.dtype)
     has_extents = mine.stored.extents and other.stored.extents
     blocks = _blocks(mine, other, size) if has_extents else _whole_blocks(a, mine, b, other)
@@ -259,7 +259,7 @@ def _extents(side: _Side) -> Iterator[tuple[_At, int]]:
         yield _At(extent.chunk, side.manifest.chunks[extent.chunk].id, extent.offset), extent.length
 
 
-def _told(side: _Side, what: What, *, before: str, after: str) -> Difference:
+def _difference_at(side: _Side, what: What, *, before: str, after: str) -> Difference:
     piece = side.stored.piece
     return Difference(
         name=piece.pointer,

@@ -20,7 +20,7 @@ from unbroken.core.ports import Clock, Nonces, failpoint
 from unbroken.store.commits.collect import Forecast, foresee
 from unbroken.store.commits.lineages import require_log
 from unbroken.store.commits.logged import rules_in_force
-from unbroken.store.commits.retention import Verdict, told
+from unbroken.store.commits.retention import Verdict, describe_retention
 from unbroken.store.logs.lease import WriterLease, holder, is_held_here, own_writer
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -187,7 +187,7 @@ def _pruning(
 ) -> Pruning:
     return Pruning(
         lineage=lineage,
-        rules=told(rules),
+        rules=describe_retention(rules),
         dry_run=dry_run,
         stays=[_judged(verdict) for verdict in forecast.verdicts if verdict.stays],
         goes=[_judged(verdict) for verdict in forecast.verdicts if not verdict.stays],

@@ -9,7 +9,7 @@ from unbroken.store.heads import locate
 from unbroken.store.paths import MAIN, check_lineage
 
 
-class Place(NamedTuple):
+class CheckpointReference(NamedTuple):
     """A folder, a lineage and a step. None means the newest step."""
 
     directory: str
@@ -17,7 +17,7 @@ class Place(NamedTuple):
     step: int | None
 
 
-def chosen(text: str, lineage: str = MAIN, step: int | None = None) -> Place:
+def chosen(text: str, lineage: str = MAIN, step: int | None = None) -> CheckpointReference:
     """Combine a reference with --lineage and --step, and find its branch.
 
     Raise ValueError if they conflict.
@@ -30,7 +30,7 @@ def chosen(text: str, lineage: str = MAIN, step: int | None = None) -> Place:
         if default not in (of_word, of_option) and of_word != of_option:
             raise ValueError(f"{text!r} conflicts with --{name} {of_option}: give one of them")
     folder, lineage = locate(place.directory, lineage if place.lineage == MAIN else place.lineage)
-    return Place(folder, lineage, place.step if step is None else step)
+    return CheckpointReference(folder, lineage, place.step if step is None else step)
 
 
 def chosen_lineage(text: str, lineage: str = MAIN) -> tuple[str, str]:
@@ -41,7 +41,7 @@ def chosen_lineage(text: str, lineage: str = MAIN) -> tuple[str, str]:
     return place.directory, place.lineage
 
 
-def parse_place(text: str) -> Place:
+def parse_place(text: str) -> CheckpointReference:
     """Parse a checkpoint reference.
 
     An existing folder with `@` in its name is taken literally. Raises ValueError for bad syntax.
@@ -54,7 +54,7 @@ def parse_place(text: str) -> Place:
         or is_part_of_url
         or os.path.lexists(os.path.expanduser(text.removeprefix("file://")))
     ):
-        return Place(text, MAIN, None)
+        return CheckpointReference(text, MAIN, None)
     lineage, colon, step = (
         rest.rpartition(":")
         if ":" in rest
@@ -67,4 +67,6 @@ def parse_place(text: str) -> Place:
         or (step and not (step.isascii() and step.isdecimal()))
     ):
         raise ValueError(f"{text!r}: give DIR, DIR@STEP, DIR@LINEAGE or DIR@LINEAGE:STEP")
-    return Place(directory, check_lineage(lineage or MAIN), int(step) if step else None)
+    return CheckpointReference(
+        directory, check_lineage(lineage or MAIN), int(step) if step else None
+    )

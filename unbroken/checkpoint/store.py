@@ -36,7 +36,7 @@ from unbroken.core.options.intervals import Interval, parse_interval
 from unbroken.core.options.values import as_int
 from unbroken.core.ports import SystemClock, SystemNonces, environment
 from unbroken.state.jax_pieces import MARKER, arrays_of
-from unbroken.store.commits.quantise import told
+from unbroken.store.commits.quantise import notes_after_loading
 from unbroken.store.commits.retention import rules
 from unbroken.store.copies.copying import CopyInterval
 from unbroken.store.packs.deltas import FullEvery
@@ -348,7 +348,7 @@ class Store:
             found = reader.find(repository, step, good, lossy=allow_lossy)
         self._loaded = found.commit
         self._show_notes()
-        _warn(told(found.commit, self._place), 1)
+        _warn(notes_after_loading(found.commit, self._place), 1)
         self._pass_over(found, repository.log.damage)
         return found.value
 

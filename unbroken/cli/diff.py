@@ -85,7 +85,7 @@ def _print(found: Diff) -> None:
         ("losses", found.journal.losses),
         ("roots", found.journal.roots),
     ):
-        console().print(_told(name, step, found.journal))
+        console().print(_describe_parting(name, step, found.journal))
     console().print(
         styled("equal", "green")
         if found.equal
@@ -109,7 +109,7 @@ def _row(one: Difference) -> tuple[str, ...]:
     )
 
 
-def _told(name: str, step: int | None, journal: Parting) -> str:
+def _describe_parting(name: str, step: int | None, journal: Parting) -> str:
     if step is None:
         return f"{name}: equal in all {journal.steps} common steps"
     return f"{name}: equal to step {step - 1}, first different at {step}"

@@ -69,13 +69,13 @@ def command(
             raise typer.Exit(1)
         print(terminal_safe(_table(found, with_lineage=len(names) > 1)))
         for one in between:
-            console().print(_told(one))
+            console().print(_describe_steps(one))
         console().print(f"{size(archives[0].stored_bytes())} on disk in all")
         for url, num in Counter(one.archived_in for one in found if one.archived_in).items():
             console().print(f"{counted(num, 'milestone')} archived in {url}")
 
 
-def _told(one: Replayable) -> str:
+def _describe_steps(one: Replayable) -> str:
     """Describe the steps between two checkpoints in one line."""
     steps = f"step {one.first}" if one.first == one.last else f"steps {one.first}-{one.last}"
     of = "" if one.lineage == MAIN_LINEAGE else f" of lineage {one.lineage}"

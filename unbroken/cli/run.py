@@ -60,9 +60,9 @@ def command(
 def _run(args: list[str] | None, keyboard: Keyboard) -> None:
     with errors_as_exit_codes(as_json="--json" in (args or [])):
         from unbroken.cluster import start
-        from unbroken.training.config import require_valid_options, told_strange_variables
+        from unbroken.training.config import require_valid_options, startup_variables_warning
 
-        if strange := told_strange_variables():
+        if strange := startup_variables_warning():
             say_on_own_line(strange)
         if any(word.partition("=")[0] == "--attach" for word in args or []):
             require_valid_options()

@@ -22,7 +22,7 @@ from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.archive import Archive
-    from unbroken.checkpoint.reference import Place
+    from unbroken.checkpoint.reference import CheckpointReference
 
 DATA_GRADES = {
     "exact": "on any number of ranks",
@@ -66,7 +66,7 @@ def command(
             _show_overview(archive, place, as_json)
 
 
-def _show_clock(place: Place, as_json: bool) -> None:
+def _show_clock(place: CheckpointReference, as_json: bool) -> None:
     from unbroken.cli.planning import opened
     from unbroken.reporting.clocks import read_clocks
 
@@ -104,7 +104,7 @@ def _show_variables(archive: Archive, step: int | None, as_json: bool) -> None:
     console().print(f"{len(found)} variables")
 
 
-def _show_overview(archive: Archive, place: Place, as_json: bool) -> None:
+def _show_overview(archive: Archive, place: CheckpointReference, as_json: bool) -> None:
     from unbroken.store.commits.quantise import in_words
 
     step = place.step

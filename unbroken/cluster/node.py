@@ -16,6 +16,7 @@ from unbroken.cluster.attached.state import Verdict
 from unbroken.cluster.dashboard import DashboardSupervisor
 from unbroken.cluster.exit_status import EndFacts, ExitStatus, exit_status
 from unbroken.cluster.flags.command import Command, as_node
+from unbroken.cluster.giving_up import announce
 from unbroken.cluster.health.launcher import supervise_health
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.launcher.loop import Launcher
@@ -38,13 +39,12 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.tasks import TaskPool
 from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.cluster.requeue import requeue
-from unbroken.cluster.surrender import announce
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import print_refusal
 from unbroken.core.ports import SystemNonces, environment
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.scheduler.platforms import own_copy
-from unbroken.diagnosis.causes import Surrender, refusal_of
+from unbroken.diagnosis.causes import GiveUpReport, refusal_of
 from unbroken.reporting.spending import REMEDY
 
 STANDBY_COST = (
@@ -85,7 +85,7 @@ class Node:
         )
         self._pool.close_helpers = self._close_helpers
         self._job: JobState | None = None
-        self._gave_up: Surrender | None = None
+        self._gave_up: GiveUpReport | None = None
 
     def run(self) -> Outcome | None:
         """Returns None if the tasks of a Slurm step must start again as one job."""
@@ -137,7 +137,7 @@ class Node:
         # Only the workers may have got it.
         if reports_unfinished(self._command.config) and not job.exit_code and job.round in stops:
             launcher.end_signal = launcher.end_signal or signal.Signals[stops[job.round]]
-        self._gave_up = self._surrender(job)
+        self._gave_up = self._report_giving_up(job)
         if self._gave_up is not None and len(job.members) == 1:
             self._run_rest_of_command(job)
 
@@ -165,7 +165,7 @@ class Node:
         around = dataclasses.replace(self._around, tester=None)  # node tests need ranks of our own
         self._launcher, self._health = self._new_launcher(around)
 
-    def _surrender(self, job: JobState) -> Surrender | None:
+    def _report_giving_up(self, job: JobState) -> GiveUpReport | None:
         """Describe the failure that has ended the job. Node 0 also journals it and alerts."""
         launcher, health = self._launcher, self._command.health
         was_stopped = launcher.end_signal is not None or (
@@ -173,7 +173,7 @@ class Node:
         )
         if not job.exit_code or was_stopped or not launcher.history:
             return None
-        gave_up = Surrender.of(job.reason, launcher.history[-1], launcher.meeting.node.host)
+        gave_up = GiveUpReport.of(job.reason, launcher.history[-1], launcher.meeting.node.host)
         if launcher.meeting.node.index == 0:
             target = health.destination if health else None
             announce(gave_up, job.exit_code, self._around.monitor, target, self._around.clock)

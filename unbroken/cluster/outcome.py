@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 
 from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.core.restarts.failures import Failure
-from unbroken.diagnosis.causes import Surrender
+from unbroken.diagnosis.causes import GiveUpReport
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
@@ -36,7 +36,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     committed: int | None = None
     evicted: tuple[str, ...] = ()
     unprotected: Unprotected | None = None
-    gave_up: Surrender | None = None
+    gave_up: GiveUpReport | None = None
     is_spare: bool = False
     node_index: int | None = None
     is_over_budget: bool = False

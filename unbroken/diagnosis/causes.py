@@ -256,10 +256,14 @@ class Cause(Struct, frozen=True, kw_only=True):
         return f"{REMEDIES[self.kind]} {SKIP}" if can_skip else REMEDIES[self.kind]
 
 
-class Surrender(Struct, frozen=True, kw_only=True):
-    """Why a launcher has stopped restarting.
+class GiveUpReport(Struct, frozen=True, kw_only=True):
+    """Why a launcher has stopped restarting the job.
 
-    `reason` is its whole message, and `rule` the part that does not repeat the cause.
+    Attributes:
+        reason: The launcher's whole message.
+        rule: The part of `reason` that does not repeat the cause, such as the limit that was
+            reached.
+        cause: The last failure, if `reason` quotes it.
     """
 
     reason: str
@@ -267,7 +271,7 @@ class Surrender(Struct, frozen=True, kw_only=True):
     cause: Cause | None = None
 
     @classmethod
-    def of(cls, reason: str, failure: Failure | None, own_node: str) -> Surrender:
+    def of(cls, reason: str, failure: Failure | None, own_node: str) -> GiveUpReport:
         """Record the end of a launch.
 
         `failure` is its last one, which counts only if the reason quotes it.
@@ -317,7 +321,7 @@ def refusal_of(failure: Failure | None) -> str:
 
 
 def parse(facts: Any, kind: type[Record]) -> Record | None:
-    """Read a `Cause` or `Surrender` from an event.
+    """Read a `Cause` or `GiveUpReport` from an event.
 
     Returns None if it is missing, or in a form that this release does not know.
     """

@@ -22,7 +22,7 @@ from unbroken.core.journal.events import CLOSED, GAVE_UP, RECOVERY, START, STOPP
 from unbroken.core.journal.records import EventRecord, Generation
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.restarts.board import Board
-from unbroken.diagnosis.causes import Surrender
+from unbroken.diagnosis.causes import GiveUpReport
 from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.board import RENEW_S, advanced, current
 from unbroken.reporting.ledger import Ledger, account
@@ -61,7 +61,7 @@ class Launch(Struct):
     rounds: list[Round] = []
     exit_code: int | None = None
     signal: str | None = None
-    gave_up: Surrender | None = None
+    gave_up: GiveUpReport | None = None
     board: Board = Board()
 
 
@@ -103,7 +103,9 @@ class LaunchRecorder:
             self._posted = board
             self._save()
 
-    def ended(self, exit_code: int, signal: str | None, gave_up: Surrender | None = None) -> None:
+    def ended(
+        self, exit_code: int, signal: str | None, gave_up: GiveUpReport | None = None
+    ) -> None:
         """Record how the launch ended."""
         self.launch.exit_code = exit_code
         self.launch.signal = signal

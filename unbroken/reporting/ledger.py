@@ -34,7 +34,7 @@ from unbroken.core.protocol.rank_ranges import name_ranks
 from unbroken.core.restarts.failures import OUTAGES
 from unbroken.core.restarts.silence import LinkDown
 from unbroken.core.scheduler.scheduler_job import stop_in_words
-from unbroken.diagnosis.causes import Cause, Surrender, parse
+from unbroken.diagnosis.causes import Cause, GiveUpReport, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
 from unbroken.reporting.attempt import Attempt
@@ -179,7 +179,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     notes: list[str]
     timeline: dict[str, list[float]] = {}
     corruptions: list[Corruption] = []
-    gave_up: Surrender | None = None
+    gave_up: GiveUpReport | None = None
     finished: bool | None = None
     spikes: list[SpikeRecord] = []
     links_down: list[LinkDown] = []
@@ -262,7 +262,7 @@ def account(
         itertools.pairwise(attempts), surviving[1:], strict=True
     ):
         incidents.append(_book_incident(book, before, attempt, survives_to, start_s))
-    gave_up = _surrender_of(last)
+    gave_up = _give_up_report_of(last)
     if gave_up is not None and gave_up.cause is not None:
         incidents.append(_final_incident(last, gave_up.cause, book.now_s, start_s))
     wall_s = book.now_s - start_s
@@ -555,7 +555,7 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
             or stopped.facts.get("signal", "")
         )
         return "failure" if "failure" in stopped.facts else "stop", str(cause)
-    if (gave_up := _surrender_of(before)) and gave_up.cause:
+    if (gave_up := _give_up_report_of(before)) and gave_up.cause:
         return "failure", gave_up.cause.text
     if recovery := after.events.get(RECOVERY.name):
         rank = str(recovery.facts.get("rank"))
@@ -582,13 +582,13 @@ def _ended_in_corruption(attempt: Attempt) -> bool:
     return found is not None and found.step == attempt.events[ROLLBACK.name].step
 
 
-def _surrender_of(attempt: Attempt) -> Surrender | None:
+def _give_up_report_of(attempt: Attempt) -> GiveUpReport | None:
     event = attempt.events.get(GAVE_UP.name)
-    return parse(event.facts, Surrender) if event else None
+    return parse(event.facts, GiveUpReport) if event else None
 
 
 def _cause_of(before: Attempt, after: Attempt) -> Cause | None:
-    if gave_up := _surrender_of(before):
+    if gave_up := _give_up_report_of(before):
         return gave_up.cause
     recovery = after.events.get(RECOVERY.name)
     return parse(recovery.facts.get("cause"), Cause) if recovery else None

@@ -30,7 +30,7 @@ from unbroken.core.readable.wear import Wear
 from unbroken.core.restarts.board import Board, Waiting
 from unbroken.core.restarts.failures import Move
 from unbroken.core.scheduler.scheduler_job import stop_in_words
-from unbroken.diagnosis.causes import Surrender, parse
+from unbroken.diagnosis.causes import GiveUpReport, parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.reporting.attempt import Attempt
 from unbroken.reporting.board import current, read_board
@@ -98,7 +98,7 @@ class Status(Struct, frozen=True, kw_only=True):
     lag: Lag | None = None
     step_age_s: float | None = None
     late: Late | None = None
-    gave_up: Surrender | None = None
+    gave_up: GiveUpReport | None = None
     finished: bool = False
     job: str = ""
     stop_cause: str = ""
@@ -241,7 +241,7 @@ def _read_run(
     total_steps = total_steps or planned_steps(events)
 
     ending = attempt.events.get(GAVE_UP.name)
-    gave_up = parse(ending.facts, Surrender) if ending else None
+    gave_up = parse(ending.facts, GiveUpReport) if ending else None
     stepped_s = (is_live and progress.stepped_s) or _stepped_s(repository, generation, attempt)
 
     state: State

@@ -1,6 +1,6 @@
 """Remember, across restarts, which steps have failed and which are left out.
 
-`core.bad_steps` has the rules.
+`core.restarts.bad_steps` has the rules.
 
 The records are small files in the run folder, which docs/format.md describes. Rank 0 reads them at
 each start and tells the other ranks. A decision is never revoked, so every later restart and replay

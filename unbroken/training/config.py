@@ -52,7 +52,7 @@ from unbroken.core.options.settings import (
     read_file,
     settings_of,
     strange_variables,
-    told_strange,
+    unknown_variables_warning,
     whole,
 )
 from unbroken.core.options.values import as_choice
@@ -561,7 +561,7 @@ def configure(
     is_special = "replay" in values or "trial" in values
     values["is_paced"] = found["lose_at_most"].origin == "default" and not is_special
     values["is_watch_set"] = sets_watch(found["anomalies"].given)
-    return _config(values, tuple(_told(one) for one in found.values() if one.is_foreign))
+    return _config(values, tuple(_describe_origin(one) for one in found.values() if one.is_foreign))
 
 
 def _of_replay(replay: Replay | None) -> dict[str, Any]:
@@ -608,7 +608,7 @@ def _config(values: dict[str, Any], origins: tuple[str, ...] = ()) -> RunConfig:
     return RunConfig(interval=values.pop("lose_at_most"), origins=origins, **values)
 
 
-def _told(found: Found) -> str:
+def _describe_origin(found: Found) -> str:
     return f"{found.setting.name}={found.given} from {found.origin}"
 
 
@@ -618,13 +618,13 @@ def require_valid_options() -> None:
         configure(None, None, Options())
 
 
-def told_strange_variables() -> str:
+def startup_variables_warning() -> str:
     """Return the start-up warning about unknown UNBROKEN_* variables, or ""."""
     # The launcher has said it.
     return (
         ""
         if environment("UNBROKEN_LAUNCH_FILE")
-        else told_strange(whole_environment(), RUN, LAUNCH)
+        else unknown_variables_warning(whole_environment(), RUN, LAUNCH)
     )
 
 

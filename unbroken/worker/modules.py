@@ -47,7 +47,9 @@ def around_each_load(
 
 
 def is_installed(spec: ModuleSpec) -> bool:
-    """Stricter than `core.installed`: a restart must not take an edited module for pip's."""
+    """Stricter than `core.interpreter.installed`, because a restart must not take an edited module
+    for pip's.
+    """
     origin = spec.origin if spec.has_location else None
     if origin is None or origin.startswith(_LIBRARY_FOLDERS) or is_in_site_packages(origin):
         return True

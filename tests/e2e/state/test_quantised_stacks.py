@@ -2,6 +2,8 @@
 every rank.
 """
 
+import json
+
 import pytest
 
 import unbroken
@@ -11,6 +13,7 @@ pytestmark = pytest.mark.long
 
 
 KILL = (0, 4, "step.applied")
+CONSTANT_CHANGES_AT = 4
 
 
 @pytest.fixture(scope="module")
@@ -82,4 +85,5 @@ def test_the_trainers_8_bit_optimizer_resumes_with_a_head_per_rank(jobs, tmp_pat
 
 @pytest.mark.parametrize("bits", [4, 8])
 def test_a_model_of_bitsandbytes_is_walked_again_only_when_a_constant_changes(jobs, tmp_path, bits):
-    assert jobs.run(tmp_path, 1, bits=bits) == "[1, 4]"
+    walked_steps = json.loads(jobs.run(tmp_path, 1, bits=bits, changes_at=CONSTANT_CHANGES_AT))
+    assert walked_steps == [1, CONSTANT_CHANGES_AT]

@@ -59,7 +59,7 @@ def saved(folder: Path, url: str, *numbers: int, **options: Any) -> None:
             store.save(number, state(number), wait=True)
 
 
-class Place(DiskTier):
+class FlakyTier(DiskTier):
     """A folder that can be switched off, and be as slow as one likes."""
 
     is_off = False
@@ -73,8 +73,8 @@ class Place(DiskTier):
 
 
 @pytest.fixture
-def place(monkeypatch: pytest.MonkeyPatch, url: str) -> Place:
-    made = Place(tier_at(url).root)  # type: ignore[attr-defined]
+def place(monkeypatch: pytest.MonkeyPatch, url: str) -> FlakyTier:
+    made = FlakyTier(tier_at(url).root)  # type: ignore[attr-defined]
     made.gate = threading.Event()
     made.gate.set()
     monkeypatch.setattr(
@@ -105,7 +105,7 @@ def test_retention_of_the_copy_is_its_own_and_milestones_stay(folder: Path, url:
     assert steps(folder) == [2, 3, 4] or steps(folder) == [1, 2, 3, 4]
 
 
-def test_I9_a_slow_place_stalls_no_save(folder: Path, url: str, place: Place) -> None:
+def test_I9_a_slow_place_stalls_no_save(folder: Path, url: str, place: FlakyTier) -> None:
     place.gate.clear()
     store = unbroken.Store(folder, copy_to=url)
     for number in (1, 2, 3):
@@ -119,7 +119,7 @@ def test_I9_a_slow_place_stalls_no_save(folder: Path, url: str, place: Place) ->
 
 @pytest.mark.long
 def test_I9_a_place_that_fails_is_told_by_wait_and_close_and_saving_goes_on(
-    folder: Path, url: str, place: Place
+    folder: Path, url: str, place: FlakyTier
 ) -> None:
     place.is_off = True
     # A copy fails between two saves, never before the first of them has looked for notes.
@@ -149,7 +149,7 @@ def test_I9_a_place_that_fails_is_told_by_wait_and_close_and_saving_goes_on(
 
 
 def test_a_place_that_works_again_by_the_end_is_no_failure(
-    folder: Path, url: str, place: Place
+    folder: Path, url: str, place: FlakyTier
 ) -> None:
     place.is_off = True
     store = unbroken.Store(folder, copy_to=url)
@@ -165,7 +165,7 @@ def test_a_place_that_works_again_by_the_end_is_no_failure(
 def test_I11_close_waits_for_a_slow_place_so_long_and_says_so(
     folder: Path,
     url: str,
-    place: Place,
+    place: FlakyTier,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:

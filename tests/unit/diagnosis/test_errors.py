@@ -15,7 +15,7 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.host.cgroups import oom_kills
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options, decide
-from unbroken.diagnosis.causes import Cause, Surrender, parse
+from unbroken.diagnosis.causes import Cause, GiveUpReport, parse
 from unbroken.diagnosis.errors import kind_of
 from unbroken.diagnosis.hangs import Late
 from unbroken.worker.last_words import STACK_SUFFIX, is_first_report
@@ -238,13 +238,13 @@ def test_giving_up_says_the_rule_and_the_cause_once(tmp_path, prefix):
     failure = replace(failure, moment="computing")
     verdict = decide(0, [failure] * 3, Options())
     reason, failure = verdict.reason, verdict.applied_to(failure)
-    gave_up = parse(to_builtins(Surrender.of(prefix + reason, failure, "n1")), Surrender)
+    gave_up = parse(to_builtins(GiveUpReport.of(prefix + reason, failure, "n1")), GiveUpReport)
     assert (
         gave_up.text
         == f"The launcher gave up: step 90 failed 3 times with the same error. {gave_up.cause.text}"
     )
     assert gave_up.remedy.startswith("Fix the error first") and "skip_bad_steps" in gave_up.remedy
-    assert Surrender.of("node 1 did not join within 5 s", failure, "n1").cause is None
+    assert GiveUpReport.of("node 1 did not join within 5 s", failure, "n1").cause is None
     assert parse({"kind": "of a later release"}, Cause) is None
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options, decide
-from unbroken.diagnosis.causes import Cause, Surrender, restart_line
+from unbroken.diagnosis.causes import Cause, GiveUpReport, restart_line
 
 
 def line(error, kind, *, is_first=True, expired=""):
@@ -43,7 +43,7 @@ def last_words(steps, moment, **options):
     ]
     verdict = decide(0, history, Options(**options))
     assert verdict.decision == "stop"
-    gave_up = Surrender.of(verdict.reason, verdict.applied_to(history[-1]), "n1")
+    gave_up = GiveUpReport.of(verdict.reason, verdict.applied_to(history[-1]), "n1")
     return f"{gave_up.text} {gave_up.remedy}"
 
 

@@ -18,7 +18,7 @@ from unbroken.core.journal.records import (
     Keep,
     LogState,
 )
-from unbroken.store.commits.retention import CHECKS, judge, rules, told
+from unbroken.store.commits.retention import CHECKS, describe_retention, judge, rules
 from unbroken.store.logs.log import Key
 
 
@@ -294,7 +294,7 @@ def test_what_people_write_is_what_is_kept() -> None:
         "top 5 min": Best(metric="top 5"),
     }.items():
         assert rules({"keep_best": text}).best == wanted
-    assert told(
+    assert describe_retention(
         rules({"keep": 2, "keep_every": "10 steps", "keep_hours": 3, "keep_best": "acc max 4"})
     ) == (
         "the newest 2, milestones, one every 10 steps, one per hour for 3 hours, the best 4 by "

@@ -11,7 +11,7 @@ from unbroken.cluster.outcome import Outcome
 from unbroken.core import errors, log
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options, decide
-from unbroken.diagnosis.causes import Surrender
+from unbroken.diagnosis.causes import GiveUpReport
 from unbroken.worker.exits import report_error, write_error_file
 
 KINDS = [errors.NoCheckpoint, errors.LayoutMismatch, errors.BelowFloor, errors.GaveUp]
@@ -37,7 +37,7 @@ def end_launch(code, path):
     failure = Failure(at_s=0, codes=((0, code),), rank=rank, error=error, message=message)
     failure = explain(failure, {0: path}, Progress(), was_oom_kill=False)
     reason = decide(0, [failure], Options()).reason
-    gave_up = Surrender.of(reason, failure, "n1")
+    gave_up = GiveUpReport.of(reason, failure, "n1")
     outcome = Outcome(exit_code=code, reason=reason, failures=(failure,), gave_up=gave_up)
     for line in _closing_lines(outcome):
         print(line, file=sys.stderr)

@@ -117,7 +117,7 @@ def _order(
         ):
             wrong.append(f"group {number} has parameters without a number or name, or one twice")
             continue
-        told = _told(labels, saved, listed)
+        told = _parameter_names(labels, saved, listed)
         if told is None:
             found |= dict(zip(labels, group["params"], strict=True))
             continue
@@ -134,7 +134,9 @@ def _order(
     return found
 
 
-def _told(labels: list[Any], saved: Mapping[str, Any], listed: Sequence[str]) -> list[str] | None:
+def _parameter_names(
+    labels: list[Any], saved: Mapping[str, Any], listed: Sequence[str]
+) -> list[str] | None:
     """Names of a group's parameters, where the source has any."""
     named = saved.get("param_names")
     if (

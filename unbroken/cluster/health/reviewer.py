@@ -222,6 +222,7 @@ class Reviewer:
         return self._rank_times
 
     def _avoided(self, reports: Sequence[NodeReport]) -> frozenset[int]:
+        """Return the first rank of each node that transfers of snapshots should avoid for now."""
         now_s = self._clock.monotonic()
         nodes = poorly_connected(reports) | {
             report.node for report in reports if self._verdicts[report.node].state == "failing"
@@ -236,6 +237,7 @@ class Reviewer:
         )
 
     def _confirmed(self, problems: list[Problem]) -> list[Problem]:
+        """Return the problems that have lasted for `CONFIRM_INTERVALS` without a break."""
         now_s = self._clock.monotonic()
         self._first_seen_s = {
             problem.key: self._first_seen_s.get(problem.key, now_s) for problem in problems
@@ -250,19 +252,23 @@ class Reviewer:
     def _update_verdicts(
         self, now_s: float, reports: Sequence[NodeReport], findings: dict[str, list[Finding]]
     ) -> None:
+        """Update the verdict of each node that has reported, given its findings.
+
+        Each node's verdict is also stored in a file. A healthy node whose verdict stays the same
+        needs no access to that file.
+        """
         known = {report.node for report in self._members.values()}
         healthy = {
             node: verdict for node, verdict in self._verdicts.items() if verdict.state == "healthy"
         }
         for report in reports:
+            # In a large job, each node has stored its first verdict itself.
             first = report.first_verdict
-            if (
-                first is not None
-                and first.state == "healthy"
-                and report.node not in self._verdicts
-                and report.node not in known
-            ):
+            is_new = report.node not in self._verdicts and report.node not in known
+            if is_new and first is not None and first.state == "healthy":
                 healthy[report.node] = first
+        # A node that no longer reports, such as a lost one, stays in the summary only while it is
+        # unhealthy, and for at most the longest probation. The loop below adds the reporting nodes.
         self._verdicts = {
             node: verdict
             for node, verdict in self._verdicts.items()
@@ -273,10 +279,10 @@ class Reviewer:
             self._members[report.index] = report
             self._lost.pop(report.index, None)
             verdict, own = healthy.get(report.node), findings[report.node]
-            # Most nodes need no file access.
             if verdict is None or verdict.updated(now_s, own, report.model_risk) != verdict:
                 verdict = update_verdict(self._nodes, report.node, now_s, own, report.model_risk)
             self._verdicts[report.node] = verdict
+            # Warn once, when a node with a recent fault joins the job.
             if verdict.state == "probation" and report.node not in known:
                 logger.warning(
                     "health: %s is on probation after: %s", report.node, verdict.reasons[0].reason
@@ -302,6 +308,7 @@ class Reviewer:
         self._report(f"WARNING: health: {alert.text}{advice}", facts)
 
     def _consider_draining(self, now_s: float, reports: Sequence[NodeReport]) -> None:
+        """Have an unhealthy node drained or cordoned, if the options and the spares allow it."""
         options, base = self._options, self._placement.shared_directory(self._options)
         states = ("failing", "suspect") if options.migrate else ("failing",)
         verdicts = [self._verdicts[report.node] for report in reports]
@@ -328,6 +335,7 @@ class Reviewer:
             has_spare=has_spare,
             confirm_s=CONFIRM_INTERVALS * options.interval_s,
         )
+        # A drain that is held back for the same reason as before has been reported already.
         if decision is None or (decision.node, decision.held_back) == self._held_back:
             return
         if decision.held_back:

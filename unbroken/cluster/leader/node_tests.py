@@ -19,7 +19,7 @@ from unbroken.cluster.leader.job_state import (
     pair_of,
 )
 from unbroken.cluster.leader.placement import place_of, with_workers
-from unbroken.core.restarts.failures import Failure, Place
+from unbroken.core.restarts.failures import Failure, HardwarePart
 
 MAX_TESTS = 4
 MAX_DOUBTED = 32
@@ -55,7 +55,7 @@ class NodeTests:
     """
 
     def __init__(self, name: str, store: tuple[str, int], newcomers: Sequence[str] = ()) -> None:
-        self.faults: dict[Place, str] = {}
+        self.faults: dict[HardwarePart, str] = {}
         self.has_failures = False
         self._name = name
         self._store = store

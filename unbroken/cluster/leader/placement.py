@@ -11,19 +11,19 @@ from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.core.restarts.devices import after_moves
-from unbroken.core.restarts.failures import Move, Place
+from unbroken.core.restarts.failures import HardwarePart, Move
 from unbroken.core.restarts.isolation import Room, excluded
 
 MAX_CHOICES = 16
 """An experiment tries only a few places."""
 
 
-def place_of(state: NodeState, device: str = "") -> Place:
+def place_of(state: NodeState, device: str = "") -> HardwarePart:
     """Return a node, or one of its devices."""
-    return Place(state.host, device, state.id)
+    return HardwarePart(state.host, device, state.id)
 
 
-def place_of_worker(state: NodeState, local_rank: int, moves: Sequence[Move]) -> Place:
+def place_of_worker(state: NodeState, local_rank: int, moves: Sequence[Move]) -> HardwarePart:
     """Return a worker's device, or its node if it has no device of its own."""
     devices = devices_of(state, moves)
     return place_of(state, devices[local_rank] if local_rank < len(devices) else "")
@@ -89,7 +89,7 @@ def room_for(
     )
 
 
-def nearest_first(room: Room, place: Place | None) -> Room:
+def nearest_first(room: Room, place: HardwarePart | None) -> Room:
     """Offer a device's partner first: 0 for 1, 2 for 3.
 
     Those two usually share a NUMA node, a PCIe switch and an NVLink bridge.

@@ -32,10 +32,18 @@ LOOK_S = 2.0
 MAX_MISTAKES = 2
 """After this many moves in vain, the ranks are taken to have unequal work, as in a pipeline."""
 
+_WHOLE_NODE = -1
+"""Stands for the local rank when several ranks of one node are slow."""
+
 
 class _Slow(NamedTuple):
-    """The node with the slowest rank, and the local ranks there that are slow, the
-    slowest first.
+    """The node with the slowest rank.
+
+    Attributes:
+        node: The node's index.
+        local_ranks: The node's slow ranks, the slowest first.
+        factor: How many times as long as its peers the slowest rank computes.
+        loss: The share of the job's time that this costs.
     """
 
     node: int
@@ -45,13 +53,17 @@ class _Slow(NamedTuple):
 
 
 class SlowParts:
-    """Call `look` while the job runs, and `restarted` at each new round."""
+    """Decides when a slow device or node should give way to a spare.
+
+    The job's leader calls `look` while the job runs, and `restarted` whenever the workers start
+    again.
+    """
 
     def __init__(self) -> None:
         self._looked_s = self._since_s = 0.0
         self._watched: tuple[int, int] | None = None
         self._moves: dict[int, Move] = {}
-        self._acquitted: set[int] = set()
+        self._nodes_with_more_work: set[int] = set()
 
     def restarted(self) -> None:
         """Forget the measurements, which were those of other workers."""
@@ -64,12 +76,19 @@ class SlowParts:
         members: Sequence[NodeState],
         room_for: Callable[[int], Room],
     ) -> tuple[Move | None, tuple[Move, ...]]:
-        """Return the move that is due, and those to take back."""
-        if now_s - self._looked_s < LOOK_S or len(self._acquitted) >= MAX_MISTAKES:
+        """Return the move to a spare that is due, or None, and the earlier moves to take back.
+
+        `room_for` returns the spares that are available to the node with a given index.
+        """
+        if now_s - self._looked_s < LOOK_S or len(self._nodes_with_more_work) >= MAX_MISTAKES:
             return None, ()
         self._looked_s = now_s
-        slow = _slowest(members, self._acquitted)
-        watched = slow and (slow.node, slow.local_ranks[0] if len(slow.local_ranks) == 1 else -1)
+        slow = _slowest(members, self._nodes_with_more_work)
+        watched = slow and (
+            slow.node,
+            slow.local_ranks[0] if len(slow.local_ranks) == 1 else _WHOLE_NODE,
+        )
+        # The slowdown is timed anew whenever another part becomes the slowest.
         if watched != self._watched:
             self._watched = watched
             self._since_s = now_s
@@ -78,22 +97,26 @@ class SlowParts:
 
         earlier, state = self._moves.pop(slow.node, None), members[slow.node]
         undone = (earlier,) if earlier is not None and earlier in job.moves else ()
+        # One slow rank points to its device. Several slow ranks point to their node.
         part = (
             place_of_worker(state, slow.local_ranks[0], job.moves)
             if len(slow.local_ranks) == 1
             else place_of(state)
         )
+        # The rank has been moved before, and is slow on the spare too.
         has_followed = earlier is not None and earlier.to is not None and earlier.to.contains(part)
+        # After a move to another device, the node may still be the cause, so a spare node is tried
+        # next. After a move to another node, no hardware is left to suspect.
+        has_followed_to_node = has_followed and earlier is not None and not earlier.part.device
         room, spare = room_for(slow.node), None
         if part.device and room.spare_devices and not has_followed:
             spare = room.spare_devices[0]
-        elif room.spare_nodes and not (
-            has_followed and earlier is not None and not earlier.part.device
-        ):
+        elif room.spare_nodes and not has_followed_to_node:
             part, spare = part.whole_node, room.spare_nodes[0]
         if spare is None:
             if has_followed:
-                self._acquitted.add(slow.node)
+                # The slowness has followed the rank, so its work is the cause.
+                self._nodes_with_more_work.add(slow.node)
             return None, undone if has_followed else ()
         reason = (
             f"it has computed {slow.factor:.1f} times as long as its peers for "
@@ -103,7 +126,8 @@ class SlowParts:
         return move, undone if has_followed else ()
 
 
-def _slowest(members: Sequence[NodeState], acquitted: set[int]) -> _Slow | None:
+def _slowest(members: Sequence[NodeState], ignored_nodes: set[int]) -> _Slow | None:
+    """Return the node whose slowest rank costs the job most, or None if no rank is slow."""
     paces = [pace for state in members for pace in state.paces]
     if len(paces) < 2 or not all(state.paces for state in members):
         return None
@@ -129,15 +153,16 @@ def _slowest(members: Sequence[NodeState], acquitted: set[int]) -> _Slow | None:
             ((*delay(pace), local) for local, pace in enumerate(state.paces)), reverse=True
         )
         loss, factor, _ = slow[0]
-        if index not in acquitted and loss > (slowest.loss if slowest else 0.0):
+        if index not in ignored_nodes and loss > (slowest.loss if slowest else 0.0):
             slowest = _Slow(index, tuple(local for lost, _, local in slow if lost), factor, loss)
     return slowest
 
 
 def _is_worth_it(slow: _Slow, state: NodeState, lasted_s: float) -> bool:
-    """A slowdown may end at any time.
+    """Return True if a slowdown justifies the restart that a move needs.
 
-    So a restart is paid for once it has cost as much, and only if the rest of the run would too.
+    A slowdown may end at any time. So the restart is paid for once the slowdown has cost as much,
+    and only if the rest of the run would lose as much too.
     """
     pace = state.paces[slow.local_ranks[0]]
     is_confirmed = lasted_s >= max(CONFIRM_S, CONFIRM_REPORTS * pace.window_s)

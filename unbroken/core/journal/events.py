@@ -200,7 +200,7 @@ MEMORY_ALTERED = EventType[Reason]("memory_altered")
 COLLECT_FAILED = EventType[Reason]("collect_failed")
 PEER_COPY_FAILED = EventType[Reason]("peer_copy_failed")
 UNPROTECTED = EventType[Open]("unprotected")
-"""The fields of `core.unprotected.Unprotected`."""
+"""The fields of `core.protocol.unprotected.Unprotected`."""
 DAMAGED = EventType[DamagedFile]("damaged")
 RETENTION = EventType[Open]("retention")
 """The fields of `store.commits.retention.Keep`, and their description `told`."""
@@ -264,9 +264,9 @@ RECOVERY = EventType[Open]("recovery")
 `cause`.
 """
 LINK_DOWN = EventType[Open]("link_down")
-"""The fields of `core.silence.LinkDown`."""
+"""The fields of `core.restarts.silence.LinkDown`."""
 GAVE_UP = EventType[Open]("gave_up")
-"""The fields of `diagnosis.causes.Surrender`."""
+"""The fields of `diagnosis.causes.GiveUpReport`."""
 RESCUED = EventType[Rescued]("rescued")
 """A node has saved its part of this step after a failure."""
 NOT_RESCUED = EventType[NotRescued]("not_rescued")
@@ -296,16 +296,16 @@ class Rollback(_Rollback, total=False):
 
 
 SPIKE = EventType[Open]("spike")
-"""The `reason`, and outside `Run` the other fields of `core.spikes.SpikeRecord`."""
+"""The `reason`, and outside `Run` the other fields of `core.journal.spikes.SpikeRecord`."""
 ROLLBACK = EventType[Rollback]("rollback")
 DIVERGED = EventType[Reason]("diverged")
-"""A resume is not exact. The reason has the phrase of `core.inexact`."""
+"""A resume is not exact. The reason has the phrase of `core.journal.inexact`."""
 UNCHECKED = EventType[Reason]("unchecked")
 """What a resume relies on without a proof. The certificate lists it."""
 ROUNDED = EventType[Nothing]("rounded")
 """The first recomputed step that differs, but no more than nondeterministic kernels explain."""
 CORRUPTION = EventType[Open]("corruption")
-"""The fields of `core.corruption.Corruption`."""
+"""The fields of `core.journal.corruption.Corruption`."""
 CORRUPTION_TRACED = EventType[Open]("corruption_traced")
 """Completes the latest `CORRUPTION`, whose rank a replay has named."""
 IRREPRODUCIBLE = EventType[Reason]("irreproducible")

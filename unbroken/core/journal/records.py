@@ -340,7 +340,8 @@ class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
         journal_head: Chain value of the journal line of `step`.
         journal_lines: Number of lines up to and including it.
         indexed: The last manifest has an index.
-        early: The state is from before the step's evaluation or save. See `core.step_point`.
+        early: The state is from before the step's evaluation or save. See
+            `core.journal.step_point`.
     """
 
     step: Count

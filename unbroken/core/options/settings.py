@@ -27,7 +27,7 @@ FILE_NAME = "unbroken.toml"
 FILE_VARIABLE = "UNBROKEN_CONFIG"
 PREFIX = "UNBROKEN_"
 
-MAX_STRANGE = 8
+MAX_UNKNOWN_VARIABLES = 8
 
 _STRING_OR_COMMENT = re.compile(
     r'"{3}(?:\\.|[^\\])*?(?:"{3,5}|\\?\Z)|"(?:\\.|[^"\\\n])*"?|'
@@ -313,19 +313,17 @@ def strange_variables(names: Mapping[str, str], *tables: Table) -> dict[str, str
     }
 
 
-def told_strange(names: Mapping[str, str], *tables: Table) -> str:
+def unknown_variables_warning(names: Mapping[str, str], *tables: Table) -> str:
     """Return a warning about unknown UNBROKEN_* variables, or "".
 
     A typo would otherwise be ignored silently.
     """
-    found = strange_variables(names, *tables)
-    told = [f"{name} (did you mean {near}?)" if near else name for name, near in found.items()]
-    return (
-        "unknown environment variable "
-        f"{', '.join(told[:MAX_STRANGE])}{', ...' if len(told) > MAX_STRANGE else ''}"
-        if told
-        else ""
-    )
+    unknown = strange_variables(names, *tables)
+    listed = [f"{name} (did you mean {near}?)" if near else name for name, near in unknown.items()]
+    if not listed:
+        return ""
+    more = ", ..." if len(listed) > MAX_UNKNOWN_VARIABLES else ""
+    return f"unknown environment variable {', '.join(listed[:MAX_UNKNOWN_VARIABLES])}{more}"
 
 
 def _require_known(table: Table, given: Mapping[str, Any]) -> None:

@@ -42,7 +42,7 @@ FINAL_EXIT_CODES = (3, 4, 5)
 NODE_LOST = "the loss of its node"
 
 
-class Place(Struct, frozen=True):
+class HardwarePart(Struct, frozen=True):
     """A device, named as in its host's list of visible devices, or a whole node.
 
     A node that is started again has another `launcher`, so nothing is held against it after a
@@ -57,10 +57,10 @@ class Place(Struct, frozen=True):
         return f"device {self.device} of {self.node}" if self.device else self.node
 
     @property
-    def whole_node(self) -> Place:
-        return Place(self.node, "", self.launcher)
+    def whole_node(self) -> HardwarePart:
+        return HardwarePart(self.node, "", self.launcher)
 
-    def contains(self, other: Place | None) -> bool:
+    def contains(self, other: HardwarePart | None) -> bool:
         """Return True if `other` is this place, or one of this node's devices."""
         return other is not None and self in (other, other.whole_node)
 
@@ -78,8 +78,8 @@ class Move(Struct, frozen=True, kw_only=True):
     """
 
     kind: Literal["evict", "set_aside", "exchange"]
-    part: Place
-    to: Place | None = None
+    part: HardwarePart
+    to: HardwarePart | None = None
     reason: str = ""
     stays_visible: bool = False
 
@@ -147,7 +147,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     committed: int | None = None
     asked_to_end: bool = False
     is_mistake: bool = False
-    place: Place | None = None
+    place: HardwarePart | None = None
     evicted: bool = False
     message: str = ""
     node: str = ""
@@ -163,7 +163,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     ran_s: float = 0.0
     failed_test: str = ""
     move: Move | None = None
-    culprit: Place | None = None
+    culprit: HardwarePart | None = None
     skips: bool = False
     way_out: str = ""
     simplifies: bool = False

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from unbroken.core.restarts.failures import OUTAGES, CauseKind, Failure, Move, Place
+from unbroken.core.restarts.failures import OUTAGES, CauseKind, Failure, HardwarePart, Move
 
 HARDWARE: tuple[CauseKind, ...] = ("device", "device_hang", "node", "unknown")
 """The kinds that are more often a part's fault than the script's."""
@@ -51,10 +51,10 @@ class Room(Struct, frozen=True, kw_only=True):
     """
 
     moves: tuple[Move, ...] = ()
-    spare_devices: tuple[Place, ...] = ()
-    other_devices: tuple[Place, ...] = ()
-    spare_nodes: tuple[Place, ...] = ()
-    other_nodes: tuple[Place, ...] = ()
+    spare_devices: tuple[HardwarePart, ...] = ()
+    other_devices: tuple[HardwarePart, ...] = ()
+    spare_nodes: tuple[HardwarePart, ...] = ()
+    other_nodes: tuple[HardwarePart, ...] = ()
     may_lose_device: bool = False
     may_lose_node: bool = False
 
@@ -71,7 +71,7 @@ class Finding(Struct, frozen=True, kw_only=True):
 
     move: Move | None = None
     undone: tuple[Move, ...] = ()
-    culprit: Place | None = None
+    culprit: HardwarePart | None = None
     evidence: str = ""
     is_open: bool = False
 
@@ -97,7 +97,7 @@ def streaks(history: Sequence[Failure]) -> list[list[Failure]]:
 
 def excluded(moves: Sequence[Move]) -> list[Move]:
     """Return the moves whose part is still out of the job."""
-    found: dict[Place | None, Move] = {}
+    found: dict[HardwarePart | None, Move] = {}
     for move in moves:
         if move.kind != "exchange":
             found.pop(move.to, None)
@@ -176,7 +176,7 @@ def _followed(case: Sequence[Failure]) -> list[Move]:
     return found
 
 
-def _stayed(streak: Sequence[Failure], room: Room) -> tuple[Place, str] | None:
+def _stayed(streak: Sequence[Failure], room: Room) -> tuple[HardwarePart, str] | None:
     """Return the part on which another rank has failed after an exchange, and the evidence."""
     last = streak[-1]
     for before in streak[:-1]:
@@ -190,7 +190,7 @@ def _stayed(streak: Sequence[Failure], room: Room) -> tuple[Place, str] | None:
     return None
 
 
-def _proof(failure: Failure, *, is_doubted: bool) -> tuple[Place, str] | None:
+def _proof(failure: Failure, *, is_doubted: bool) -> tuple[HardwarePart, str] | None:
     """Return the part that a test or the error itself shows to be at fault, and the evidence."""
     assert failure.place is not None
     if failure.failed_test:
@@ -203,13 +203,13 @@ def _proof(failure: Failure, *, is_doubted: bool) -> tuple[Place, str] | None:
 
 
 def _replacement(
-    culprit: Place, evidence: str, last: Failure, room: Room, tried: Sequence[Place]
+    culprit: HardwarePart, evidence: str, last: Failure, room: Room, tried: Sequence[HardwarePart]
 ) -> Move | None:
     """Choose the cheapest way to do without a part. A spare is better than a smaller job."""
     may_pass = last.kind in OUTAGES or bool(last.failed_test)  # as a link that flaps
     node = culprit.whole_node
 
-    def leave(part: Place, to: Place | None = None) -> Move:
+    def leave(part: HardwarePart, to: HardwarePart | None = None) -> Move:
         return Move(kind="set_aside" if may_pass else "evict", part=part, to=to, reason=evidence)
 
     if culprit.device and (spare := _untried(room.spare_devices, tried)):
@@ -237,7 +237,7 @@ def _is_settled(followed: Sequence[Move], last: Failure, room: Room, *, is_stuck
 def _experiment(
     case: Sequence[Failure],
     room: Room,
-    tried: Sequence[Place],
+    tried: Sequence[HardwarePart],
     *,
     may_exchange: bool,
     is_stuck: bool,
@@ -274,7 +274,7 @@ def _experiment(
         or (last.kind not in ("script", "data") and not has_tried_devices)
     )
 
-    def set_aside(part: Place, to: Place | None = None) -> Move:
+    def set_aside(part: HardwarePart, to: HardwarePart | None = None) -> Move:
         count = sum(part.contains(one.place) for one in case)
         reason = f"{count} failures in a row: {last.summary or last.error}"
         stays_visible = bool(to and to.device) and last.kind not in ("device", "device_hang")
@@ -302,5 +302,5 @@ def _experiment(
     return None
 
 
-def _untried(places: Iterable[Place], tried: Sequence[Place]) -> Place | None:
+def _untried(places: Iterable[HardwarePart], tried: Sequence[HardwarePart]) -> HardwarePart | None:
     return next((place for place in places if not any(map(place.contains, tried))), None)

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.restarts.bad_steps import SKIPPABLE
-from unbroken.core.restarts.failures import FINAL_EXIT_CODES, OUTAGES, Failure, Move, Place
+from unbroken.core.restarts.failures import FINAL_EXIT_CODES, OUTAGES, Failure, HardwarePart, Move
 from unbroken.core.restarts.isolation import Finding, Room, excluded, investigate, streaks
 
 OUTAGE_S = 1800
@@ -82,7 +82,7 @@ class Verdict(Struct, frozen=True):
     reason: str
     move: Move | None = None
     undone: tuple[Move, ...] = ()
-    culprit: Place | None = None
+    culprit: HardwarePart | None = None
     skips: bool = False
     outage: Outage | None = None
     follows_data: bool = False

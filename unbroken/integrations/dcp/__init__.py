@@ -36,12 +36,12 @@ from unbroken.core.options.values import as_int
 from unbroken.core.ports import failpoint
 from unbroken.integrations.dcp.items import parts_of, planned_holdings
 from unbroken.integrations.dcp.load import fill
-from unbroken.integrations.dcp.location import Place, Url, checked_step, place_of
+from unbroken.integrations.dcp.location import CheckpointLocation, Url, checked_step, place_of
 from unbroken.integrations.dcp.metadata import index_part, metadata_of
 from unbroken.integrations.dcp.optimizers import match_by_name
 from unbroken.integrations.dcp.peers import Peers
 from unbroken.integrations.dcp.select import Choice, Chooser, agreed
-from unbroken.store.commits.quantise import told
+from unbroken.store.commits.quantise import notes_after_loading
 from unbroken.store.packs.deltas import FullEvery
 from unbroken.store.paths import check_lineage
 from unbroken.store.repository import Repository, naming
@@ -122,7 +122,7 @@ class StorageWriter(TorchStorageWriter):
         )
         self._full_every = FullEvery(full.steps, full.seconds)
         self._lineage = check_lineage(lineage)
-        self._place: Place | None = None
+        self._place: CheckpointLocation | None = None
         self._travelled: Loaded | None = None
 
     def reset(self, checkpoint_id: Url | None = None) -> None:
@@ -238,7 +238,7 @@ class StorageWriter(TorchStorageWriter):
             full_every=self._full_every,
         )
 
-    def _target(self) -> Place:
+    def _target(self) -> CheckpointLocation:
         return self._place or place_of(self._url, None, self._step)
 
     def _folder(self) -> Shared:
@@ -293,7 +293,7 @@ class StorageReader(TorchStorageReader):
         self._cast = cast
         self._lineage = check_lineage(lineage)
         self._lossy = allow_lossy
-        self._place: Place | None = None
+        self._place: CheckpointLocation | None = None
         self._chooser: Chooser | None = None
         self._before: Chooser | None = None
         self.loaded_step: int | None = None
@@ -367,7 +367,7 @@ class StorageReader(TorchStorageReader):
             )
         state = self._chosen().get(choice.key)
         plan, notes = match_by_name(state, plan, planner)
-        warn_all([*told(state.commit, self._target().folder), *notes])
+        warn_all([*notes_after_loading(state.commit, self._target().folder), *notes])
         fill(state, plan, planner, cast=self._cast)
         shared(*self._origin).loaded = Loaded(state.commit, choice.passed_over)
         self.loaded_step = state.commit.step
@@ -384,5 +384,5 @@ class StorageReader(TorchStorageReader):
         assert self._chooser is not None, "read_metadata comes first"
         return self._chooser
 
-    def _target(self) -> Place:
+    def _target(self) -> CheckpointLocation:
         return self._place or place_of(self._url, None, self._step)

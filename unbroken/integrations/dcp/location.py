@@ -17,7 +17,7 @@ _STEP = re.compile(r"step[-_](\d{1,12})")
 MAX_STEP = 10**12 - 1
 
 
-class Place(NamedTuple):
+class CheckpointLocation(NamedTuple):
     """A folder, or the URL of a place in an object store, that holds all steps, and one of them;
     None if none was named.
     """
@@ -34,7 +34,7 @@ def checked_step(step: int | None) -> int | None:
     return step
 
 
-def place_of(url: Url | None, checkpoint_id: Url | None, step: int | None) -> Place:
+def place_of(url: Url | None, checkpoint_id: Url | None, step: int | None) -> CheckpointLocation:
     """What a writer or reader made with `url` and `step` means by `checkpoint_id`.
 
     ValueError if they contradict each other.
@@ -45,7 +45,7 @@ def place_of(url: Url | None, checkpoint_id: Url | None, step: int | None) -> Pl
             raise ValueError(
                 "no folder: give one as the first argument, or by checkpoint_id='folder/step-100'"
             )
-        return Place(folder, step)
+        return CheckpointLocation(folder, step)
     meant = named(checkpoint_id)
     above, last = os.path.split(meant.rstrip("/") or meant)
     match = _STEP.fullmatch(last)
@@ -63,7 +63,7 @@ def place_of(url: Url | None, checkpoint_id: Url | None, step: int | None) -> Pl
             f"{folder!r} was given: one folder holds all steps; give "
             f"{os.path.join(folder, 'step-100')!r}, or leave one of them out"
         )
-    return Place(meant if folder is None else folder, step)
+    return CheckpointLocation(meant if folder is None else folder, step)
 
 
 def _is_same(one: str, other: str) -> bool:

@@ -16,11 +16,12 @@ from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import logger
-from unbroken.core.ports import SystemClock, environment
+from unbroken.core.ports import SystemClock
 from unbroken.core.restarts.restart_policy import OUTAGE_S
 from unbroken.integrations.library_changes import fits_libraries
 from unbroken.worker.attach.trainings import nearest_training, next_directory
-from unbroken.worker.link import ATTEMPT_VARIABLE, Preparing, tell
+from unbroken.worker.link import Preparing, tell
+from unbroken.worker.start_reason import attempt
 
 RETRY_S = 5.0
 
@@ -55,7 +56,9 @@ def patch_resources(module: ModuleType) -> None:
             check(pools)
             return
         tell(Preparing())
-        is_restart = environment(ATTEMPT_VARIABLE, "0") != "0"
+        # Any restart waits. `start_reason` would miss one whose node was lost before the run was
+        # opened.
+        is_restart = attempt() > 0
         for number in range(int(OUTAGE_S / RETRY_S) if is_restart else 0):
             try:
                 check(pools)

@@ -44,7 +44,7 @@ from unbroken.store.packs.manifests import check_cut, kind_of_manifests, load_ma
 from unbroken.store.packs.packs import ALIGN_BYTES, Chunk, Origin, read_stored
 from unbroken.store.sealed import ENCODED_FORMAT, PLAIN_FORMAT
 
-Place = tuple[str, int]
+ChunkAddress = tuple[str, int]
 """A chunk's pack and offset."""
 
 
@@ -64,8 +64,8 @@ class Plan:
     """
 
     held: tuple[Held, ...]
-    copied: dict[Place, ChunkRef] = field(default_factory=dict)
-    whole: dict[Place, tuple[Manifest, int, int]] = field(default_factory=dict)
+    copied: dict[ChunkAddress, ChunkRef] = field(default_factory=dict)
+    whole: dict[ChunkAddress, tuple[Manifest, int, int]] = field(default_factory=dict)
     packs: dict[str, int] = field(default_factory=dict)
     written_bytes: int = 0
 
@@ -122,8 +122,8 @@ class _Surveyor:
 
     def __init__(self, tier: Tier, held: tuple[Held, ...], pinned: set[str]) -> None:
         self._held = held
-        self._chunks: dict[Place, Located] = {}
-        self._tops: dict[Place, tuple[Manifest, int, int]] = {}
+        self._chunks: dict[ChunkAddress, Located] = {}
+        self._tops: dict[ChunkAddress, tuple[Manifest, int, int]] = {}
         for manifest in (manifest for one in held for manifest in one.manifests):
             located = locate(manifest.chunks)
             for stored in manifest.pieces:
@@ -143,7 +143,7 @@ class _Surveyor:
         needed = {
             _place(one.ref) for top in self._tops for one in self._upto(top, plan.whole)
         } - plan.whole.keys()
-        by_pack: dict[str, list[Place]] = {
+        by_pack: dict[str, list[ChunkAddress]] = {
             pack: [] for pack in self._sizes if pack not in self._pinned
         }
         for place in sorted(needed):
@@ -160,14 +160,14 @@ class _Surveyor:
         )
         return plan if plan.freed_bytes > 0 else Plan(self._held)
 
-    def _upto(self, top: Place, whole: Iterable[Place]) -> Iterator[Located]:
+    def _upto(self, top: ChunkAddress, whole: Iterable[ChunkAddress]) -> Iterator[Located]:
         """Yield a chunk and its delta bases, down to one that is stored in full."""
         for one in self._chunks[top].chain():
             yield one
             if _place(one.ref) in whole:
                 return
 
-    def _shortened(self) -> dict[Place, tuple[Manifest, int, int]]:
+    def _shortened(self) -> dict[ChunkAddress, tuple[Manifest, int, int]]:
         """Select the deltas to store in full, in groups that share otherwise unused bases, where
         that saves space.
 
@@ -175,11 +175,11 @@ class _Surveyor:
         earlier step.
         """
         dead = {top: self._dead_below(top) for top in self._tops}
-        above: dict[Place, set[Place]] = {}
+        above: dict[ChunkAddress, set[ChunkAddress]] = {}
         for top, links in dead.items():
             for link in links:
                 above.setdefault(link, set()).add(top)
-        chosen: dict[Place, tuple[Manifest, int, int]] = {}
+        chosen: dict[ChunkAddress, tuple[Manifest, int, int]] = {}
         for tops in _joined(above.values()):
             freed = sum(
                 self._stored(one)
@@ -190,18 +190,18 @@ class _Surveyor:
                 chosen |= {top: self._tops[top] for top in tops}
         return chosen
 
-    def _dead_below(self, top: Place) -> list[Place]:
-        links: list[Place] = []
+    def _dead_below(self, top: ChunkAddress) -> list[ChunkAddress]:
+        links: list[ChunkAddress] = []
         for one in [*self._chunks[top].chain()][1:]:
             if _place(one.ref) in self._tops:
                 break
             links.append(_place(one.ref))
         return links
 
-    def _bottom(self, place: Place) -> ChunkRef:
+    def _bottom(self, place: ChunkAddress) -> ChunkRef:
         return [*self._chunks[place].chain()][-1].ref
 
-    def _stored(self, place: Place) -> int:
+    def _stored(self, place: ChunkAddress) -> int:
         return _aligned(self._chunks[place].ref.stored_bytes)
 
 
@@ -266,7 +266,9 @@ class Compactor:
                 stored=encoded.data if encoded.codec else None,
             )
 
-    def _commit(self, one: Held, moved: dict[Place, ChunkRef], plan: Plan, origin: Origin) -> None:
+    def _commit(
+        self, one: Held, moved: dict[ChunkAddress, ChunkRef], plan: Plan, origin: Origin
+    ) -> None:
         manifests = [_rewritten(manifest, moved, plan) for manifest in one.manifests]
         manifests[-1] = reindexed(manifests[-1], manifests[:-1])
         check_cut(manifests)
@@ -286,7 +288,7 @@ class Compactor:
         failpoint("compact.committed")
 
 
-def _rewritten(manifest: Manifest, moved: dict[Place, ChunkRef], plan: Plan) -> Manifest:
+def _rewritten(manifest: Manifest, moved: dict[ChunkAddress, ChunkRef], plan: Plan) -> Manifest:
     """Return the manifest with the new locations of its chunks."""
 
     def now(one: Located) -> Located:
@@ -308,9 +310,9 @@ def _rewritten(manifest: Manifest, moved: dict[Place, ChunkRef], plan: Plan) -> 
     return replace(manifest, chunks=table, pieces=pieces)
 
 
-def _joined(sets: Iterable[set[Place]]) -> list[set[Place]]:
+def _joined(sets: Iterable[set[ChunkAddress]]) -> list[set[ChunkAddress]]:
     """Merge overlapping sets."""
-    group_of: dict[Place, set[Place]] = {}
+    group_of: dict[ChunkAddress, set[ChunkAddress]] = {}
     for one in sets:
         group = max((group_of.get(place, {place}) for place in one), key=len)
         for place in one:
@@ -326,7 +328,7 @@ def _has_codecs(plan: Plan) -> bool:
     return bool(plan.whole) or any(ref.codec != IDENTITY for ref in plan.copied.values())
 
 
-def _place(ref: ChunkRef) -> Place:
+def _place(ref: ChunkRef) -> ChunkAddress:
     return ref.pack, ref.offset
 
 

@@ -28,7 +28,7 @@ from unbroken.core.journal.records import (
 )
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.ports import Tier
-from unbroken.store.commits.retention import told
+from unbroken.store.commits.retention import describe_retention
 from unbroken.store.logs.journal import JournalTail, read_journal
 from unbroken.store.logs.log import Key, key_of
 
@@ -118,7 +118,7 @@ def event_of(keep: Keep, step: int, facts: RunFacts) -> list[EventRecord]:
     """Return the journal event for these rules, or nothing if they match run.json."""
     if keep == born_with(facts):
         return []
-    return [RETENTION.record(step, msgspec.to_builtins(keep) | {"told": told(keep)})]
+    return [RETENTION.record(step, msgspec.to_builtins(keep) | {"told": describe_retention(keep)})]
 
 
 def born_with(facts: RunFacts) -> Keep:

@@ -48,7 +48,7 @@ from unbroken.store.packs.index import reindexed
 from unbroken.store.packs.layout import is_large
 from unbroken.store.packs.loading import read_pieces
 from unbroken.store.packs.manifests import check_cut, is_cut_at_leaves, load_manifests
-from unbroken.store.packs.packs import Chunk, Origin, Place
+from unbroken.store.packs.packs import Chunk, ChunkPosition, Origin
 from unbroken.store.packs.parts import AnyPart, LatePart, Part
 from unbroken.store.packs.shard_reader import ShardReader
 from unbroken.store.packs.shards import is_dcp_index, tensor_of, tensor_pointer
@@ -188,7 +188,7 @@ def in_words(loss: Loss) -> str:
     )
 
 
-def told(commit: CommitEntry, place: str) -> list[str]:
+def notes_after_loading(commit: CommitEntry, place: str) -> list[str]:
     """Return the notes to show after loading a quantised checkpoint."""
     if not isinstance(commit.loss, Loss) or is_exact(commit):
         return []
@@ -412,7 +412,9 @@ class _Quantising(Encoder):
         is_first_moment = group == "moments" and not self._classes[tensor_pointer(piece)][1]
         for nth in range(-(-len(exact) // CHUNK_BYTES)):
             part = exact[nth * CHUNK_BYTES : (nth + 1) * CHUNK_BYTES]
-            located, base = (None, None) if is_first_moment else self.base(Place(None, piece, nth))
+            located, base = (
+                (None, None) if is_first_moment else self.base(ChunkPosition(None, piece, nth))
+            )
             if group == "weights" and base is None:  # the first of a chain
                 restored += part
                 continue

@@ -232,7 +232,7 @@ def rules(given: Mapping[str, Any]) -> Keep:
     )
 
 
-def told(keep: Keep) -> str:
+def describe_retention(keep: Keep) -> str:
     """The rules as text."""
     parts = [f"the newest {keep.newest}", "milestones"]
     parts += [f"one every {keep.every_steps} steps"] if keep.every_steps else []

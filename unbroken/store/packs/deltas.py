@@ -26,7 +26,7 @@ from unbroken.core.ports import Tier
 from unbroken.store.logs.log import Key
 from unbroken.store.packs.chains import Located, locate
 from unbroken.store.packs.loading import Chunks
-from unbroken.store.packs.packs import Chunk, Place, chunk_leaves
+from unbroken.store.packs.packs import Chunk, ChunkPosition, chunk_leaves
 from unbroken.store.sealed import ENCODED_FORMAT
 
 MAX_DEPTH = 8
@@ -178,7 +178,7 @@ class Encoder:
         located = base.located if base is not None and encoded.codec in NEEDS_BASE else None
         return chunk._replace(codec=encoded.codec, stored=encoded.data), located
 
-    def base(self, place: Place) -> tuple[Located, memoryview] | tuple[None, None]:
+    def base(self, place: ChunkPosition) -> tuple[Located, memoryview] | tuple[None, None]:
         """Return the previous checkpoint's chunk at the same position and its bytes, or None.
 
         The next call overwrites the bytes.
@@ -187,7 +187,7 @@ class Encoder:
         data = None if found is None else found.exact()
         return (None, None) if found is None or data is None else (found.located, data)
 
-    def _base(self, place: Place) -> _Base | None:
+    def _base(self, place: ChunkPosition) -> _Base | None:
         old = self._olds.get((place.rank, place.piece.pointer))
         if old is None or place.nth >= len(old.numbers):
             return None

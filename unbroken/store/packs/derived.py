@@ -26,7 +26,7 @@ _MAX_TRIES = 4
 Several can have the same fingerprint if their values are constant.
 """
 
-Place = tuple[int | None, str]
+PieceKey = tuple[int | None, str]
 """Rank and pointer."""
 
 
@@ -85,9 +85,9 @@ def _is_master(piece: Piece) -> bool:
     return piece.dtype == MASTER
 
 
-def by_master(pieces: Iterable[StoredPiece]) -> dict[Place, list[StoredPiece]]:
+def by_master(pieces: Iterable[StoredPiece]) -> dict[PieceKey, list[StoredPiece]]:
     """Group the derived pieces by their master."""
-    found: dict[Place, list[StoredPiece]] = {}
+    found: dict[PieceKey, list[StoredPiece]] = {}
     for stored in pieces:
         if stored.derived_from is not UNSET:
             found.setdefault((stored.rank, stored.derived_from.master), []).append(stored)

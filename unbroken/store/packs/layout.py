@@ -21,7 +21,7 @@ from unbroken.core.limits import LEAF_BYTES, MAX_PIECES, SMALL_PIECE_BYTES
 from unbroken.core.ports import Buffer
 from unbroken.core.tensors.ownership import leaf_digests
 from unbroken.store.packs.derived import Copies
-from unbroken.store.packs.packs import Chunk, Place, chunk_leaves
+from unbroken.store.packs.packs import Chunk, ChunkPosition, chunk_leaves
 from unbroken.store.packs.parts import AnyPart, Grain, LatePart, Part, bytes_of, segments_of
 from unbroken.store.pipeline import side_by_side
 
@@ -213,7 +213,7 @@ class Layout:
                 continue
             for chunk in chunks:
                 number = yield from self._numbered(
-                    chunk._replace(place=Place(rank, part.piece, len(extents)))
+                    chunk._replace(place=ChunkPosition(rank, part.piece, len(extents)))
                 )
                 extents.append(Extent(number, 0, len(chunk.data)))
         self._add(

@@ -26,7 +26,7 @@ from unbroken.core.journal.records import ChunkRef, Manifest, StoredPiece
 from unbroken.core.limits import LEAF_BYTES
 from unbroken.core.ports import Buffer, Tier
 from unbroken.core.readable import progress
-from unbroken.store.packs.derived import Place, by_master
+from unbroken.store.packs.derived import PieceKey, by_master
 from unbroken.store.packs.manifests import is_cut_at_leaves
 from unbroken.store.packs.packs import MAX_CHUNK_BYTES, Read, chunk_leaves, read_chunk
 from unbroken.store.pipeline import side_by_side
@@ -79,7 +79,7 @@ def read_pieces(
         raise Damaged(lost[0].piece.pointer, f"is derived from {pointer!r}, which is not there")
 
 
-def _name(stored: StoredPiece) -> Place:
+def _name(stored: StoredPiece) -> PieceKey:
     return stored.rank, stored.piece.pointer
 
 

@@ -53,7 +53,7 @@ _TRAILER = struct.Struct("<QQ32s8x8s")
 _MAX_FOOTER_BYTES = 64 << 20
 
 
-class Place(NamedTuple):
+class ChunkPosition(NamedTuple):
     """The position of a chunk: the `nth` of a piece that belongs to one rank, or to all (None)."""
 
     rank: int | None
@@ -74,7 +74,7 @@ class Chunk(NamedTuple):
     number: int
     id: str
     data: Buffer
-    place: Place | None = None
+    place: ChunkPosition | None = None
     codec: int = IDENTITY
     stored: Buffer | None = None
     raw_bytes: int = -1

@@ -19,7 +19,7 @@ from unbroken.compat.python import finished
 from unbroken.core.errors import Permanent, StoreError, Transient
 from unbroken.core.ports import Buffer, Clock, SystemClock
 from unbroken.store.pipeline import ONE_S, Workers
-from unbroken.store.tiers.credentials import Credentials, Place, place_of
+from unbroken.store.tiers.credentials import BucketLocation, Credentials, place_of
 from unbroken.store.tiers.responses import ANSWERS, explained, has_code
 
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class Bucket:
         timeout_s: float = 15.0,
         clock: Clock | None = None,
     ) -> None:
-        self.place: Place = place_of(url, endpoint, credentials)
+        self.place: BucketLocation = place_of(url, endpoint, credentials)
         self._clock = clock or SystemClock()
         self._timeout_s = timeout_s
         # An attempt starts within two thirds of the timeout, and lasts at most one third.

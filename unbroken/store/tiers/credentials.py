@@ -47,7 +47,7 @@ _memories: dict[str, MemoryStore] = {}
 
 
 @dataclass(frozen=True)
-class Place:
+class BucketLocation:
     """A location in an object store. Its displayed form contains no secret."""
 
     url: str
@@ -112,7 +112,7 @@ class Place:
 
 def place_of(
     url: str, endpoint: str | None = None, credentials: Credentials | None = None
-) -> Place:
+) -> BucketLocation:
     """Parse an object store URL.
 
     Raises ValueError if it is invalid or contains secrets, which the message omits.
@@ -135,7 +135,7 @@ def place_of(
         credentials = aws_profile.provider()
     asked = None if credentials is None else _Provider(credentials, secrets)
     prefix = urllib.parse.unquote(parts.path).strip("/") if scheme in ("s3", "gs", "az") else ""
-    return Place(url.rstrip("/"), scheme, prefix, endpoint, asked, secrets)
+    return BucketLocation(url.rstrip("/"), scheme, prefix, endpoint, asked, secrets)
 
 
 def _without_secrets(url: str, what: str) -> urllib.parse.SplitResult:

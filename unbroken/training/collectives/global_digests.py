@@ -1,8 +1,8 @@
 """Compute the state root of a state that is spread over ranks, without gathering a tensor.
 
-Each rank hashes the leaves that it owns (`core.ownership`), so replicas share the work. Only the
-bytes of leaves that straddle shards travel. One rank per tensor joins the leaf digests, and all
-ranks then learn one digest per tensor.
+Each rank hashes the leaves that it owns (`core.tensors.ownership`), so replicas share the work.
+Only the bytes of leaves that straddle shards travel. One rank per tensor joins the leaf digests,
+and all ranks then learn one digest per tensor.
 """
 
 from __future__ import annotations

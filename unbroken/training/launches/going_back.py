@@ -9,7 +9,7 @@ import dataclasses
 from msgspec import structs
 
 from unbroken.checkpoint.branch import make_branch
-from unbroken.checkpoint.reference import Place, parse_place
+from unbroken.checkpoint.reference import CheckpointReference, parse_place
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces
@@ -82,7 +82,7 @@ def switch_to(
     )
 
 
-def _own_checkpoint(directory: str, config: RunConfig) -> Place | None:
+def _own_checkpoint(directory: str, config: RunConfig) -> CheckpointReference | None:
     """Return the step of this very run that `start_from` names, if it does."""
     spec = config.start_from
     if spec is None:
@@ -101,7 +101,7 @@ def _own_checkpoint(directory: str, config: RunConfig) -> Place | None:
     return place._replace(step=step)
 
 
-def _go_back(directory: str, config: RunConfig, place: Place) -> None:
+def _go_back(directory: str, config: RunConfig, place: CheckpointReference) -> None:
     assert place.step is not None
     heads = read_heads(directory) or Heads()
     named = f"{place.lineage}:{place.step}"

@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 from itertools import islice, starmap
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -48,6 +48,7 @@ The finest sum below the limit is read.
 
 _DIGEST_LIMBS = 4
 _FIRST_ROW_WORDS = 64
+_HEADER_WORDS = _TRAILER_WORDS = 2
 _NARROW = (torch.float32, torch.bfloat16, torch.float16)
 _NON_FINITE = ("nan", "inf", "-inf")
 
@@ -82,6 +83,31 @@ class StepTotal(Struct, frozen=True):
     norm: float | None
 
 
+class _RowLayout(NamedTuple):
+    """The positions in one rank's row of int64 words, which begins with these two fields.
+
+        num_words, num_losses | the losses' bits | the report as JSON | the norm's bits | checksum
+
+    The bits are filled in on the device. So is the checksum, which moves to the very end of a row
+    that is padded.
+    """
+
+    num_words: int
+    num_losses: int
+
+    @property
+    def losses(self) -> slice:
+        return slice(_HEADER_WORDS, _HEADER_WORDS + self.num_losses)
+
+    @property
+    def report(self) -> slice:
+        return slice(_HEADER_WORDS + self.num_losses, self.norm)
+
+    @property
+    def norm(self) -> int:
+        return self.num_words - _TRAILER_WORDS
+
+
 class ReportGatherer:
     """Combines the reports with one gather, whose cost grows with the world size.
 
@@ -111,18 +137,18 @@ class ReportGatherer:
         if exchange.world_size == 1:
             return lambda: _gathered_total([_read_alone(report, losses, norm)])
         width = self._num_words
-        words = _encoded(report, losses)
+        words, layout = _encoded(report, losses)
         if is_read_later and len(words) > width:
             report, _ = _read_alone(report, losses, None)
             losses = None
-            words = _encoded(msgspec.structs.replace(report, units=(UNKNOWN_UNIT,)), None)
+            words, layout = _encoded(msgspec.structs.replace(report, units=(UNKNOWN_UNIT,)), None)
         own = np.zeros(width, np.int64)
         own[: min(width - 1, len(words))] = words[: width - 1]
         row = torch.from_numpy(own).to(exchange.device, non_blocking=True)
         if len(words) <= width and losses is not None:
-            row[2 : 2 + len(losses)] = losses.view(torch.int32)
+            row[layout.losses] = losses.view(torch.int32)
         if len(words) <= width and norm is not None:
-            row[len(words) - 2] = norm.view(torch.int32)
+            row[layout.norm] = norm.view(torch.int32)
         gathered = exchange.gather(_sealed(row), aside=True)
 
         def read() -> StepTotal:
@@ -136,17 +162,18 @@ class ReportGatherer:
         return read
 
 
-def _encoded(report: StepReport, losses: torch.Tensor | None) -> NDArray[np.int64]:
-    """A row holds the number of words that it needs, the number of losses, their bits, the report,
-    the norm's bits and a checksum. The bits and the checksum are filled in on the device.
-    """
+def _encoded(
+    report: StepReport, losses: torch.Tensor | None
+) -> tuple[NDArray[np.int64], _RowLayout]:
+    """Return a row with its header and report, and its layout. The other words are still 0."""
     text = msgspec.json.encode(report, enc_hook=str)
     words = np.frombuffer(text + b" " * (-len(text) % 8), np.int64)
     num_losses = 0 if losses is None else len(losses)
-    row = np.zeros(2 + num_losses + len(words) + 2, np.int64)
-    row[:2] = len(row), num_losses
-    row[2 + num_losses : -2] = words
-    return row
+    layout = _RowLayout(_HEADER_WORDS + num_losses + len(words) + _TRAILER_WORDS, num_losses)
+    row = np.zeros(layout.num_words, np.int64)
+    row[:_HEADER_WORDS] = layout
+    row[layout.report] = words
+    return row, layout
 
 
 def _gathered_total(rows: list[tuple[StepReport, float]]) -> StepTotal:
@@ -320,11 +347,11 @@ def _read(
 
 
 def _decode_row(row: NDArray[np.int64]) -> tuple[StepReport, float]:
-    needed, num_losses = row[:2]
-    report = msgspec.json.decode(row[2 + num_losses : needed - 2].tobytes(), type=StepReport)
-    losses = row[2 : 2 + num_losses].astype(np.int32).view(np.float32)
-    norm = float(row[needed - 2].astype(np.int32).view(np.float32))
-    return _with_losses(report, losses.tolist()) if num_losses else report, norm
+    layout = _RowLayout(*row[:_HEADER_WORDS].tolist())
+    report = msgspec.json.decode(row[layout.report].tobytes(), type=StepReport)
+    losses = row[layout.losses].astype(np.int32).view(np.float32)
+    norm = float(row[layout.norm].astype(np.int32).view(np.float32))
+    return _with_losses(report, losses.tolist()) if layout.num_losses else report, norm
 
 
 def _summands(losses: torch.Tensor) -> torch.Tensor:

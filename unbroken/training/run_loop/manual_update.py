@@ -28,6 +28,7 @@ from unbroken.core.errors import StepLost
 from unbroken.core.ports import failpoint
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.progress import Applied
+from unbroken.training.run_loop.step.optimizers import Allowed
 from unbroken.training.run_loop.stepper import Stepper
 
 
@@ -76,7 +77,7 @@ class ManualStepper(Stepper):
                 "run.step()"
             )
         self.is_own = True
-        self._update.own("with a closure")
+        self._update.allow_optimizer_step(Allowed.WITH_CLOSURE)
 
     def _reduce_pass(self, stop: bool) -> float:
         """Reduce one pass over the batch into `.grad`.
@@ -106,7 +107,7 @@ class ManualStepper(Stepper):
         self.is_whole = False
         self._update.deliver(reduced)
         self._update.begin_pass()
-        self._update.own("yes")
+        self._update.allow_optimizer_step(Allowed.ALWAYS)
         self._reduced = reduced
         self._turn += 1
         self._batch.begun = False

@@ -265,7 +265,7 @@ def _run(
     folder = tempfile.mkdtemp(prefix="unbroken-replay-")
     path = os.path.join(folder, "parted.json")
     try:
-        with _told(msgspec.structs.replace(replay, report=path)):
+        with _replay_mode(msgspec.structs.replace(replay, report=path)):
             outcome, _ = start(["--standalone", "--nproc-per-node", str(num_ranks), *script], say)
         report = None
         with suppress(FileNotFoundError), open(path, "rb") as file:
@@ -276,7 +276,7 @@ def _run(
 
 
 @contextmanager
-def _told(replay: Replay) -> Iterator[None]:
+def _replay_mode(replay: Replay) -> Iterator[None]:
     """Put the processes started within this block into replay mode."""
     os.environ[REPLAY] = msgspec.json.encode(replay).decode()
     try:

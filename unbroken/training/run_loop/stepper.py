@@ -37,6 +37,7 @@ from unbroken.training.run_loop.policies.shadow_check import ShadowCheck
 from unbroken.training.run_loop.step.clipping import Clipper
 from unbroken.training.run_loop.step.facts import RankFacts, UnitFacts, share_facts
 from unbroken.training.run_loop.step.micro import Batch, Micro
+from unbroken.training.run_loop.step.optimizers import Allowed
 from unbroken.training.run_loop.step.reduce import Reduced
 from unbroken.training.run_loop.step.ring import RingUpdate
 from unbroken.training.run_loop.step.roles import Roles, roles_of
@@ -422,7 +423,7 @@ class Stepper:
     def _micros(self) -> Iterator[Micro]:
         step = self._counters.step + 1
         if self._turn:
-            self._update.own("with a closure")
+            self._update.allow_optimizer_step(Allowed.WITH_CLOSURE)
         self._verifier.begin(
             step, self._turn, skip=self._is_ring or self._deal is not self._regular
         )

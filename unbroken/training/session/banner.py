@@ -30,7 +30,7 @@ from unbroken.planner.quantities import duration
 from unbroken.planner.tuning import DEFAULT_INTERVALS_S, AutoInterval
 from unbroken.snapshot.allocator import slot_directory
 from unbroken.store.tiers.choose import local_folder
-from unbroken.training.config import RunConfig, told_strange_variables
+from unbroken.training.config import RunConfig, startup_variables_warning
 from unbroken.training.schedulers import warn_of_unsaved_plateau
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
@@ -148,10 +148,10 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
     config, disk = context.config, _judge_room(context, memory.state_bytes)
     if not context.settings.is_followed:
         _log_details(context, plan, memory, disk)
-    if strange := told_strange_variables():
+    if strange := startup_variables_warning():
         logger.warning(strange)
     if config.copy_to:
-        logger.info(told_copies(config, memory.state_bytes))
+        logger.info(describe_backups(config, memory.state_bytes))
     if local != context.settings.directory:
         logger.info(f"local files, such as metrics.jsonl, are in {local}")
     if disk is not None and disk.remedy:
@@ -286,7 +286,7 @@ def _judge_room(context: RunContext, state_bytes: int) -> Finding | None:
     )
 
 
-def told_copies(config: RunConfig, slot_bytes: int) -> str:
+def describe_backups(config: RunConfig, slot_bytes: int) -> str:
     """Describe the backups' destination, interval and maximum size."""
     often = "every checkpoint, unless copying falls behind"
     if config.copy_every is not None:

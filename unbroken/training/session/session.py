@@ -311,7 +311,7 @@ class Session:
     def before_evaluation(self, flags: Flags) -> None:
         """Protect the step just applied during its evaluation or save.
 
-        The driver must be able to resume there (`core.step_point`).
+        The driver must be able to resume there (`core.journal.step_point`).
         """
         with self._recording(flags, is_resumable=True, early=True) as record:
             self.checkpointer.before_evaluation(flags, record)

@@ -133,7 +133,7 @@ class Snapshotter:
                 the outcome.
             memory_only: Do not have it persisted. Taking the same step again without this flag
                 needs no second copy.
-            early: The step's evaluation or save is still to come. See `core.step_point`.
+            early: The step's evaluation or save is still to come. See `core.journal.step_point`.
 
         Returns:
             The timings, or None if there is no snapshot.

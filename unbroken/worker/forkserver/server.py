@@ -207,9 +207,14 @@ def _note_default_threads() -> None:
 def _await_adoption(
     connection: Connection, given: dict[str, str]
 ) -> tuple[list[str], dict[str, str]]:
-    """Return the modules and the variables that the launcher would have started this server with.
+    """Wait until a launcher adopts this server, which was started ahead of it (see `head_start`).
 
-    If the variables would have made a difference so far, start again with them.
+    Returns the modules to preload and the environment, as the launcher would have passed them to a
+    new server. If that environment would have changed the interpreter's start or the import of
+    torch, the process is executed again with it. Exits if no launcher comes.
+
+    Args:
+        given: The environment with which this process has started.
     """
     try:
         if not connection.poll(head_start.ADOPTION_S):
@@ -219,14 +224,18 @@ def _await_adoption(
         os._exit(0)
     changed = {name for name, _ in given.items() ^ wanted.items()}
     # With a thread count, the launcher would have given the server one thread, as it has now.
-    watched = changed - ONE_THREAD.keys() if "OMP_NUM_THREADS" in wanted else changed
+    relevant = changed - ONE_THREAD.keys() if "OMP_NUM_THREADS" in wanted else changed
     mark = os.fsencode(wanted.get(head_start.MARK, ""))
     if len(mark) > head_start.MARK_BYTES or any(
         name.startswith(_READ_AT_START) or early_environment.affects_imports(name)
-        for name in watched
+        for name in relevant
         if not name.startswith("UNBROKEN_")
     ):
         os.execve(sys.executable, head_start.server_command(connection.fileno(), modules), wanted)
+    # A launcher finds its processes by the variable `MARK` in /proc/PID/environ. That file shows
+    # the memory of the first environment, which `os.environ` does not write to, and forked workers
+    # inherit it. The server was therefore started with a filler of `MARK_BYTES`, which is
+    # overwritten in place here.
     getenv = ctypes.CDLL(None).getenv
     getenv.restype = ctypes.c_void_p
     filler = getenv(head_start.MARK.encode())

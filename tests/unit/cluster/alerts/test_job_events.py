@@ -11,7 +11,7 @@ from unbroken.cluster.alerts.job_events import RecoveryAlerts
 from unbroken.cluster.end_alert import END_TELLER_VARIABLE, EndAlert
 from unbroken.cluster.outcome import Outcome
 from unbroken.core.ports import SystemClock
-from unbroken.diagnosis.causes import Cause, Surrender
+from unbroken.diagnosis.causes import Cause, GiveUpReport
 
 FINISHED = Outcome(exit_code=0, reason="", directory="/runs/gpt", node_index=0)
 
@@ -68,7 +68,7 @@ def test_only_a_chat_hears_of_the_end_by_default(monkeypatch):
         ({"exit_code": 0, "end_signal": "SIGTERM"}, ["stopped"]),
         ({"exit_code": 130, "end_signal": "SIGINT"}, ["stopped"]),
         ({"exit_code": 3}, ["failed"]),
-        ({"exit_code": 5, "gave_up": Surrender(reason="")}, []),  # giving up has its own alert
+        ({"exit_code": 5, "gave_up": GiveUpReport(reason="")}, []),  # giving up has its own alert
         ({"exit_code": 0, "node_index": 1}, []),
         ({"exit_code": 0, "node_index": None}, []),
     ],

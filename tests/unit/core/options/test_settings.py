@@ -19,7 +19,7 @@ from unbroken.core.options.settings import (
     gather,
     read_file,
     strange_variables,
-    told_strange,
+    unknown_variables_warning,
 )
 from unbroken.training.config import RUN, Options, RunConfig, configure
 
@@ -274,11 +274,13 @@ def test_variables_that_nobody_reads_are_found() -> None:
         "UNBROKEN_KEEEP": "UNBROKEN_KEEP",
         "UNBROKEN_QQQQQQQQQQ": "",
     }
-    assert told_strange(names, RUN) == (
+    assert unknown_variables_warning(names, RUN) == (
         "unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?), "
         "UNBROKEN_QQQQQQQQQQ"
     )
-    assert told_strange({"UNBROKEN_KEEP": "3", "UNBROKEN_STOP_SIGNALS": "x"}, RUN) == ""
+    assert (
+        unknown_variables_warning({"UNBROKEN_KEEP": "3", "UNBROKEN_STOP_SIGNALS": "x"}, RUN) == ""
+    )
 
 
 @pytest.mark.long

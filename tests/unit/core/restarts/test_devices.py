@@ -7,7 +7,7 @@ import pytest
 from unbroken.cluster.leader.job_state import NodeState
 from unbroken.cluster.leader.placement import place_of_worker, room_for
 from unbroken.core.restarts.devices import Devices, after_moves, visible
-from unbroken.core.restarts.failures import Move, Place
+from unbroken.core.restarts.failures import HardwarePart, Move
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,11 @@ def test_devices_that_torch_finds_are_hidden_by_the_variable_of_their_kind(
     ],
 )
 def test_a_move_changes_the_list_of_its_own_node(kind, to, launcher, expected):
-    move = Move(kind=kind, part=Place("host", "x", launcher), to=to and Place("host", to, launcher))
+    move = Move(
+        kind=kind,
+        part=HardwarePart("host", "x", launcher),
+        to=to and HardwarePart("host", to, launcher),
+    )
     assert "".join(after_moves(tuple("wxyz"), [move], "a")) == expected
 
 
@@ -87,7 +91,10 @@ def test_devices_without_a_rank_stay_visible():
 
 
 TO_SPARE = Move(
-    kind="set_aside", part=Place("host", "1", "a"), to=Place("host", "4", "a"), stays_visible=True
+    kind="set_aside",
+    part=HardwarePart("host", "1", "a"),
+    to=HardwarePart("host", "4", "a"),
+    stays_visible=True,
 )
 
 

@@ -28,7 +28,7 @@ from unbroken.worker.start_reason import StartReason, start_reason
 
 RESTART_READING_S = 0.2
 
-_DATA = {
+_DATA_MESSAGES = {
     "edited": "the training data has changed in some rows",
     "replaced": "the training data differs",
     "unclear": "the training data differs, or is drawn without a seed",
@@ -59,7 +59,7 @@ class Job(NamedTuple):
 
 
 class Identity(msgspec.Struct, omit_defaults=True):
-    """The stored form, as MessagePack."""
+    """Samples of a job's initial weights and data. Snapshots store it as MessagePack."""
 
     initial_weights: weights.Sketch = {}
     rows: data.Sketch = msgspec.field(default_factory=data.Sketch)
@@ -76,21 +76,29 @@ class Findings(msgspec.Struct, frozen=True):
 
 
 class JobCheck:
-    """Create it before the run is opened.
+    """Compares a launch's initial weights and data with the run's.
+
+    For example, a user points a fine-tuning of another model at an old run folder. The restore
+    would silently replace that model, so `compare` reports that the initial weights differ.
+
+    Create this object before the run is opened, because it samples the weights that the restore
+    will overwrite. Call `compare` after the restore, or `end` if there is nothing to compare with.
+    Only rank 0 samples.
 
     Args:
-        job: What the integration knows.
+        job: What the integration knows of the job.
         directory: The run folder.
         read_weights: Returns this rank's parameters.
         clock: Limits the time for reading the data.
-        continues: The user has asked to continue in any case.
-        has_loaded: The framework has loaded one of its checkpoints, which it will not do once the
-            run exists.
+        continues: The user has asked to continue the run in any case.
+        has_loaded: The framework has loaded one of its own checkpoints, which it will not do once
+            the run exists. The weights are then not sampled.
 
     Attributes:
-        stored: What snapshots keep.
-        digest, sampled_digest: `start` and `sampled_start` of `LaunchSettings`, unless the script
-            may change its weights and data on purpose.
+        stored: The encoded `Identity` that snapshots keep for later launches.
+        digest, sampled_digest: Hashes of that identity, for `start` and `sampled_start` of
+            `LaunchSettings`. They are empty if the script may change its weights and data on
+            purpose.
     """
 
     def __init__(
@@ -170,7 +178,7 @@ class JobCheck:
         differences = [Difference(Kind.JOB, text) for text in found.certain]
         differences += [Difference(Kind.DOUBTFUL, text) for text in found.possible]
         if found.of_data == "resplit":
-            differences.append(Difference(Kind.SPLIT, _DATA["resplit"]))
+            differences.append(Difference(Kind.SPLIT, _DATA_MESSAGES["resplit"]))
         if exchange.rank == 0 and change.has_other_samples:
             differences.append(_other_length(change, found.of_data))
         is_accepted = self._continues and not self.is_restart and bool(differences)
@@ -204,6 +212,7 @@ class JobCheck:
         return "shuffled" if verdict == "resplit" and change.is_resized else verdict
 
     def _findings(self, created: Identity, of_data: data.Verdict) -> Findings:
+        """Compare a new launch with the identity with which the run was `created`."""
         now, found = self._now, Findings(of_data=of_data)
         of_weights: weights.Verdict = "same"
         if created.initial_weights and now.initial_weights:
@@ -230,15 +239,17 @@ class JobCheck:
             )
         elif of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):
             # An unseeded script may draw its data too.
-            found.certain.append(_DATA[of_data])
+            found.certain.append(_DATA_MESSAGES[of_data])
         elif of_data not in ("same", "resplit", "amended"):
-            found.possible.append(_DATA[of_data])
+            found.possible.append(_DATA_MESSAGES[of_data])
         return found
 
 
 def _findings_of_restart(of_data: data.Verdict) -> Findings:
-    """The weights are restored, but the set-up has built the data again, perhaps with a seed from
-    the clock.
+    """Return the findings of a restart, for which only the data matters.
+
+    The weights are restored, but the set-up has built the data again, perhaps with a seed from the
+    clock.
     """
     if of_data in ("same", "resplit"):
         return Findings(of_data=of_data)
@@ -248,6 +259,7 @@ def _findings_of_restart(of_data: data.Verdict) -> Findings:
 
 
 def _other_length(change: SplitChange, of_data: data.Verdict) -> Difference:
+    """Describe training data whose number of samples has changed."""
     before, now = (int(side.get("num_samples", -1)) for side in (change.before, change.now))
     text = f"the training data has {now:,} samples (was {before:,})"
     if 2 * min(before, now) < max(before, now):

@@ -23,7 +23,7 @@ from torch.utils._foreach_utils import _group_tensors_by_device_and_dtype
 
 from unbroken.state import sharded
 from unbroken.training.collectives.exchange import Exchange
-from unbroken.training.run_loop.step.gather import Place, ShardGatherer
+from unbroken.training.run_loop.step.gather import ShardGatherer, ShardSpec
 from unbroken.training.settings import INTEGER_NORM, TORCH_NORM
 
 _PEAK = 2.0**28 - 2.0**20
@@ -95,7 +95,7 @@ class Clipper:
         if key := tuple(id(parameters[i]) for i in boxes):
             if key not in self._gatherers:
                 places = [
-                    Place(tuple(parameters[i].shape), gradients[i].dtype, box)
+                    ShardSpec(tuple(parameters[i].shape), gradients[i].dtype, box)
                     for i, box in boxes.items()
                 ]
                 self._gatherers[key] = ShardGatherer(exchange, places)

@@ -20,7 +20,7 @@ ROUND_BYTES = 64 << 20
 """Approximate bytes that a rank assembles per round. A larger tensor takes a round of its own."""
 
 
-class Place(NamedTuple):
+class ShardSpec(NamedTuple):
     """A sharded tensor, and which box of it this rank holds."""
 
     shape: tuple[int, ...]
@@ -37,7 +37,7 @@ class ShardGatherer:
     results.
     """
 
-    def __init__(self, exchange: Exchange, places: Sequence[Place]) -> None:
+    def __init__(self, exchange: Exchange, places: Sequence[ShardSpec]) -> None:
         self._exchange = exchange
         self._places = list(places)
         boxes = exchange.share([p.box for p in places], list[Box])

@@ -4,9 +4,10 @@ wrong time.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import torch
 
@@ -16,11 +17,14 @@ from unbroken.state.sharded import local
 from unbroken.state.training_state import TrainingState
 from unbroken.training.run_loop.step.clipping import Clipper
 
-Applying = Literal["no", "with a closure", "yes"]
-"""Whether `optimizer.step()` is allowed.
 
-Before the reduction it is allowed only with a closure, as for LBFGS.
-"""
+class Allowed(enum.Enum):
+    """When `optimizer.step()` may be called."""
+
+    NEVER = enum.auto()
+    WITH_CLOSURE = enum.auto()
+    """Before the gradients are reduced, only a step with a closure is allowed, as for LBFGS."""
+    ALWAYS = enum.auto()
 
 
 class Optimizers:
@@ -35,14 +39,14 @@ class Optimizers:
         self.parameters = list(state.parameters().values())
         self._ran = {id(o): False for o in state.parts.optimizers.values()}
         # The hooks hold this and `_ran`, not us: an optimizer may outlive the run.
-        self._applying: list[Applying] = ["no"]
+        self._allowed: list[Allowed] = [Allowed.NEVER]
         self._undone: list[Callable[[], None]] = []
         self.reads_norm = reads_norm
         self.unread: torch.Tensor | None = None
         self.clipper = Clipper()
         for optimizer in state.parts.optimizers.values():
             self._undone += [
-                hook.remove for hook in _step_hooks(optimizer, self._applying, self._ran)
+                hook.remove for hook in _step_hooks(optimizer, self._allowed, self._ran)
             ]
         self.touched_rows: dict[int, torch.Tensor | None] = {}
         """By id of a sparse parameter: non-zero for the rows that some unit had a gradient for."""
@@ -78,11 +82,11 @@ class Optimizers:
         while self._undone:
             self._undone.pop()()
 
-    def permit(self, applying: Applying) -> None:
+    def allow_step(self, allowed: Allowed) -> None:
         """Allow or forbid the loop to call `optimizer.step()` itself."""
-        if self._applying[0] == "no":
+        if self._allowed[0] is Allowed.NEVER:
             self._forget_ran()
-        self._applying[0] = applying
+        self._allowed[0] = allowed
 
     @property
     def have_run(self) -> bool:
@@ -123,13 +127,13 @@ class Optimizers:
             if reason:
                 return False, reason
         self._forget_ran()
-        self._applying[0] = "yes"
+        self._allowed[0] = Allowed.ALWAYS
         for optimizer in optimizers:
             if scaler is not None:
                 scaler.step(optimizer)
             else:
                 optimizer.step()
-        self._applying[0] = "no"
+        self._allowed[0] = Allowed.NEVER
         if scaler is None or not optimizers:
             return True, ""
         applied = any(self._ran[id(o)] and not _skipped_inside(scaler, o) for o in optimizers)
@@ -168,10 +172,10 @@ class Optimizers:
 
 
 def _step_hooks(
-    optimizer: torch.optim.Optimizer, applying: list[Applying], ran: dict[int, bool]
+    optimizer: torch.optim.Optimizer, allowed: list[Allowed], ran: dict[int, bool]
 ) -> list[Any]:
     def before(_: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
-        if applying[0] == "no":
+        if allowed[0] is Allowed.NEVER:
             raise RuntimeError(
                 "optimizer.step() was called by the loop: call run.step() instead, which steps "
                 "the optimizers of Run, or step them yourself inside `with run.update() as "
@@ -181,7 +185,7 @@ def _step_hooks(
         has_closure = (
             named.get("closure") or (arguments[1] if len(arguments) > 1 else None)
         ) is not None
-        if applying[0] == "with a closure" and not has_closure:
+        if allowed[0] is Allowed.WITH_CLOSURE and not has_closure:
             raise RuntimeError(
                 "optimizer.step() before update.reduce(): the gradients are those of this rank's "
                 "units only"

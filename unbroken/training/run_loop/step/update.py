@@ -33,7 +33,7 @@ from unbroken.training.run_loop.step.extrapolation import extrapolate
 from unbroken.training.run_loop.step.facts import RankFacts, StepFacts, UnitFacts
 from unbroken.training.run_loop.step.flat import ALIGN, sum_type
 from unbroken.training.run_loop.step.lazy import LazyModules
-from unbroken.training.run_loop.step.optimizers import Applying, Optimizers
+from unbroken.training.run_loop.step.optimizers import Allowed, Optimizers
 from unbroken.training.run_loop.step.overlap import EarlyStart, dense, outputs_are_reused
 from unbroken.training.run_loop.step.partial import shift_of
 from unbroken.training.run_loop.step.reduce import HeldSums, OrderedReduction, Reduced
@@ -231,7 +231,7 @@ class Update:
                 "scheduler.step(), or pass "
                 'scheduler_interval="manual" to Run'
             )
-        self.optimizers.permit("no")
+        self.optimizers.allow_step(Allowed.NEVER)
         self._clear_gradients()
         self._turn = -1
         self.begin_pass()
@@ -519,10 +519,10 @@ class Update:
                 scheduler.step()
         return self.finish(reduced, applied, reason)
 
-    def own(self, applying: Applying) -> None:
+    def allow_optimizer_step(self, allowed: Allowed) -> None:
         """Set whether the loop may call `optimizer.step()`, and let it step the schedulers."""
         self._epochs = None
-        self.optimizers.permit(applying)
+        self.optimizers.allow_step(allowed)
 
     def deliver(self, reduced: Reduced) -> None:
         """Put the reduced gradients into `.grad`, and the buffers' new values into place: the loop
@@ -533,7 +533,7 @@ class Update:
 
     def finish(self, reduced: Reduced, applied: bool, reason: str = "") -> Applied:
         """Finish the update and return its summary."""
-        self.optimizers.permit("no")
+        self.optimizers.allow_step(Allowed.NEVER)
         self._clear_gradients()
         self._lazy.finish_step()
         self._epochs = self._scheduler_epochs()

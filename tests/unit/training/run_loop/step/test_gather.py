@@ -16,7 +16,7 @@ from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.tensors.boxes import Box, whole
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.run_loop.step import gather
-from unbroken.training.run_loop.step.gather import Place, ShardGatherer
+from unbroken.training.run_loop.step.gather import ShardGatherer, ShardSpec
 
 TYPES = (torch.float32, torch.bfloat16, torch.int64, torch.bool)
 
@@ -66,7 +66,7 @@ def test_every_tensor_is_seen_whole_by_its_owner(
     def ask(exchange: Exchange) -> list[str]:
         boxes = [cut(shape, exchange.rank, world_size) for shape in shapes]
         places = [
-            Place(shape, value.dtype, box)
+            ShardSpec(shape, value.dtype, box)
             for shape, value, box in zip(shapes, tensors, boxes, strict=True)
         ]
         made = ShardGatherer(exchange, places)

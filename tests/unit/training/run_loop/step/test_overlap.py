@@ -19,6 +19,7 @@ from unbroken.core.order.units import blocks
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.run_loop.step import reduce
+from unbroken.training.run_loop.step.optimizers import Allowed
 from unbroken.training.run_loop.step.update import Update
 
 NUM_UNITS = 5
@@ -124,7 +125,7 @@ def test_I14_every_pass_over_a_batch_sends_early_and_nothing_of_the_pass_before(
         for _ in range(2):
             update.begin()
             for turn in range(2):
-                update.own("with a closure")
+                update.allow_optimizer_step(Allowed.WITH_CLOSURE)
                 loss = (
                     loss_of(model) if turn == 0 else lambda unit: loss_of(model)(unit + 100) * 0.3
                 )
@@ -139,7 +140,7 @@ def test_I14_every_pass_over_a_batch_sends_early_and_nothing_of_the_pass_before(
                 reduced = update.reduce(Flags())
                 update.deliver(reduced)
                 update.begin_pass()
-                update.own("yes")
+                update.allow_optimizer_step(Allowed.ALWAYS)
                 optimizer.step()
                 losses.append(reduced.loss)
             update.finish(reduced, True)

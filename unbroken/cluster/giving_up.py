@@ -10,12 +10,12 @@ from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.core.errors import NoCheckpoint, Refused
 from unbroken.core.journal.events import GAVE_UP
 from unbroken.core.ports import Clock
-from unbroken.diagnosis.causes import Surrender
+from unbroken.diagnosis.causes import GiveUpReport
 from unbroken.health.job.alerts import Alert
 
 
 def announce(
-    gave_up: Surrender,
+    gave_up: GiveUpReport,
     exit_code: int,
     monitor: ProgressMonitor,
     target: Destination | None,
