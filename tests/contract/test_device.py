@@ -293,9 +293,9 @@ def test_a_step_may_be_skipped_if_cublas_fails_after_an_assertion(
     torch.zeros(1, device=kind)
     steps, found = BadSteps(str(tmp_path), configure("1s", "auto", {"skip_bad_steps": 1})), []
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda: SimpleNamespace(query=query))
-    monkeypatch.setattr(steps, "suspect", lambda step, message: found.append(step))
+    monkeypatch.setattr(steps, "record_data_error", lambda step, message: found.append(step))
     steps.computing = 3
-    steps.failed(
+    steps.handle_exception(
         RuntimeError(
             "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`"
         )

@@ -1,5 +1,7 @@
 """Remember, across restarts, which steps have failed and which are left out.
 
+For example, a corrupt sample makes step 40 raise. The rank records the error and exits. After the
+restart, step 40 fails again with the same error. At the next start, rank 0 decides to skip step 40.
 `core.restarts.bad_steps` has the rules.
 
 The records are small files in the run folder, which docs/format.md describes. Rank 0 reads them at
@@ -47,7 +49,7 @@ MAX_KEPT_BYTES = 256 << 20
 """The most that a rank keeps of a skipped step's batches."""
 
 
-class _Known(Struct):
+class _Decisions(Struct):
     """The decisions, and the last step after which the state must be scanned to find out which
     update makes it non-finite.
     """
@@ -57,7 +59,9 @@ class _Known(Struct):
 
 
 class BadSteps:
-    """One rank's view of the run's bad steps.
+    """Records this rank's failed steps, and knows which steps the run leaves out.
+
+    Call `enter` at each start, and `handle_exception` with an exception that ends the loop.
 
     Attributes:
         computing: The step that an exception would be blamed on, or 0 between steps. The loop
@@ -80,19 +84,19 @@ class BadSteps:
         return tier_at(self._directory)
 
     @cached_property
-    def _known(self) -> _Known:
+    def _decisions(self) -> _Decisions:
         """Only a rank that joins a running job reads this itself."""
         return self._read()
 
     @property
     def skips(self) -> list[Skip]:
         """The decisions so far."""
-        return self._known.skips
+        return self._decisions.skips
 
     @property
-    def check_until(self) -> int:
-        """See `check`."""
-        return self._known.check_until
+    def nan_scan_until(self) -> int:
+        """The last step for which `request_nan_scan` has asked, or 0."""
+        return self._decisions.check_until
 
     @property
     def is_active(self) -> bool:
@@ -108,13 +112,13 @@ class BadSteps:
         self._rank = exchange.rank
         self.computing = 0
         self._has_reported = False
-        self._known = exchange.share(
-            on_rank_0(exchange, lambda: self._decide(step)), _Known | None
+        self._decisions = exchange.share(
+            on_rank_0(exchange, lambda: self._decide(step)), _Decisions | None
         )[0]
 
     def reason(self, step: int) -> str:
         """Return why this step is left out, or ""."""
-        skips = self._known.skips
+        skips = self._decisions.skips
         skip = covering(skips, step) if skips else None
         return "" if skip is None else skip.reason
 
@@ -122,9 +126,10 @@ class BadSteps:
         """Return why this step may not be skipped, or ""."""
         return refusal(self.skips, step, self._limit)
 
-    def failed(self, error: BaseException) -> None:
-        """Report the exception with which this rank exits, and record it if the step in progress
-        may be its cause.
+    def handle_exception(self, error: BaseException) -> None:
+        """Tell the launcher of the exception with which this rank exits.
+
+        If the data of the step in progress may be the cause, also call `record_data_error`.
         """
         step = self.computing
         self.computing = 0
@@ -132,7 +137,7 @@ class BadSteps:
             return
         kind = kind_of_exception(error)
         if kind not in HEARSAY:
-            self.report("computing" if step else "between_steps")
+            self.report_error_moment("computing" if step else "between_steps")
         if not (step and self._limit):
             return
         message = original_error(f"{type(error).__name__}: {error}")
@@ -140,10 +145,10 @@ class BadSteps:
         if kind == "device" and (sticky := sticky_error()) is not None:
             kind = kind_of_exception(sticky)
         if kind in SKIPPABLE and not re.search(SHARED_MEMORY, message):
-            self.suspect(step, message)
+            self.record_data_error(step, message)
 
-    def report(self, moment: Moment) -> None:
-        """Tell the launcher when this rank's error has happened.
+    def report_error_moment(self, moment: Moment) -> None:
+        """Tell the launcher in which part of a step this rank's error has happened. Stores nothing.
 
         The first call counts, because code that is nearer to the error knows more.
         """
@@ -151,9 +156,10 @@ class BadSteps:
             self._has_reported = True
             tell(Raised(moment))
 
-    def suspect(self, step: int, message: str) -> None:
-        """Record that this rank is about to exit with an error that the data of this step may have
-        caused.
+    def record_data_error(self, step: int, message: str) -> None:
+        """Store an error that the data of this step may have caused. Call before the rank exits.
+
+        If the error repeats, a later start skips the step.
         """
         if not self.refusal(step):
             tell(Skippable(step))
@@ -168,15 +174,19 @@ class BadSteps:
         with contextlib.suppress(StoreError):  # the script's error matters more
             self._create(step, name, msgspec.json.encode(record))
 
-    def raised(self, step: int, error: BaseException) -> None:
-        """Record an error that no restore has caused, so that it is not doubted after one."""
-        with contextlib.suppress(StoreError):
-            self._create(step, _raised_name(error), b"{}")
+    def record_script_error(self, step: int, error: BaseException) -> None:
+        """Store an error that no restore has caused. It never leads to a skip.
 
-    def was_raised(self, step: int, error: BaseException) -> bool:
-        """Return True if `raised` or `suspect` has recorded such an error."""
-        names = (_raised_name(error), "error-")
-        return any(at == step and name.startswith(names) for at, name, _ in self._files())
+        If the same error comes again after a restore, the record shows that the restore is not to
+        blame.
+        """
+        with contextlib.suppress(StoreError):
+            self._create(step, _script_error_name(error), b"{}")
+
+    def is_error_recorded(self, step: int, error: BaseException) -> bool:
+        """Return True if this step has a record of this type of error, or of any data error."""
+        names = (_script_error_name(error), "error-")
+        return any(at == step and name.startswith(names) for at, name, _ in self._record_files())
 
     def may_be_hardware(self, step: int) -> bool:
         """Return True if the launcher has yet to rule out a device or node as the cause of this
@@ -201,11 +211,14 @@ class BadSteps:
             f"Skipping {steps}: {skip.reason.rstrip('.')}. See {self._directory}/{self._folder}."
         )
 
-    def check(self, step: int) -> None:
-        """Have the next start scan the state after each step up to this one."""
+    def request_nan_scan(self, step: int) -> None:
+        """Have the next start scan the state for NaN and infinity after each step up to this one.
+
+        That finds the update which has made the state non-finite.
+        """
         self._create(step, "check.json", b"{}")
 
-    def keep(self, step: int, batches: Sequence[Any]) -> None:
+    def save_batches(self, step: int, batches: Sequence[Any]) -> None:
         """Store this rank's batches of a skipped step for inspection, if they are suspected."""
         skip = covering(self.skips, step)
         if skip is None or self._rank not in skip.ranks or self._is_replay:
@@ -217,45 +230,48 @@ class BadSteps:
         except StoreError as error:
             logger.warning(f"The batches of step {step} could not be kept: {error}")
 
-    def _decide(self, after: int) -> _Known:
-        known = self._read()
+    def _decide(self, after: int) -> _Decisions:
+        """Read the decisions, and add a skip if a step later than `after` has failed repeatedly."""
+        decisions = self._read()
         if not self._limit or self._is_replay:
-            return known
+            return decisions
         errors = [
-            self._record(path, StepError)
-            for step, name, path in self._files()
+            self._read_record(path, StepError)
+            for step, name, path in self._record_files()
             if name.startswith("error-") and step > after
         ]
-        doubted = {
+        maybe_hardware = {
             step
             for step in {error.step for error in errors}
-            if not refusal(known.skips, step, self._limit)
+            if not refusal(decisions.skips, step, self._limit)
         }
-        doubted = set(filter(self.may_be_hardware, doubted))
-        skip = repeated([error for error in errors if error.step not in doubted], known.skips)
+        maybe_hardware = set(filter(self.may_be_hardware, maybe_hardware))
+        skip = repeated(
+            [error for error in errors if error.step not in maybe_hardware], decisions.skips
+        )
         if skip is None:
-            return known
-        if why := refusal(known.skips, skip.first, self._limit):
+            return decisions
+        if why := refusal(decisions.skips, skip.first, self._limit):
             logger.warning(f"Step {skip.first} is not skipped: {why}.")
-            return known
+            return decisions
         self.skip(skip)
-        return _Known([*known.skips, skip], known.check_until)
+        return _Decisions([*decisions.skips, skip], decisions.check_until)
 
-    def _read(self) -> _Known:
-        files = self._files()
-        skips = [self._record(path, Skip) for _, name, path in files if name == "skip.json"]
-        return _Known(
+    def _read(self) -> _Decisions:
+        files = self._record_files()
+        skips = [self._read_record(path, Skip) for _, name, path in files if name == "skip.json"]
+        return _Decisions(
             skips, max((step for step, name, _ in files if name == "check.json"), default=0)
         )
 
-    def _files(self) -> list[tuple[int, str, str]]:
+    def _record_files(self) -> list[tuple[int, str, str]]:
         """Return the step, name and path of each record."""
         parts = (
             (path.rpartition("/")[2].partition("-"), path) for path in self._tier.list(self._folder)
         )
         return [(int(step), name, path) for (step, _, name), path in parts if step.isdecimal()]
 
-    def _record(self, path: str, kind: type[Any]) -> Any:
+    def _read_record(self, path: str, kind: type[Any]) -> Any:
         try:
             return msgspec.json.decode(self._tier.read(path), type=kind)
         except msgspec.MsgspecError as error:
@@ -268,7 +284,7 @@ class BadSteps:
             self._tier.create(f"{self._folder}/{step:012d}-{name}", [data])
 
 
-def _raised_name(error: BaseException) -> str:
+def _script_error_name(error: BaseException) -> str:
     return f"raised-{text_digest(type(error).__name__)[:8]}.json"
 
 

@@ -336,7 +336,7 @@ class AttachedCommand:
         answer = Answer() if has_later else self._settle(pid, request, is_repeat=True)
         answer.is_finished = True
         is_strict = has_later and Permission.OVERWRITTEN not in self._allowed
-        answer.versions = keeper.show_end(
+        answer.versions = keeper.restore_training_outputs(
             number, request.step, self._open_files(pid), is_strict=is_strict
         )
         return answer
@@ -388,7 +388,9 @@ class AttachedCommand:
         self._live.pop(number, None)
         if not self._keeper.has_end(number, request.step):
             since_s = self._runs.notes()[number].opened_s
-            self._keeper.keep_end(number, request.step, self._files_of([number]), since_s)
+            self._keeper.back_up_training_outputs(
+                number, request.step, self._files_of([number]), since_s
+            )
         if self._numbering.comes_later(request.placeholder, number):
             self._keep()
 

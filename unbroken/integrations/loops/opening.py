@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import enum
 from types import FrameType
 
 import torch
@@ -33,6 +34,14 @@ from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.job_files.own_checkpoints import train_without_run
 
 
+class LoopFeature(enum.Enum):
+    """A way to find loops that earlier releases lack. Its value is a stored setting of the run."""
+
+    INDIRECT_LOOPS = "found"
+    ENGINE_OBJECTS = "engine"
+    WIDE_SEARCH = "search"
+
+
 def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> LoopRun | None:
     """Open a run as the outermost training loop is entered. Returns None if this loop gets none.
 
@@ -40,7 +49,7 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
     """
     if has_open_session():  # the script uses `follow` or `Run`
         return None
-    if bindings is not None and _has_run_without("found"):
+    if bindings is not None and _run_predates(LoopFeature.INDIRECT_LOOPS):
         return None
     root = Level(site, frame, 0, 0)
     selected = configure(None, None, Options()).variables
@@ -75,7 +84,7 @@ def _find_objects(
     variables = frames.read(root.frame, root.live_around)
     of_engine = megatron_core.engine_classes()
     is_left_out = megatron_core.is_left_out_of_project()
-    if (of_engine or is_left_out) and _has_run_without("engine"):
+    if (of_engine or is_left_out) and _run_predates(LoopFeature.ENGINE_OBJECTS):
         of_engine = ()
         if is_left_out:
             megatron_core.add_to_project()
@@ -99,17 +108,17 @@ def _find_objects(
     if not parts.models:
         enclosed = known.find_enclosed()
         has_optimizer = any(issubclass(type(one), Optimizer) for one in enclosed.values())
-        if (has_optimizer or parts.optimizers) and not _has_run_without("search"):
+        if (has_optimizer or parts.optimizers) and not _run_predates(LoopFeature.WIDE_SEARCH):
             known.add_enclosed(enclosed)
             parts = FoundParts(known, is_wide=True)
     return known, parts
 
 
-def _has_run_without(setting: str) -> bool:
+def _run_predates(feature: LoopFeature) -> bool:
     """Return True if an earlier release has passed this loop over, and given its folder to the next
     training. That run lacks the setting which says how this loop was found.
     """
     coming = nearest_training()
     if coming is None or not has_run(coming.directory):
         return False
-    return setting not in Repository.open(tier_at(coming.directory)).facts.options["data"]
+    return feature.value not in Repository.open(tier_at(coming.directory)).facts.options["data"]

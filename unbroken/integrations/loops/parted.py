@@ -36,7 +36,7 @@ MAX_EPOCHS = 2
 _POINTER = "/loader/position"
 
 
-class Place(NamedTuple):
+class LoaderPosition(NamedTuple):
     """A rank has fetched `batches` from a loader of this `length`, in all epochs together."""
 
     batches: int
@@ -60,7 +60,7 @@ def find_parting(session: Session, batches_per_step: int) -> Parting | None:
     """Return how the restored positions differ, if that explains a mismatch. Call on all ranks."""
     exchange, plan = session.exchange, session.generation.plan
     own = place_of(session.generation.loader_state["position"])
-    places = exchange.share(own, Place | None)
+    places = exchange.share(own, LoaderPosition | None)
     # The journal lacks the quiet steps since the last meeting.
     num_lost = plan.last_step - plan.step + MAX_QUIET_STEPS + 1
     if own is None or not explains_mismatch(places, num_lost * batches_per_step):
@@ -73,7 +73,7 @@ def find_parting(session: Session, batches_per_step: int) -> Parting | None:
     return Parting(text[0].lower() + text[1:], foremost - own.batches, base)
 
 
-def explains_mismatch(places: list[Place | None], reach: int) -> bool:
+def explains_mismatch(places: list[LoaderPosition | None], reach: int) -> bool:
     """Return True if a small lead has made equally long loaders end at different steps.
 
     `reach` is the most batches that a rank may have fetched between the snapshot and the failure.
@@ -87,12 +87,12 @@ def explains_mismatch(places: list[Place | None], reach: int) -> bool:
     return 0 < lead <= MAX_LEAD and until_end <= lead + reach
 
 
-def place_of(position: bytes) -> Place | None:
+def place_of(position: bytes) -> LoaderPosition | None:
     """Return the place in the first loader that a saved loop reads, if that has a length."""
     for cursor in packing.decode(decode_position(position).cursors):
         for loader in cursor["loaders"]:
             if (saved := loader["saved"]) and (length := saved.get("batches")):
-                return Place((saved["number"] - 1) * length + saved["fetched"], length)
+                return LoaderPosition((saved["number"] - 1) * length + saved["fetched"], length)
     return None
 
 
@@ -111,8 +111,12 @@ def _last_common_step(session: Session, earliest: int) -> int | None:
         if step < session.generation.plan.step
     ]
     for age, (step, is_milestone) in enumerate(sorted(older, reverse=True)):
-        own = _place_in(repository, commits.get(step), exchange.rank) if step else Place(0, 0)
-        places = set(exchange.share(own, Place | None))
+        own = (
+            _place_in(repository, commits.get(step), exchange.rank)
+            if step
+            else LoaderPosition(0, 0)
+        )
+        places = set(exchange.share(own, LoaderPosition | None))
         is_recent = age < NUM_RECENT and not is_milestone
         if None in places or not (is_recent or min(places).batches >= earliest):
             return None
@@ -121,7 +125,9 @@ def _last_common_step(session: Session, earliest: int) -> int | None:
     return None
 
 
-def _place_in(repository: Repository, commit: CommitEntry | None, rank: int) -> Place | None:
+def _place_in(
+    repository: Repository, commit: CommitEntry | None, rank: int
+) -> LoaderPosition | None:
     if commit is None:
         return None
     try:

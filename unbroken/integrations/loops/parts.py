@@ -1,5 +1,5 @@
 """Choose the models, optimizers and schedulers among the known objects, and the tensors that
-`training.held` watches.
+`training.own_loops.held` watches.
 """
 
 from __future__ import annotations

@@ -465,7 +465,7 @@ class LoopRun(Adapter):
         if isinstance(error, Exception):
             # No batch is skipped for an error of the logging or the evaluation.
             if self.loop_phase is LoopPhase.IN_STEP and self._updates() > self._saved_updates:
-                self.own_loop.session.context.bad_steps.report("after_update")
+                self.own_loop.session.context.bad_steps.report_error_moment("after_update")
                 self.boundary()
             elif is_from_evaluation(error):
                 self.cancel_step()
@@ -495,11 +495,11 @@ class LoopRun(Adapter):
                 has_stepped=loop.completed > plan.step,
                 is_computing=bool(bad_steps.computing),
             )
-            if is_doubted and not bad_steps.was_raised(step, error):
+            if is_doubted and not bad_steps.is_error_recorded(step, error):
                 bad_steps.computing = 0
                 tell(Doubted(step, way_out()))
             else:
-                bad_steps.raised(step, error)
+                bad_steps.record_script_error(step, error)
 
     # -- saving ------------------------------------------------------------------------------------
 

@@ -74,7 +74,7 @@ class OwnAnomalies:
         """
         step = self._session.counters.step + 1
         loss = values.loss
-        is_careful = step <= self._bad_steps.check_until
+        is_careful = step <= self._bad_steps.nan_scan_until
         is_finite = loss is None or math.isfinite(loss)
         try:
             if not is_finite:
@@ -192,11 +192,11 @@ class OwnAnomalies:
         if (
             (refusal and not _can_repeat())
             or self._rules.nan != "skip"
-            or step <= self._bad_steps.check_until
+            or step <= self._bad_steps.nan_scan_until
         ):
             self._give_up(why, refusal)
         self._abandon()
-        self._bad_steps.check(step)
+        self._bad_steps.request_nan_scan(step)
         raise StepLost(f"step {step}: {why}. A restart looks for the step that causes it")
 
     @property
@@ -282,7 +282,7 @@ class OwnAnomalies:
             if self._may_be_hardware(step):
                 is_suspect = is_suspect or not ranks
                 if is_suspect:
-                    self._bad_steps.suspect(step, f"FloatingPointError: {reason}")
+                    self._bad_steps.record_data_error(step, f"FloatingPointError: {reason}")
                 try_elsewhere(self._session, step, reason, is_suspect=is_suspect)
             self._restart_without(
                 Skip(first=step, last=step, reason=reason, ranks=tuple(ranks[:MAX_RANKS]))
@@ -314,7 +314,7 @@ class OwnAnomalies:
         try_elsewhere(self._session, step, reason, is_suspect=exchange.rank in ranks or not ranks)
 
     def _look_for_cause(self, step: int, reason: str) -> NoReturn:
-        on_rank_0(self._context.exchange, lambda: self._bad_steps.check(step))
+        on_rank_0(self._context.exchange, lambda: self._bad_steps.request_nan_scan(step))
         raise StepLost(f"step {step}: {reason}. A restart looks for the step that causes it")
 
     def _saved_since(self, first: int) -> str:

@@ -356,7 +356,7 @@ class OwnLoop:
     @guarded
     def drop(self, batches: Sequence[Any]) -> None:
         """Record the batches of a step that is left out."""
-        self._bad_steps.keep(self.completed + 1, batches)
+        self._bad_steps.save_batches(self.completed + 1, batches)
         samples = sum(
             num_samples(one.indices if isinstance(one, FailedBatch) else one) for one in batches
         )

@@ -81,7 +81,7 @@ class StepChecks:
     def can_wait(self) -> bool:
         """Whether the next steps may be judged after later ones have been computed."""
         context = self._session.context
-        is_careful = self._completed < context.bad_steps.check_until
+        is_careful = self._completed < context.bad_steps.nan_scan_until
         return not (self._is_norm_needed or is_careful or context.config.verify)
 
     def is_affordable(self) -> bool:

@@ -280,14 +280,14 @@ class Stepper:
         position[0] = step
         if self._skips_loading():
             loaded = {}
-            self._bad_steps.keep(
+            self._bad_steps.save_batches(
                 step, [{"indices": self._ids(number)} for number in self._cursor.block]
             )
             self._cursor.repeat(step + 1)
         else:
             taken = [self._cursor.take(step, number) for number in self._cursor.block]
             loaded = {unit.unit: (unit.ids, unit.weight) for unit in taken}
-            self._bad_steps.keep(step, [unit.data for unit in taken])
+            self._bad_steps.save_batches(step, [unit.data for unit in taken])
         units = []
         for number in self._deal.units[self._roles.rank]:
             ids, weight = loaded.get(number) or (self._ids(number), len(self._ids(number)))

@@ -162,7 +162,7 @@ class RunContext:
         wait for it.
         """
         # First, because the launcher may end this process as soon as a peer fails.
-        self.bad_steps.failed(error)
+        self.bad_steps.handle_exception(error)
         self.connections.link.leave(error)
         self.exchange.abandon()
         if self.settings.policy.continues:

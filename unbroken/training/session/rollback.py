@@ -64,6 +64,6 @@ def try_elsewhere(session: Session, step: int, reason: str, *, is_suspect: bool)
         # The launcher may end this process as soon as a peer exits.
         session.exchange.share(None, None)
     if is_suspect:
-        session.context.bad_steps.report("computing")
+        session.context.bad_steps.report_error_moment("computing")
         raise FloatingPointError(f"step {step}: {reason}")
     raise StepLost(f"step {step} is tried again: {reason}")

@@ -412,7 +412,7 @@ class Session:
         """Have the last boundary rescued, then report that this rank is exiting with an error."""
         self._is_cut_short = True
         # First, because NCCL's watchdog may end this process during the rescue.
-        self.context.bad_steps.failed(error)
+        self.context.bad_steps.handle_exception(error)
         self.rescuer.rescue()
         self.context.leave(error)
 

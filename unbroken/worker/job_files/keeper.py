@@ -274,7 +274,9 @@ class FileKeeper:
     def has_end(self, number: int, step: int) -> bool:
         return _end_name(number, step) in self._ends
 
-    def keep_end(self, number: int, step: int, files: KnownFiles, since_s: float) -> None:
+    def back_up_training_outputs(
+        self, number: int, step: int, files: KnownFiles, since_s: float
+    ) -> None:
         """Back up what a training has written, because the code after it may be repeated."""
         self.forget_end(number)
         found = files.find({self._store, *self._skipped}, since_s)
@@ -297,7 +299,7 @@ class FileKeeper:
             if status.st_nlink > 1 or not kept.is_own or not self._has_room_for(kept):
                 remove(kept.copy)
 
-    def show_end(
+    def restore_training_outputs(
         self, number: int, step: int, in_use: Collection[str], *, is_strict: bool
     ) -> dict[str, str]:
         """Put the job's files as they were when this training ended, until `settle`.

@@ -120,7 +120,7 @@ class Writes:
         if target is not None:
             self._before_save(target.path)
         if target is None or is_training(record.phase) or not record.call(self._begin, target.path):
-            return bool
+            return do_nothing
         return partial(record.call, files.unfinished.end, target.path)
 
     def _before_save(self, path: str) -> None:
@@ -497,3 +497,7 @@ def _has_content_of(path: str, held: IO[bytes]) -> bool:
     with contextlib.suppress(OSError), open(path, "rb") as file:
         return file.read() == held.read()
     return False
+
+
+def do_nothing() -> None:
+    """The callback for a save that needs no follow-up."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from unbroken.integrations.loops.parted import Place, explains_mismatch
+from unbroken.integrations.loops.parted import LoaderPosition, explains_mismatch
 
 
 @pytest.mark.parametrize(
@@ -19,4 +19,6 @@ from unbroken.integrations.loops.parted import Place, explains_mismatch
     ],
 )
 def test_a_lead_explains_a_mismatch_only_at_the_end_of_equal_loaders(places, explains):
-    assert explains_mismatch([place and Place(*place) for place in places], 130) == explains
+    assert (
+        explains_mismatch([place and LoaderPosition(*place) for place in places], 130) == explains
+    )
