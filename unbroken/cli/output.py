@@ -26,7 +26,7 @@ from unbroken.core.readable.error_text import encodable
 
 
 def mention_other_trainings(context: typer.Context, reference: str | None) -> str | None:
-    """Say so if a run is only the first of its command's trainings, and return `reference`.
+    """Name the other runs of this run's command, and a newer run beside it. Return `reference`.
 
     Use it as the `callback` of each parameter that names an existing run.
     """

@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.launch.attachment import Attachment
@@ -40,6 +40,7 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
         folders: The working directories of its processes.
         streams: The files that the job had open for writing when the run was opened.
         is_running: Its program, below a shell or a driver, has not been seen to end by itself.
+        number: The place of its folder among `x`, `x-2` and so on. 0 up to version 0.5.0.
     """
 
     words: frozenset[str] = frozenset()
@@ -53,6 +54,7 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_running: bool = False
     variables: dict[str, str] = {}
     undated: dict[str, str] = {}
+    number: int = 0
 
     @property
     def stored_words(self) -> Words:
@@ -83,6 +85,7 @@ class Runs:
         return self._notes
 
     def write_note(self, number: int, note: RunNote) -> None:
+        note = structs.replace(note, number=number)
         if self.notes().get(number) != note:
             self._notes[number] = note
             with contextlib.suppress(OSError, UnbrokenError, UnicodeError):

@@ -9,7 +9,8 @@ import pytest
 
 from tests.rigs.commands import run_command
 from tests.rigs.synthetic_run import uninterrupted
-from unbroken.same_training.runs import MAX_GAP, NOTES, RunNote
+from unbroken.core.launch.attachment import Attachment
+from unbroken.same_training.runs import MAX_GAP, NOTES, RunNote, Runs
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.worker.record.storage import encoded
 
@@ -104,6 +105,45 @@ def test_runs_stay_related_when_an_edited_command_has_opened_only_the_first() ->
     attach("x", "x-2")
     attach("x", note=RunNote(command="edited", launched_s=SWEEP.launched_s))
     assert hint() == ONE_OTHER
+
+
+NEWER = "unbroken: A later launch has begun a newer run in {}.\n"
+
+
+def launch_edited(number: int, attached: str = "x") -> None:
+    """Note a training as the launcher does after the script's edit with this number."""
+    runs = Runs(Attachment(directory=attached), Path("private"))
+    runs.write_note(number, RunNote(command=f"edit {number}", launched_s=100.0 * number))
+
+
+@pytest.mark.parametrize(
+    "line", ["export x --to model", "status x", "certify x", "branch x 12 other", "replicate x y"]
+)
+def test_commands_name_the_newer_run_of_an_edited_script(line: str) -> None:
+    launch_edited(1)
+    launch_edited(2)
+    assert run_command(*line.split()).stderr.count(NEWER.format("x-2")) == 1
+
+
+def test_each_older_run_names_the_newest() -> None:
+    for number in (2, 3):
+        uninterrupted(DiskTier(f"x-{number}"))
+    for number in (1, 2, 3):
+        launch_edited(number)
+    assert [hint("x"), hint("x-2"), hint("x-3")] == [NEWER.format("x-3"), NEWER.format("x-3"), ""]
+
+
+def test_a_newer_run_that_was_attached_to_its_own_folder_is_unrelated() -> None:
+    attach("x", note=RunNote(command="older", launched_s=50.0, number=1))
+    launch_edited(1, attached="x-2")
+    assert hint() == ""
+
+
+def test_an_attached_folder_may_end_in_a_number() -> None:
+    uninterrupted(DiskTier("seed-7"))
+    for number in (1, 2):
+        launch_edited(number, attached="seed-7")
+    assert hint("seed-7") == NEWER.format("seed-7-2")
 
 
 def test_a_later_run_was_chosen_on_purpose() -> None:
