@@ -18,10 +18,11 @@ from pathlib import Path
 
 from unbroken.core.interpreter.installed import is_in_site_packages
 from unbroken.core.interpreter.optional_part import PACKAGE
-from unbroken.worker.record.command import LIBRARIES, without_addresses, without_launch
+from unbroken.worker.record.command import LIBRARIES, NO_SETTING, SECRET_NAME, without_addresses
 from unbroken.worker.record.entries import Input, Polled
 from unbroken.worker.record.launch_record import LaunchRecord, short_digest
 from unbroken.worker.record.reads import Reads
+from unbroken.worker.record.shell_settings import without_own_launch
 
 DIGEST = "#"
 """Begins a value that is stored only as a digest."""
@@ -32,8 +33,6 @@ VARIABLE = "the variable "
 _NAMED = re.compile(r"(--?[A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w./@-]*)=(.*)", re.DOTALL)
 _NUMBER = re.compile(r"[-+]?(?:\d{1,9}(?:\.\d*)?|\.\d+)(?:e[-+]?\d+)?|true|false", re.IGNORECASE)
 _MAX_NUMBERS_CHARS = 40
-_NO_SETTING = re.compile(r"resume|ckpt.path|(?:local|node|machine|global).rank")
-_SECRET_NAME = re.compile(r"(?i)(?:password|passwd|secret|(?:api|access).?key|[-_.]token|\bpin)$")
 _READ_VARIABLE = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["']([A-Z]\w*)["']""")
 _OF_THE_PLATFORM = re.compile(
     r"^(?:_|RANK|PATH|(?:OLD)?PWD|SHLVL|TERM|TMPDIR|HOSTNAME|HOME|USER)$|"
@@ -53,7 +52,7 @@ def arguments_by_name(arguments: Sequence[str]) -> dict[str, str]:
     return {
         name: _stored(name, " ".join(words))
         for name, words in _values_by_name(arguments).items()
-        if not _NO_SETTING.search(name)
+        if not NO_SETTING.search(name)
     }
 
 
@@ -71,7 +70,7 @@ def _values_by_name(arguments: Sequence[str]) -> dict[str, list[str]]:
 
 
 def inputs_by_name(record: LaunchRecord, is_output: Callable[[str], bool]) -> dict[str, str]:
-    """Return the files and the variables that the set-up has read.
+    """Return the files, the streams and the variables that the set-up has read.
 
     Files that the job itself writes, or that its set-up waits for, are left out. So is the code
     of libraries, which a traceback reads.
@@ -86,13 +85,20 @@ def inputs_by_name(record: LaunchRecord, is_output: Callable[[str], bool]) -> di
     reads = record.reads()
     arguments = record.process.arguments
     held = list(filter(counts, reads.held))
-    inputs = {}
-    for entry in held:
-        path = os.path.relpath(entry.path)
-        inputs[f"the file {entry.path if path.startswith('..') else path}"] = DIGEST + entry.version
+    inputs = {_name_of_file(entry.path): DIGEST + entry.version for entry in held}
+    for entry in filter(counts, reads.new_files):
+        # The shell may write it into a folder that is named after the job's id or the time.
+        name = without_own_launch(_name_of_file(entry.path)).replace("\0", "*")
+        inputs[name] = DIGEST + entry.version
+    inputs |= {name: DIGEST + version for name, version in reads.streams.items()}
     inputs |= _data_files(filter(counts, reads.data), arguments)
     files = [*_installed_program(), *(entry.path for entry in held)]
     return inputs | _variables(reads, arguments, files)
+
+
+def _name_of_file(path: str) -> str:
+    relative = os.path.relpath(path)
+    return f"the file {path if relative.startswith('..') else relative}"
 
 
 def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str, str]:
@@ -102,7 +108,7 @@ def _data_files(entries: Iterable[Input], arguments: Sequence[str]) -> dict[str,
     for path, version in versions.items():
         by_name[f"the data file {os.path.basename(path)}"].add(version)
     for name, words in _values_by_name(arguments).items():
-        if _NO_SETTING.search(name):
+        if NO_SETTING.search(name):
             for path in versions.keys() & map(os.path.abspath, words):
                 by_name[f"the file of {name}"].add(versions[path])
     return {name: DIGEST + short_digest(" ".join(sorted(found))) for name, found in by_name.items()}
@@ -153,6 +159,17 @@ def _installed_program() -> list[str]:
     return [frame.f_code.co_filename, *(path for path in paths if path and path.endswith(".py"))]
 
 
+def has_same_settings(before: str, now: str) -> bool:
+    """Return True if two values of `inputs_by_name` differ only in what is no setting.
+
+    The value of a text that a shell has written has two digests: see `shell_settings.version_of`.
+    """
+    if not (before.startswith(DIGEST) and now.startswith(DIGEST)):
+        return False
+    old, new = (value.removeprefix(DIGEST).split() for value in (before, now))
+    return not set(old).isdisjoint(new)
+
+
 def is_same_code(record: LaunchRecord, before: str, now: str) -> bool:
     """Return True if two versions of a Python file differ only in comments and formatting.
 
@@ -170,10 +187,9 @@ def is_same_code(record: LaunchRecord, before: str, now: str) -> bool:
 
 def _stored(name: str, value: str) -> str:
     """A credential is no setting, and may have been renewed."""
-    if _SECRET_NAME.search(name):
+    if SECRET_NAME.search(name):
         return DIGEST
-    variables = {os.fsdecode(key): os.fsdecode(text) for key, text in os.environb.items()}
-    value = without_launch(value, variables)
+    value = without_own_launch(value)
     is_numbers = all(_NUMBER.fullmatch(word) for word in value.replace(",", " ").split())
     is_shown = is_numbers and len(value) <= _MAX_NUMBERS_CHARS
     return value if is_shown else DIGEST + short_digest(value)

@@ -12,12 +12,19 @@ from msgspec import Struct, structs
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.records import MAIN_LINEAGE
-from unbroken.same_training.inputs import DIGEST, arguments_by_name, inputs_by_name, is_same_code
+from unbroken.same_training.inputs import (
+    DIGEST,
+    arguments_by_name,
+    has_same_settings,
+    inputs_by_name,
+    is_same_code,
+)
 from unbroken.same_training.rule import Difference, Kind
 from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.attach.trainings import current_training
 from unbroken.worker.job_files.current import is_output
 from unbroken.worker.record.current import record_of_program
+from unbroken.worker.record.shell_settings import inline_program
 from unbroken.worker.record.storage import FOLDER, decoded, encoded
 
 PATH = f"{FOLDER}/settings.jsonl"
@@ -66,12 +73,16 @@ def own_command() -> LaunchSettings:
     record = record_of_program()
     # `multiprocessing` gives a new interpreter its parent's `argv` only later.
     has_arguments = record is not None and not record.process.is_helper
+    if record is None:
+        inputs = {name: DIGEST + version for name, version in inline_program().items()}
+    else:
+        inputs = record.call(inputs_by_name, record, is_output) or {}
     return LaunchSettings(
         arguments=arguments_by_name(
             record.process.arguments if record is not None and has_arguments else sys.argv[1:]
         ),
-        inputs={} if record is None else record.call(inputs_by_name, record, is_output) or {},
-        has_all_variables=True,
+        inputs=inputs,
+        has_all_variables=record is not None,
     )
 
 
@@ -183,6 +194,8 @@ def only_split(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
 
 
 def _is_reformatted(name: str, before: str, now: str) -> bool:
+    if has_same_settings(before, now):
+        return True
     record = record_of_program()
     if record is None or not name.endswith(".py"):
         return False

@@ -67,6 +67,7 @@ _AT_EMPTY_PATH = 0x1000
 _AT_STATX_FORCE_SYNC = 0x2000
 _STATX_BASIC_STATS = 0x7FF
 _STATX_BYTES = 256
+_SPLICE_F_NONBLOCK = 2
 
 _COMMON_CALLS = {"pidfd_send_signal": 424, "pidfd_open": 434}
 _MACHINE_CALLS = {
@@ -583,6 +584,23 @@ def refresh_attributes(fd: int) -> bool:
     except (OSError, AttributeError):  # an old C library has no wrapper
         return False
     return True
+
+
+def peek_at_pipe(fd: int, max_bytes: int) -> bytes:
+    """Return the start of a pipe's content, and leave it in the pipe. This never waits.
+
+    Returns nothing while the pipe still has a writer. Raises OSError.
+    """
+    poller = select.poll()
+    poller.register(fd, select.POLLIN)
+    if poller.poll(0) != [(fd, select.POLLIN | select.POLLHUP)]:
+        return b""
+    reader, writer = os.pipe()
+    try:
+        return os.read(reader, _system_call("tee", fd, writer, max_bytes, _SPLICE_F_NONBLOCK))
+    finally:
+        os.close(reader)
+        os.close(writer)
 
 
 def sync_directory(path: str) -> None:

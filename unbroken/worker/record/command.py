@@ -14,6 +14,12 @@ LIBRARIES = sys.stdlib_module_names | {
 }
 """The packages on a training's stack that are no part of its program."""
 
+NO_SETTING = re.compile(r"resume|ckpt.path|(?:local|node|machine|global).rank")
+"""Finds a name whose value says only where to resume, or which rank this is."""
+
+SECRET_NAME = re.compile(r"(?i)(?:password|passwd|secret|(?:api|access).?key|[-_.]token|\bpin)$")
+"""Finds a name whose value is a credential, which may be renewed."""
+
 _ADDRESS_FLAG = re.compile(r"--(?:\w+[-_])*(?:port|addr|endpoint|rdzv[-_]id)[=\0][^\0]*")
 _OF_THE_LAUNCH = re.compile(r"JOB_?ID$|^HOSTNAME$|TMPDIR$")
 _MIN_CHARACTERS = 4

@@ -18,6 +18,7 @@ from unbroken.core.log import logger
 from unbroken.worker.record.credentials import is_credential_file
 from unbroken.worker.record.entries import Input, Opened, Output, Polled, is_training
 from unbroken.worker.record.history import History
+from unbroken.worker.record.shell_settings import ShellSettings
 from unbroken.worker.record.storage import Storage
 
 MAX_FILE_BYTES = 1 << 20
@@ -63,6 +64,7 @@ class Inputs:
     """The files that one process reads.
 
     Args:
+        shell_settings: Is told of the files that are newer than the launch.
         takes_edits: A restart reads the disk, as a new launch does.
         started_s: When the launch began. A newer file is only compared, because another program of
             the command may write it.
@@ -73,9 +75,16 @@ class Inputs:
     """
 
     def __init__(
-        self, storage: Storage, history: History, *, takes_edits: bool, started_s: float
+        self,
+        storage: Storage,
+        history: History,
+        shell_settings: ShellSettings,
+        *,
+        takes_edits: bool,
+        started_s: float,
     ) -> None:
         self._storage = storage
+        self._shell_settings = shell_settings
         self._takes_edits = takes_edits
         self._started_s = started_s
         self._first = recorded_inputs(history, history.launch, storage.rank)
@@ -128,6 +137,8 @@ class Inputs:
             is_older = _modified_s(path) < self._started_s
             if is_settings:
                 self._num_settings += 1
+            if not is_older:
+                self._shell_settings.read_file(path, has_settings_suffix=is_settings)
             if is_settings or is_older:
                 self._record(path, "", may_hold=is_settings and is_older)
         return None

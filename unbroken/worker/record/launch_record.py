@@ -23,10 +23,11 @@ from unbroken.core.launch.permissions import (
 )
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.attached_link import Answer, Request
-from unbroken.worker.record.entries import Closed, Line, Opened, Placed, Started, is_training
+from unbroken.worker.record.entries import Closed, Input, Line, Opened, Placed, Started, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
 from unbroken.worker.record.reads import Reads
+from unbroken.worker.record.shell_settings import ShellSettings
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
 from unbroken.worker.record.variables import VariableReads
@@ -128,9 +129,11 @@ class LaunchRecord:
         self._load()
         self.seed = [process.seed, *(opened.seed for opened in self.history.entries(Opened))][-1]
         self._take_earlier_place()
+        self._shell_settings = ShellSettings(process.arguments)
         self.inputs = Inputs(
             self.storage,
             self.history,
+            self._shell_settings,
             takes_edits=process.takes_edits,
             started_s=process.launched_s,
         )
@@ -166,8 +169,15 @@ class LaunchRecord:
 
     def reads(self) -> Reads:
         """Include the parent's, which passes its settings to a rank as arguments."""
-        readers = self.variables.readers.copy()
-        own = Reads(self.inputs.held(), self.inputs.data(), readers, self.variables.assigned())
+        new_files = self._shell_settings.files.copy()
+        own = Reads(
+            held=self.inputs.held(),
+            data=self.inputs.data(),
+            readers=self.variables.readers.copy(),
+            assigned=self.variables.assigned(),
+            new_files=[Input(path, version) for path, version in new_files.items()],
+            streams=self._shell_settings.streams(),
+        )
         return self.parent_reads | own
 
     def _load(self) -> None:

@@ -17,20 +17,29 @@ class Reads(msgspec.Struct, frozen=True):
         held, data: See `Inputs`.
         readers: For each variable, the files of the code that has looked it up.
         assigned: The variables that the program has changed itself.
+        new_files, streams: What its shell has written for it. See `ShellSettings`.
     """
 
     held: list[Input] = []
     data: list[Input] = []
     readers: dict[str, set[str]] = {}
     assigned: set[str] = set()
+    new_files: list[Input] = []
+    streams: dict[str, str] = {}
 
     def __or__(self, other: Reads) -> Reads:
         readers = {
             name: self.readers.get(name, set()) | other.readers.get(name, set())
             for name in self.readers | other.readers
         }
-        assigned = self.assigned | other.assigned
-        return Reads(self.held + other.held, self.data + other.data, readers, assigned)
+        return Reads(
+            held=self.held + other.held,
+            data=self.data + other.data,
+            readers=readers,
+            assigned=self.assigned | other.assigned,
+            new_files=self.new_files + other.new_files,
+            streams=self.streams | other.streams,
+        )
 
     def packed(self) -> bytes:
         """Compress it for the pipe to a new interpreter.
