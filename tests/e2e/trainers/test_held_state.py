@@ -17,7 +17,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.state.training_state import Parts
 from unbroken.training.check import check
 from unbroken.training.own_loops.held import held_state
-from unbroken.training.own_loops.held.changes import Changes
+from unbroken.training.own_loops.held.changes import TensorChangeDetector
 from unbroken.training.own_loops.held.record import decode_record
 from unbroken.training.own_loops.held.roots import Roots
 
@@ -128,7 +128,7 @@ def test_I24_a_constant_that_a_hook_takes_from_the_restored_model_is_named(direc
 def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(
     directory, capfd, monkeypatch
 ):
-    monkeypatch.setattr(Changes, "find_changed", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(TensorChangeDetector, "find_changed", lambda *_, **__: 1 / 0)
     assert scripts.hugging_face(directory, scripts.Reference) == scripts.hugging_face(
         None, scripts.Reference
     )

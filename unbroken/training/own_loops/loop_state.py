@@ -219,7 +219,8 @@ class LoopState:
         if self._held is not None:
             trial = self._config.trial
             self._held.is_thorough = last or trial is not None
-            write_fingerprints(self._held, trial, self._completed(), self._session.exchange.rank)
+            rank = self._session.exchange.rank
+            write_fingerprints(self._held.fingerprints, trial, self._completed(), rank)
 
     def check_if_finished_before(self) -> None:
         """Call when a trainer ends at a boundary. It may not have made a single step.

@@ -1,11 +1,57 @@
-"""The state that a script holds without having registered it, such as a reference model, an average
-or the best loss.
+"""Save and restore *held state*: what a script changes during training and has not registered.
 
-graph           where `state.discovery` looks for it
-changes         which of its tensors were written in place
-selection       which changes are saved, and which are named
-initial_entries which entries of a changed container are left out
-codec           adds modules and optimizers to the encoder
-held_state      saves and restores it
-record          the stored form; `first_format` reads the earlier one
+The trained model, its optimizer and its scheduler are registered in `Parts`, and are saved
+elsewhere. This package finds the rest, such as a moving average or the best loss.
+
+Example. A script gives this callback to its trainer:
+
+    class Distill(TrainerCallback):
+        def __init__(self, model):
+            self.teacher = load_teacher()            # never changes
+            self.average = copy.deepcopy(model)      # written in place after each step
+            self.best_loss = math.inf                # assigned after each evaluation
+            self.lock = None                         # becomes a threading.Lock
+
+1. The script's *set-up*, the code before the training, builds the callback. The trainer's adapter
+   lists the callback as a starting point of the search (`roots`), and creates a `HeldState`
+   (`held_state`), which directs all further steps.
+2. A walk gives each reachable object a *path*, such as "Distill.average.head.weight" (`graph`). The
+   tensors are hashed, not copied (`changes`).
+3. Before a snapshot, a *scan* looks for changes. The tensors of `average` have been written, and
+   the teacher's have not (`script_tensors`). `best_loss` and `lock` have been assigned
+   (`assignments`).
+4. The assigned values are encoded as plain data (`codec`). `best_loss` is training state, and is
+   saved. The lock belongs to the process, and is not (`selection`).
+5. The snapshot gets the tensors of `average` (`stored_tensors`), and a `Record` with the best loss
+   and a digest of the teacher (`record`).
+6. The job is killed and restarted. The set-up builds a new callback, whose objects get the same
+   paths. The stored tensors are copied into the new `average` (`stored_tensors`).
+7. The trainer's *start-up hooks*, such as `on_train_begin`, run again and may create further
+   objects. Then `best_loss` is assigned (`restore`).
+8. The new teacher's digest is compared with the stored digest. If they differ, a warning names
+   "Distill.teacher" (`messages`).
+
+Modules:
+
+    held_state        the entry point, and the order of a save and of a restore
+    roots             where the search begins
+    graph             names the objects that the roots reach
+    code_follower     adds the globals and class attributes that the objects' methods mention
+    loop_variables    the variables of a training loop that the script has written itself
+    counters          finds the objects of libraries that count, such as SciPy's samplers
+    changes           detects writes to tensors
+    script_tensors    tracks which of the set-up's tensors must be saved
+    assignments       finds changed attributes, containers, generators and optimizers
+    selection         decides which of these changes are saved
+    codec             encodes and decodes one change
+    initial_entries   leaves out the unchanged entries of a changed container
+    stored_tensors    the tensors of a snapshot
+    record            the stored form of everything else
+    restore           puts the stored values back
+    first_format      does the same for the oldest stored format
+    messages          what the user is told
+    trial             compares the tensors of two runs, for `unbroken check`
+
+The walker, the encoder and the decoder extend the classes of `unbroken.state.discovery`. Paths are
+stored in snapshots, so a change that gives an object another path breaks existing runs.
 """

@@ -1,7 +1,12 @@
-"""Tell which held tensors no longer have the values that the script gave them.
+"""Detect which tensors no longer have the values that they had earlier, without copying them.
 
-The evidence is that of a rescue: a sample of each tensor and its version counter at every look, and
-a hash of everything within a share of the training time. Small tensors are compared whole.
+There are three kinds of evidence:
+
+- A sample of the values is compared at every check. A small tensor is compared whole.
+- PyTorch's version counter shows an in-place operation, and the tensor is then hashed. A write
+  through `.data` or NumPy does not move the counter.
+- An *audit* hashes all tensors, and so finds the writes that the other two have missed. Audits are
+  spaced so that they take at most `AUDIT_SHARE` of the time.
 """
 
 from __future__ import annotations
@@ -22,120 +27,142 @@ from unbroken.training.rescue.boundary import sample_of, to_host
 from unbroken.training.rescue.recorder import AUDIT_SHARE
 from unbroken.training.snapshots.outline import VERSION
 
-Leaves = Mapping[str, Sequence[torch.Tensor]]
-"""By path, the plain tensors that hold the values of a tensor or an array."""
+TensorsByPath = Mapping[str, Sequence[torch.Tensor]]
+"""By the path of a tensor or an array, the plain tensors that hold this rank's values of it.
+
+There is usually one. A quantized tensor has several, such as its integers and its scales.
+"""
 
 
-class _Mark(NamedTuple):
-    form: Any
+class _Baseline(NamedTuple):
+    """What is remembered of the tensors at one path."""
+
+    form: list[tuple[torch.dtype, torch.Size]]
     sample: bytes
     hashes: bytes
 
 
-class Changes:
-    """Remembers tensors, without copying them."""
+class TensorChangeDetector:
+    """Compares tensors with the values that they had when they were remembered.
 
-    def __init__(self, watched: Leaves, clock: Clock) -> None:
+    The detector keeps no reference to a tensor, so each call is given the tensors to compare.
+    `path in detector` tells whether a path is remembered.
+    """
+
+    def __init__(self, watched: TensorsByPath, clock: Clock) -> None:
         self._clock = clock
-        self._marks: dict[str, _Mark] = {}
+        self._baselines: dict[str, _Baseline] = {}
         self._versions: dict[str, list[int]] = {}
         began_s = clock.monotonic()
         self.remember(watched)
         self._schedule_audit(began_s)
 
-    def remember(self, watched: Leaves) -> None:
-        """Take the present values of these tensors for the script's."""
+    def remember(self, watched: TensorsByPath) -> None:
+        """Hash these tensors, so that later calls compare them with their present values."""
         samples = _samples(watched)
-        self._marks |= {
-            name: _Mark(form_of(leaves), samples[name], hashes_of(leaves))
-            for name, leaves in watched.items()
+        self._baselines |= {
+            path: _Baseline(form_of(local), samples[path], hashes_of(local))
+            for path, local in watched.items()
         }
-        self._versions |= {name: _versions(leaves) for name, leaves in watched.items()}
+        self._versions |= {path: _versions(local) for path, local in watched.items()}
 
-    def __contains__(self, name: str) -> bool:
-        return name in self._marks
+    def __contains__(self, path: str) -> bool:
+        return path in self._baselines
 
     @property
     def is_audit_due(self) -> bool:
+        """True if enough time has passed to afford another audit."""
         return self._clock.monotonic() >= self._audit_due_s
 
-    def digest(self, names: Sequence[str]) -> str:
-        """Return a digest of the initial values of these tensors."""
-        return xxh3_64_hexdigest(b"".join(self._marks[name].hashes for name in names))
+    def digest(self, paths: Sequence[str]) -> str:
+        """Return one digest of the remembered values at these paths."""
+        return xxh3_64_hexdigest(b"".join(self._baselines[path].hashes for path in paths))
 
-    def written(self, watched: Leaves) -> set[str]:
-        """Return the names of the remembered tensors that an in-place operation has written since
-        the last call of `find_changed`.
+    def find_written(self, watched: TensorsByPath) -> set[str]:
+        """Return the remembered paths whose version counters have moved since `find_changed`.
+
+        An in-place operation has written these tensors, though perhaps with the same values.
         """
-        pairs = (
-            (name, zip(_versions(leaves), self._versions[name], strict=False))
-            for name, leaves in watched.items()
-            if name in self._marks
-        )
-        return {name for name, versions in pairs if any(now > before for now, before in versions)}
+        written = set()
+        for path, local in watched.items():
+            if path in self._baselines:
+                versions = zip(_versions(local), self._versions[path], strict=False)
+                if any(now > before for now, before in versions):
+                    written.add(path)
+        return written
 
-    def find_changed(self, watched: Leaves, *, is_audit: bool = False) -> set[str]:
-        """Return the names of those that are new or have changed.
+    def find_changed(self, watched: TensorsByPath, *, is_audit: bool = False) -> set[str]:
+        """Return the paths in `watched` that are not remembered, or whose tensors have changed.
 
-        An audit hashes them all. Waits for the device.
+        Waits for the device. With `is_audit`, hashes all tensors that seem unchanged.
         """
+        baselines = self._baselines
         changed = {
-            name
-            for name, leaves in watched.items()
-            if name not in self._marks or form_of(leaves) != self._marks[name].form
+            path
+            for path, local in watched.items()
+            if path not in baselines or form_of(local) != baselines[path].form
         }
-        others = {name: leaves for name, leaves in watched.items() if name not in changed}
+        same_form = {path: local for path, local in watched.items() if path not in changed}
         changed |= {
-            name for name, sample in _samples(others).items() if sample != self._marks[name].sample
+            path for path, sample in _samples(same_form).items() if sample != baselines[path].sample
         }
         began_s = self._clock.monotonic()
-        written = self.written(others)
-        suspects = (others.keys() if is_audit else written) - changed
+        written = self.find_written(same_form)
+        to_hash = (same_form.keys() if is_audit else written) - changed
         changed |= {
-            name for name in suspects if hashes_of(others[name]) != self._marks[name].hashes
+            path for path in to_hash if hashes_of(same_form[path]) != baselines[path].hashes
         }
-        self._versions |= {name: _versions(others[name]) for name in written}
+        self._versions |= {path: _versions(same_form[path]) for path in written}
         if is_audit:
             self._schedule_audit(began_s)
         return changed
 
     def _schedule_audit(self, began_s: float) -> None:
+        """Set the time of the next audit, given when the hashing that has just ended began."""
         now_s = self._clock.monotonic()
         self._audit_due_s = now_s + (now_s - began_s) / AUDIT_SHARE
 
 
-class Constants:
-    """Reads the evidence for many plain tensors in a few calls.
+class BatchedCheck:
+    """A fast check that none of many tensors has changed, such as the weights of a teacher model.
 
-    While it stays the same, `Changes` would find none of them changed.
+    It reads the same samples and version counters as `TensorChangeDetector`, but in a few calls for
+    all tensors. It cannot tell which tensor has changed. It keeps references to the tensors.
+
+    Attributes:
+        paths: The paths that the check covers. Tensors that are not contiguous are left out, and so
+            are inference tensors, which have no version counter.
     """
 
-    def __init__(self, found: Mapping[str, torch.Tensor]) -> None:
-        found = {
+    def __init__(self, by_path: Mapping[str, torch.Tensor]) -> None:
+        covered = {
             path: tensor
-            for path, tensor in found.items()
+            for path, tensor in by_path.items()
             if tensor.is_contiguous() and not tensor.is_inference()
         }
-        self.paths = set(found)
-        self._tensors = list(found.values())
+        self.paths = set(covered)
+        self._tensors = list(covered.values())
         self._large = Sampler([tensor for tensor in self._tensors if tensor.nbytes >= LARGE_BYTES])
+        # Small tensors are joined, which needs the same device and dtype.
         self._small: dict[Any, list[torch.Tensor]] = defaultdict(list)
         for tensor in self._tensors:
             if tensor.nbytes < LARGE_BYTES:
                 self._small[tensor.device, tensor.dtype].append(tensor.detach().view(-1))
-        self._places = self._read_places()
-        self._values = self._read_values()
+        self._metadata = self._read_metadata()
+        self._samples = self._read_samples()
 
     def are_unchanged(self) -> bool:
-        return self._read_places() == self._places and self._read_values() == self._values
+        """Return True if the tensors look as they did when this object was created."""
+        return self._read_metadata() == self._metadata and self._read_samples() == self._samples
 
-    def _read_places(self) -> list[list[int]]:
+    def _read_metadata(self) -> list[list[int]]:
+        """Return the version counters, the addresses and the sizes."""
         return [
             list(map(read, self._tensors))
             for read in (VERSION, torch.Tensor.data_ptr, torch.Tensor.numel)
         ]
 
-    def _read_values(self) -> list[bytes]:
+    def _read_samples(self) -> list[bytes]:
         return [
             self._large.read(),
             *(bytes(host_bytes(torch.cat(group))) for group in self._small.values()),
@@ -143,41 +170,48 @@ class Constants:
 
 
 def form_of(tensors: Sequence[torch.Tensor]) -> list[tuple[torch.dtype, torch.Size]]:
-    """Return the dtypes and shapes."""
+    """Return the *form* of each tensor: its dtype and its shape."""
     return [(tensor.dtype, tensor.shape) for tensor in tensors]
 
 
-def can_fill(live: Sequence[torch.Tensor], forms: Sequence[Any], used: set[int]) -> bool:
-    """Return True if the tensors have these forms, and no memory in common with each other or with
-    `used`, which then includes them.
+def claim_for_filling(
+    targets: Sequence[torch.Tensor], forms: Sequence[Any], claimed_addresses: set[int]
+) -> bool:
+    """Return True if stored tensors of these forms may be copied into `targets`.
+
+    The targets must be writable, have those forms, and begin at distinct addresses that are not
+    claimed yet. Otherwise one stored tensor would overwrite another. On success, the targets'
+    addresses are added to `claimed_addresses`.
     """
-    addresses = [tensor.data_ptr() for tensor in live if tensor.numel()]
-    is_shared = len(set(addresses)) < len(addresses) or not used.isdisjoint(addresses)
-    if is_shared or form_of(live) != list(forms) or any(map(unwritable, live)):
+    addresses = [tensor.data_ptr() for tensor in targets if tensor.numel()]
+    is_shared = len(set(addresses)) < len(addresses) or not claimed_addresses.isdisjoint(addresses)
+    if is_shared or form_of(targets) != list(forms) or any(map(unwritable, targets)):
         return False
-    used.update(addresses)
+    claimed_addresses.update(addresses)
     return True
 
 
 def hashes_of(tensors: Sequence[torch.Tensor]) -> bytes:
-    """Hash all values."""
+    """Hash all values of each tensor, and return the hashes joined."""
     items = [
         item for number, tensor in enumerate(tensors) for item in flatten(tensor, f"/{number}")
     ]
-    found = fingerprints(items)
-    return b"".join(found[item.piece] for item in items)
+    hashes = fingerprints(items)
+    return b"".join(hashes[item.piece] for item in items)
 
 
-def _versions(leaves: Sequence[torch.Tensor]) -> list[int]:
-    return [0 if tensor.is_inference() else tensor._version for tensor in leaves]
+def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """Return the version counters. An inference tensor has none, and gets 0."""
+    return [0 if tensor.is_inference() else tensor._version for tensor in tensors]
 
 
-def _samples(watched: Leaves) -> dict[str, bytes]:
+def _samples(watched: TensorsByPath) -> dict[str, bytes]:
+    """Return by path a sample of the large tensors' values, and all of the small tensors'."""
     with torch.no_grad():
         vectors = [
-            one.reshape(-1) if one.nbytes < LARGE_BYTES else sample_of(one)
-            for leaves in watched.values()
-            for one in leaves
+            tensor.reshape(-1) if tensor.nbytes < LARGE_BYTES else sample_of(tensor)
+            for local in watched.values()
+            for tensor in local
         ]
-        values = iter(to_host(vectors))
-    return {name: b"".join([next(values) for _ in leaves]) for name, leaves in watched.items()}
+        on_host = iter(to_host(vectors))
+    return {path: b"".join([next(on_host) for _ in local]) for path, local in watched.items()}

@@ -1,6 +1,15 @@
-"""Encode and decode one change of the held state.
+"""Encode one changed value as plain data and tensors, and apply it to a restarted script.
 
-Beyond `state.discovery`, this knows the trained modules and further optimizers.
+The encoded form of a value is a *node*: a scalar, or a list that begins with a tag.
+`unbroken.state.discovery` defines most tags. This module adds three, which are stored:
+
+    ["deleted"]                  training has deleted the attribute
+    ["optimizer", state]         an optimizer that has replaced one of the same class
+    ["copy", source, layers]     a module like the trained module `source`, as after
+                                 `self.teacher = copy.deepcopy(model)` during training
+
+The script's *set-up* is its code before the training, which a restart runs again. An object that
+the set-up has built is encoded as a reference to its path, such as "trainer.ref_model".
 """
 
 from __future__ import annotations
@@ -33,48 +42,56 @@ from unbroken.training.own_loops.held.initial_entries import (
 from unbroken.training.own_loops.held.record import Change
 
 MAX_NODES = 2048
-NODES_PER_TENSOR = 64
-PLAIN_ITEMS_PER_NODE = 32
-"""A value with more parts is a data set or a log.
+"""The budget of one changed value. A value with more nodes is a data set or a log.
 
-Encoding it at every step would slow the training down.
+Encoding such a value at every step would slow the training down.
 """
 
-_sources: WeakKeyDictionary[nn.Module, str | None] = WeakKeyDictionary()
+NODES_PER_TENSOR = 64
+"""Each tensor adds this much to the budget, so that the size of a module does not matter."""
+
+PLAIN_ITEMS_PER_NODE = 32
+"""This many scalars in a container cost as much as one node."""
+
+_source_cache: WeakKeyDictionary[nn.Module, str | None] = WeakKeyDictionary()
+"""The results of `HeldEncoder._source_of`."""
 
 
-class _TooLarge(Exception):
-    pass
+class _OverBudget(Exception):
+    """Ends the encoding of a value that has too many nodes."""
 
 
 @dataclass(eq=False)
-class Encoded:
-    """A change, and what the encoder has met in it.
+class EncodedChange:
+    """A change in its stored form, and what the encoder has met in the value.
 
     Attributes:
         name: The path of the changed value.
-        tensors: The numbers of its tensors.
-        handles: The objects in it that a restart cannot create, other than functions.
+        value: The value itself.
+        tensor_numbers: The indices of the value's tensors in `HeldEncoder.tensors`.
+        unsavable: The objects in the value that a restart cannot create, such as a lock, a file or
+            an iterator. Functions are not listed.
+        is_too_large: The value has exceeded the budget, and `change` has no node.
     """
 
     change: Change
     name: str
     value: Any
-    tensors: range = range(0)
-    handles: list[Any] = field(default_factory=list)
+    tensor_numbers: range = range(0)
+    unsavable: list[Any] = field(default_factory=list)
     is_too_large: bool = False
 
 
 class HeldEncoder(InitialEntriesEncoder):
-    """Encodes the changes of one snapshot, each within a budget.
+    """Encodes the changes of one snapshot. Call `encode` for each change.
 
     Attributes:
-        shards: The DTensors by the number of their local tensor.
-        has_aliases: A node refers to an earlier one, so no change can be dropped without encoding
-            the others again.
+        shards: The DTensors in the changes, by the number of their local tensor.
+        has_aliases: An object has appeared twice, so a node refers to an earlier node. No change
+            can be dropped then without encoding the others again.
     """
 
-    min_shared_array_bytes = 0
+    min_shared_array_bytes = 0  # even a small array is stored as a tensor
     graph: HeldGraph
 
     def __init__(
@@ -85,27 +102,35 @@ class HeldEncoder(InitialEntriesEncoder):
         self.shards: dict[int, torch.Tensor] = {}
         self.has_aliases = False
         self._models = models
-        self._handles: list[Any] = []
+        # These two belong to the change that is being encoded.
+        self._unsavable: list[Any] = []
         self._nodes_left = 0
 
-    def encode(self, path: str, key: str | None, name: str, value: Any) -> Encoded:
-        """Encode the attribute `key` of the object at `path`, or without a key that object's whole
-        content.
+    def encode(self, path: str, key: str | None, name: str, value: Any) -> EncodedChange:
+        """Encode one change.
+
+        Args:
+            path: The path of the object that has changed.
+            key: The changed attribute, or None to encode the object's whole content.
+            name: The path of the changed value.
+            value: The attribute's value, or `ABSENT` if it is deleted. Without a key, the object.
         """
-        found = Encoded(Change(path, key), name, value)
-        self._handles = found.handles
+        encoded = EncodedChange(Change(path, key), name, value)
+        self._unsavable = encoded.unsavable
         self._nodes_left = MAX_NODES
-        first = len(self.tensors)
+        first_number = len(self.tensors)
         try:
             if key is None:
-                found.change.node = self._content(name, value)
+                encoded.change.node = self._content(name, value)
             else:
-                found.change.node = ["deleted"] if value is ABSENT else self.variable(name, value)
-        except _TooLarge:
-            found.is_too_large = True
-        found.tensors = range(first, len(self.tensors))
-        found.change.has_tensors = bool(found.tensors)
-        return found
+                encoded.change.node = ["deleted"] if value is ABSENT else self.variable(name, value)
+        except _OverBudget:
+            encoded.is_too_large = True
+        encoded.tensor_numbers = range(first_number, len(self.tensors))
+        encoded.change.has_tensors = bool(encoded.tensor_numbers)
+        return encoded
+
+    # -- overrides that keep the budget ------------------------------------------------------------
 
     def value(self, path: str, value: Any, depth: int = 0) -> Any:
         self._spend(1)
@@ -120,6 +145,7 @@ class HeldEncoder(InitialEntriesEncoder):
         self, path: str, found: Mapping[Any, Any], depth: int, *, is_dict: bool
     ) -> list[Any]:
         self._spend(len(found) // PLAIN_ITEMS_PER_NODE)
+        # Scalars stand for themselves, so a long dict of them needs no call for each entry.
         if len(found) > PLAIN_ITEMS_PER_NODE and are_plain([*found, *found.values()]):
             return list(found.items())
         return super().all_pairs(path, found, depth, is_dict=is_dict)
@@ -128,35 +154,48 @@ class HeldEncoder(InitialEntriesEncoder):
         self._nodes_left += NODES_PER_TENSOR
         return super().add_tensor(path, tensor)
 
+    def _spend(self, num_nodes: int) -> None:
+        self._nodes_left -= num_nodes
+        if self._nodes_left < 0:
+            raise _OverBudget
+
+    # -- objects -----------------------------------------------------------------------------------
+
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        """Encode an object that training has created. Returns None if a restart cannot make it."""
         kind = kind_of(value)
+        # Whether the set-up builds an object of the same class at this path.
         has_counterpart = self.graph.classes.get(path) is type(value)
         if issubclass(type(value), DATA_CLASSES):
             return None
         if kind is Kind.OPTIMIZER and has_counterpart:
             return ["optimizer", self._content(path, value)]
         if kind is Kind.MODULE and (source := self._source_of(value)) is not None:
-            return [
-                "copy",
-                source,
-                [
-                    self._layer(f"{path}.{name}".rstrip("."), layer)
-                    for name, layer in value.named_modules()
-                ],
+            layers = [
+                self._layer(f"{path}.{name}".rstrip("."), layer)  # the module's own name is ""
+                for name, layer in value.named_modules()
             ]
+            return ["copy", source, layers]
         node = super().mutable(path, value, depth)
-        if node is not None and node[0] == "shard" and has_counterpart:
-            self.shards[node[1]] = value
-        elif node is not None and node[0] in ("shard", "state") and not has_counterpart:
+        if node is None:
             return None
+        tag = node[0]
+        # A DTensor ("shard") and a `state_dict()` ("state") can only be loaded into a counterpart.
+        if tag in ("shard", "state") and not has_counterpart:
+            return None
+        if tag == "shard":
+            _, number = node
+            self.shards[number] = value
         return node
 
     def unsavable(self, path: str, value: Any) -> list[Any]:
+        """Encode an object that a restart cannot create, and list it in the `EncodedChange`."""
         if kind_of(value) is not Kind.CODE:
-            self._handles.append(value)
+            self._unsavable.append(value)
         return super().unsavable(path, value)
 
     def _content(self, path: str, value: Any) -> Any:
+        """Encode what a container, an optimizer, a random generator or a byte buffer holds."""
         match kind_of(value):
             case Kind.SEQUENCE:
                 return self.items(path, value)
@@ -168,52 +207,50 @@ class HeldEncoder(InitialEntriesEncoder):
                     for group in value.param_groups
                 ]
                 try:
-                    return self.value(
-                        path, {"state": value.state_dict()["state"], "options": options}
-                    )
-                except (RuntimeError, KeyError):  # it is sharded
+                    state = value.state_dict()["state"]
+                    return self.value(path, {"state": state, "options": options})
+                except (RuntimeError, KeyError):  # a sharded optimizer has no state dict to give
                     return self.unsavable(path, value)
         return state_of(value)
 
     def _layer(self, path: str, layer: nn.Module) -> list[Any]:
-        """Describe how a layer of a copy may differ from the trained one.
+        """Encode the parameters, the buffers and the plain attributes of one layer of a copy.
 
-        Its functions and its configuration come from there.
+        A restart takes the rest, such as functions and a configuration, from the trained layer.
         """
         cls: Any = type(layer)
         attributes = {} if origins.is_library_class(cls) else self.graph.entries_of(layer) or {}
-        own = {
+        plain = {
             name: value
             for name, value in attributes.items()
             if kind_of(value) in (Kind.SCALAR, Kind.TENSOR)
         }
-        return [
-            self.all_pairs(path, found, 0, is_dict=False)
-            for found in (layer._parameters, layer._buffers, own | {"training": layer.training})
-        ]
+        tables = (layer._parameters, layer._buffers, plain | {"training": layer.training})
+        return [self.all_pairs(path, table, 0, is_dict=False) for table in tables]
 
     def _source_of(self, module: nn.Module) -> str | None:
-        """Return the name of a trained module of the same class and with the same layers."""
-        if module not in _sources:
-            trained = trained_modules(self._models).items()
+        """Return the name of a trained module of the same class and with the same layers.
+
+        Returns None if there is none, or if `module` has a parameter such as a DTensor.
+        """
+        if module not in _source_cache:
             alike = (
                 name
-                for name, other in trained
-                if type(other) is type(module) and _layout(other) == _layout(module)
+                for name, trained in trained_modules(self._models).items()
+                if type(trained) is type(module) and _layout(trained) == _layout(module)
             )
-            _sources[module] = (
-                next(alike, None) if all(map(tensors.is_plain, module.parameters())) else None
-            )
-        return _sources[module]
-
-    def _spend(self, num_nodes: int) -> None:
-        self._nodes_left -= num_nodes
-        if self._nodes_left < 0:
-            raise _TooLarge
+            is_plain = all(map(tensors.is_plain, module.parameters()))
+            _source_cache[module] = next(alike, None) if is_plain else None
+        return _source_cache[module]
 
 
 class HeldDecoder(InitialEntriesDecoder):
-    """Applies the changes of one snapshot."""
+    """Applies the changes of one snapshot. Call `apply` for each change, in the stored order.
+
+    Args:
+        stored: The snapshot's tensors, by the numbers that the nodes use.
+        device: Where a new tensor goes, unless it was on the CPU.
+    """
 
     graph: HeldGraph
 
@@ -230,15 +267,18 @@ class HeldDecoder(InitialEntriesDecoder):
         self._models = models
 
     def apply(self, change: Change) -> None:
-        """Raises Missing or KeyError if the restarted script has no place for the change, or this
-        rank lacks one of its tensors.
+        """Make one change to the restarted script's objects.
+
+        Raises:
+            Missing, KeyError: The script has no place for the change, or this rank lacks one of the
+                change's tensors.
         """
         if change.path in self.graph.with_gradients:
             self.graph.with_gradients[change.path].grad = self.value(change.node, ABSENT)
             return
         target = self.graph.objects[change.path]
         if change.key is None:
-            self._fill(target, change.node)
+            self._put_content(target, change.node)
             return
         live = (entries.read(target) or {}).get(change.key, ABSENT)
         if change.node != ["deleted"]:
@@ -247,7 +287,10 @@ class HeldDecoder(InitialEntriesDecoder):
             entries.drop(target, change.key)
 
     def is_applied(self, change: Change) -> bool:
-        """Encode the change's place again, and return True if it has the saved value."""
+        """Return True if the script now has the saved value. Call after applying all changes.
+
+        The script's value is encoded again, and the two nodes are compared.
+        """
         if change.path in self.graph.with_gradients:
             value = self.graph.with_gradients[change.path].grad
         else:
@@ -255,42 +298,49 @@ class HeldDecoder(InitialEntriesDecoder):
             if change.key is not None:
                 value = (entries.read(value) or {}).get(change.key, ABSENT)
         encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
-        found = encoder.encode(change.path, change.key, change.name, value)
-        # Alone, a value spells out the parts that it shares with earlier ones.
-        if found.is_too_large:
+        encoded = encoder.encode(change.path, change.key, change.name, value)
+        # In the snapshot, the value may have referred to parts of earlier changes. Encoded alone,
+        # it spells those parts out, and may exceed the budget. That is no sign of a difference.
+        if encoded.is_too_large:
             return True
-        comparison, now = Comparison(self.tensors, encoder.tensors), found.change.node
+        comparison = Comparison(self.tensors, encoder.tensors)
+        saved, now = change.node, encoded.change.node
         if change.key is None and kind_of(value) is Kind.DICT:
-            return comparison.has_equal_pairs(change.node, now)
+            return comparison.has_equal_pairs(saved, now)
         if change.key is None and kind_of(value) is Kind.SEQUENCE:
-            return comparison.has_equal_items(change.node, now, is_set=isinstance(value, set))
-        return comparison.is_equal(change.node, now)
+            return comparison.has_equal_items(saved, now, is_set=isinstance(value, set))
+        return comparison.is_equal(saved, now)
 
     def new(self, number: int, content: list[Any], live: Any) -> Any:
+        """Build an object that training had created.
+
+        `live` is what the restarted script has in the object's place, or `ABSENT`.
+        """
         match content:
             case ["optimizer", state] if isinstance(live, Optimizer):
-                self._fill(live, state)
+                self._put_content(live, state)
                 return live
             case ["copy", source, layers]:
                 module = self._built[number] = copy.deepcopy(trained_modules(self._models)[source])
-                for layer, parts in zip(module.modules(), layers, strict=False):
-                    registries: list[Any] = [layer._parameters, layer._buffers, vars(layer)]
-                    for registry, pairs in zip(registries, parts, strict=True):
-                        registry.update(self.pairs(pairs, {}))
+                for layer, stored_tables in zip(module.modules(), layers, strict=False):
+                    tables: list[Any] = [layer._parameters, layer._buffers, vars(layer)]
+                    for table, pairs in zip(tables, stored_tables, strict=True):
+                        table.update(self.pairs(pairs, {}))
                 return module
-            case ["tensor", index, is_cpu, strides, False, False]:
-                saved = self.tensors[index]
-                # It needs no second copy.
-                if saved.is_cpu == is_cpu and list(saved.stride()) == strides:
-                    return saved
+            case ["tensor", index, is_cpu, strides, False, False]:  # no parameter, no gradient
+                loaded = self.tensors[index]
+                # The loaded tensor will do as it is, which saves the memory of a second copy.
+                if loaded.is_cpu == is_cpu and list(loaded.stride()) == strides:
+                    return loaded
             case ["shard", index] if (
                 torch.is_tensor(live)
                 and sharded.local(live).data_ptr() == self.tensors[index].data_ptr()
             ):
-                return live
+                return live  # the stored values were loaded straight into this DTensor
         return super().new(number, content, live)
 
-    def _fill(self, target: Any, node: Any) -> None:
+    def _put_content(self, target: Any, node: Any) -> None:
+        """Invert `HeldEncoder._content`. Raises Missing if `target` is another kind of object."""
         match kind_of(target):
             case Kind.SEQUENCE:
                 self.fill(target, self.items(node, target))
@@ -305,7 +355,7 @@ class HeldDecoder(InitialEntriesDecoder):
 
 
 def trained_modules(models: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
-    """Return the modules that a copy can be made from, by their stored names."""
+    """Return the models and their submodules, by the names that a "copy" node stores."""
     return {
         f"{key}:{name}": module
         for key, model in models.items()
@@ -314,6 +364,11 @@ def trained_modules(models: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
 
 
 def restore_optimizer(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
+    """Load `saved["state"]`, and each group's `saved["options"]`, such as the learning rate.
+
+    Raises:
+        Missing: The optimizer has another number of parameter groups.
+    """
     groups = optimizer.state_dict()["param_groups"]
     if len(groups) != len(saved["options"]):
         raise Missing
@@ -324,6 +379,7 @@ def restore_optimizer(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
 
 
 def _layout(module: nn.Module) -> list[Any]:
+    """Describe a module without its values. A module and its deep copy get equal results."""
     return [
         repr(module),
         *((name, type(p), p.shape, p.dtype, p.device) for name, p in module.named_parameters()),

@@ -1,5 +1,16 @@
-"""Restore the held state of a snapshot in the first format, where each attribute has a *skeleton*
-of plain data and a list of tensors.
+"""Restore a script's unregistered state from the *first format*, which only old runs have.
+
+In that format, each changed attribute or item has a list of tensors and a *skeleton*: the value as
+plain data. A skeleton is a scalar, or one of these lists:
+
+    ["tensor", index, is_cpu]                         a tensor in that list
+    ["array", index]                                  the same, as a NumPy array
+    ["packed", data]                                  a value that `packing` has encoded
+    ["generator", name, state]                        a random generator
+    ["list" | "tuple" | "deque", skeletons, maxlen]
+    ["dict" | "OrderedDict" | "defaultdict", pairs]   each pair has two skeletons
+
+Nothing writes this format any more. `tests/golden/held.json` has an example.
 """
 
 from __future__ import annotations
@@ -7,6 +18,7 @@ from __future__ import annotations
 import copy
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -19,125 +31,142 @@ from unbroken.state.discovery.decoder import Missing
 from unbroken.state.discovery.graph import label_of
 from unbroken.state.discovery.kinds import tensor_of
 from unbroken.state.generators import BY_NAME, KINDS
-from unbroken.training.own_loops.held.changes import can_fill, form_of
+from unbroken.training.own_loops.held.changes import claim_for_filling, form_of
 from unbroken.training.own_loops.held.codec import restore_optimizer, trained_modules
 from unbroken.training.own_loops.held.graph import HeldGraph
-from unbroken.training.own_loops.held.record import Record, Saved
+from unbroken.training.own_loops.held.record import FirstFormatValue, Record
 
-DICTS = (dict, OrderedDict, defaultdict)
-SEQUENCES = (list, tuple, deque)
-_BUILDERS: dict[str, Any] = {
+_DICTS = (dict, OrderedDict, defaultdict)
+_SEQUENCES = (list, tuple, deque)
+_CLASS_BY_TAG: dict[str, Any] = {
     "dict": dict,
     "OrderedDict": OrderedDict,
-    "defaultdict": dict,
+    "defaultdict": dict,  # the factory was not stored
     "list": list,
     "tuple": tuple,
 }
 
 
 def create_copies(record: Record, graph: HeldGraph, models: Mapping[str, nn.Module]) -> None:
-    """Create the modules again that were copied from trained ones during training.
+    """Create again the modules that the script had copied from trained ones during training.
 
-    Their values are restored next.
+    The copies have the trained modules' values. Walk the script's objects again afterwards, and
+    then restore the copies' tensors.
     """
     trained = trained_modules(models)
-    for name, late in record.copies.items():
-        if name in graph.objects or late.parent not in graph.objects or late.source not in trained:
+    for path, stored in record.copies.items():
+        can_create = stored.parent in graph.objects and stored.source in trained
+        if path in graph.objects or not can_create:
             continue
-        module = copy.deepcopy(trained[late.source])
-        for layer, is_training in zip(module.modules(), late.modes, strict=False):
+        module = copy.deepcopy(trained[stored.source])
+        for layer, is_training in zip(module.modules(), stored.modes, strict=False):
             layer.training = is_training
-        for parameter, requires_grad in zip(module.parameters(), late.requires_grad, strict=False):
-            parameter.requires_grad_(requires_grad)
-        entries.put(graph.objects[late.parent], late.key, module)
+        for parameter, flag in zip(module.parameters(), stored.requires_grad, strict=False):
+            parameter.requires_grad_(flag)
+        entries.put(graph.objects[stored.parent], stored.key, module)
 
 
-def put(
-    name: str,
-    saved: Saved,
-    values: list[torch.Tensor],
-    graph: HeldGraph,
-    *,
-    device: torch.device,
-    filled: set[int],
+def restore_value(
+    path: str, saved: FirstFormatValue, graph: HeldGraph, decoder: SkeletonDecoder
 ) -> None:
-    """Restore one attribute or item. Raises Missing or LookupError if it has no place."""
+    """Restore one attribute, item, gradient or optimizer.
+
+    Raises:
+        Missing, LookupError: The script has no place for the value, or a tensor is absent.
+    """
     parent = saved.parent or ""
     if parent in graph.with_gradients:
-        graph.with_gradients[parent].grad = _joined(saved.skeleton, values, None, device, filled)
+        graph.with_gradients[parent].grad = decoder.decode(saved.skeleton)
         return
     holder = graph.objects[parent]
     if isinstance(holder, Optimizer):
-        restore_optimizer(holder, _joined(saved.skeleton, values, None, device, filled))
+        restore_optimizer(holder, decoder.decode(saved.skeleton))
         return
-    found = dict(enumerate(holder)) if type(holder) in SEQUENCES else entries.read(holder) or {}
+    live = dict(enumerate(holder)) if type(holder) in _SEQUENCES else entries.read(holder) or {}
     key = saved.key
-    if key is None:
-        key = {parent + label_of(one, position): one for position, one in enumerate(found)}[name]
-    value = _joined(saved.skeleton, values, found.get(key), device, filled)
+    if key is None:  # it is no string or integer, so find the dict's entry that has this path
+        key = {parent + label_of(one, position): one for position, one in enumerate(live)}[path]
+    value = decoder.decode(saved.skeleton, live.get(key))
     if type(holder) is not tuple:
         entries.put(holder, key, value)
-    elif value is not found[key]:
+    elif value is not live[key]:  # an item of a tuple can only be filled in place
         raise Missing
 
 
-def _joined(
-    skeleton: Any,
-    tensors: Sequence[torch.Tensor],
-    live: Any,
-    device: torch.device,
-    filled: set[int],
-) -> Any:
-    """Build a value.
+@dataclass
+class SkeletonDecoder:
+    """Builds one value from its skeleton.
 
-    The tensors, containers and generators of `live` are filled in place, because other objects may
-    refer to them.
+    Attributes:
+        tensors: The stored tensors of the value.
+        device: Where a new tensor goes, unless it was on the CPU.
+        claimed_addresses: The addresses of the tensors that have been filled. Share one set among
+            all values of a restore.
     """
-    if type(skeleton) is not list:
-        return skeleton
-    kind, content = skeleton[:2]
-    if kind in ("tensor", "array"):
-        tensor = tensors[content]
+
+    tensors: Sequence[torch.Tensor]
+    device: torch.device
+    claimed_addresses: set[int]
+
+    def decode(self, skeleton: Any, live: Any = None) -> Any:
+        """Return the value. `live` is what the restarted script has in its place, or None.
+
+        The tensors, containers and generators of `live` are filled in place, because other objects
+        may refer to them.
+        """
+        if type(skeleton) is not list:
+            return skeleton
+        tag, content = skeleton[:2]
+        if tag in ("tensor", "array"):
+            return self._tensor(skeleton, live)
+        if tag == "packed":
+            return packing.decode(content)
+        if tag == "generator":
+            return _generator(content, packing.decode(skeleton[2]), live)
+        if tag in ("list", "tuple", "deque"):
+            return self._sequence(tag, content, skeleton[2], live)
+        return self._dict(tag, content, live)
+
+    def _tensor(self, skeleton: list[Any], live: Any) -> Any:
+        tag, index = skeleton[:2]
+        stored = self.tensors[index]
         target = live if type(live) is torch.Tensor else tensor_of(live)
-        if target is not None and can_fill([target], form_of([tensor]), filled):
-            target.detach().copy_(tensor)
+        form = form_of([stored])
+        if target is not None and claim_for_filling([target], form, self.claimed_addresses):
+            target.detach().copy_(stored)
             return live
-        return tensor.numpy() if kind == "array" else tensor.to("cpu" if skeleton[2] else device)
-    if kind == "packed":
-        return packing.decode(content)
-    if kind == "generator":
-        return _generator(content, packing.decode(skeleton[2]), live)
-    if kind in ("list", "tuple", "deque"):
-        olds = [*live, *[None] * len(content)] if type(live) in SEQUENCES else [None] * len(content)
-        children = [
-            _joined(child, tensors, old, device, filled)
-            for child, old in zip(content, olds, strict=False)
-        ]
-        return _sequence(kind, children, skeleton[2], live)
-    target = live if type(live) in DICTS else _BUILDERS[kind]()
-    entries = {}
-    for stored_key, child in content:
-        key = _joined(stored_key, tensors, None, device, filled)
-        has_default = getattr(target, "default_factory", None) is not None
-        entries[key] = _joined(
-            child, tensors, target[key] if has_default else target.get(key), device, filled
-        )
-    target.clear()
-    target.update(entries)
-    return target
+        if tag == "array":
+            return stored.numpy()
+        is_cpu = skeleton[2]
+        return stored.to("cpu" if is_cpu else self.device)
+
+    def _sequence(self, tag: str, skeletons: list[Any], maxlen: int | None, live: Any) -> Any:
+        live_items = list(live) if type(live) in _SEQUENCES else []
+        live_items += [None] * len(skeletons)  # the stored sequence may be the longer one
+        items = [self.decode(one, item) for one, item in zip(skeletons, live_items, strict=False)]
+        if tag != "tuple" and type(live).__name__ == tag:
+            live.clear()
+            live.extend(items)
+            return live
+        return deque(items, maxlen) if tag == "deque" else _CLASS_BY_TAG[tag](items)
+
+    def _dict(self, tag: str, pairs: list[Any], live: Any) -> Any:
+        target = live if type(live) in _DICTS else _CLASS_BY_TAG[tag]()
+        # A defaultdict's factory supplies a live value for each stored key.
+        has_factory = getattr(target, "default_factory", None) is not None
+        restored = {}
+        for key_skeleton, skeleton in pairs:
+            key = self.decode(key_skeleton)
+            restored[key] = self.decode(skeleton, target[key] if has_factory else target.get(key))
+        target.clear()
+        target.update(restored)
+        return target
 
 
 def _generator(name: str, state: dict[str, Any], live: Any) -> Any:
+    """Return a random generator in this state. It is `live` if that has the right class."""
     kind = BY_NAME[name]
     if KINDS.get(type(live)) is not kind:
         return kind.make(state)
     kind.put(live, state)
     return live
-
-
-def _sequence(kind: str, children: list[Any], maxlen: int | None, live: Any) -> Any:
-    if kind != "tuple" and type(live).__name__ == kind:
-        live.clear()
-        live.extend(children)
-        return live
-    return deque(children, maxlen) if kind == "deque" else _BUILDERS[kind](children)

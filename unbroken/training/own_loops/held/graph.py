@@ -1,17 +1,22 @@
-"""The objects that a trainer, its callbacks and its models can reach, apart from those that `Parts`
-saves.
+"""Name the objects that a trainer, its callbacks and its models can reach.
+
+Each object gets a *path*, such as "trainer.ref_model.head.weight". A restarted script builds its
+objects again, the same walk gives them the same paths, and so a snapshot can refer to them. An
+object that can be reached in two ways gets the path that the walk finds first. **The order of the
+walk and the spelling of the paths are therefore part of the stored format.**
+
+The registered models, optimizers and schedulers (`Parts`) are saved elsewhere. They get paths only
+because other objects refer to them, but the plain attributes of the models are searched.
 """
 
 from __future__ import annotations
 
 import functools
-import inspect
-import sys
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
-from types import CellType, CodeType, FrameType, FunctionType, ModuleType
+from types import CellType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -25,43 +30,58 @@ from unbroken.data.loader_graph import ids_below
 from unbroken.state import names, sharded, wrappers, zero3
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.encoder import is_dense
-from unbroken.state.discovery.graph import ABSENT, MAX_ITEMS, MAX_TENSORS, Holder, ObjectGraph
+from unbroken.state.discovery.graph import MAX_ITEMS, MAX_TENSORS, Holder, ObjectGraph
 from unbroken.state.discovery.kinds import DICTS, SEQUENCES, Kind, kind_of, tensor_of
 from unbroken.state.optimizer_state import members
 from unbroken.state.packing import SCALARS
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
+from unbroken.training.own_loops.held.code_follower import CodeFollower
 from unbroken.training.own_loops.held.counters import plain_counting_objects
-from unbroken.training.own_loops.held.roots import Roots, frame_of, top_level_variables
+from unbroken.training.own_loops.held.loop_variables import LoopVariables
+from unbroken.training.own_loops.held.roots import Roots, frame_of
 
 MAX_DEPTH = 32
-"""Of the recursion. Deeper objects are visited afterwards."""
+"""The limit of the walk's recursion. Deeper objects are queued, and visited afterwards."""
 
 MAX_BORROWED_BYTES = 1 << 30
-"""A larger variable whose memory is not torch's own is data, perhaps a mapped file.
+"""A larger tensor in a variable counts as data if torch has not allocated its memory.
 
-Hashing it would read all of it.
+It may be a mapped file, and hashing it would read the whole file.
 """
 
 DATA_CLASSES = (Dataset, DataLoader, Sampler)
+"""The classes that are never searched. The package `unbroken.data` saves the data position."""
+
 CONTAINERS = (Kind.DICT, Kind.SEQUENCE, Kind.TUPLE)
 
-_OF_MODULE = frozenset(vars(nn.Module()))
+NO_PARENT = ""
+"""The path of the parent of each root, and of each variable of the script's loop."""
+
+_TORCH_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+
+_LOOP_COUNTERS = ("_", "epoch")
+"""The usual variables of `for ... in run.epochs(3)`. A restart sets them, so they are no loss."""
 
 
 @dataclass(eq=False)
 class Owner:
-    """An object with the containers and closures in its attributes.
+    """An object, together with the containers and closures in its attributes.
 
-    Their plain values describe each other, so they share one fate.
+    The plain values of one owner describe each other, such as an average and the count of its
+    updates. So the decision to save such a value depends on the whole owner. A root or a variable
+    is an owner too, whatever its type.
 
     Attributes:
-        is_in_model: It is a trained module, or is held by one.
-        is_layer: It is a submodule of a trained model.
-        is_variable: It was reached through a variable, not through the attributes of a root.
-        is_container: It is a container in such a variable.
-        has_tensors: It held a tensor when training began, at any depth.
-        has_caches: It has non-persistent buffers, which its other attributes may describe.
+        parent: The owner that holds this one, or None at the top.
+        is_in_model: The owner is a trained module, or is held by one.
+        is_layer: The owner is a submodule of a trained model.
+        is_variable: The owner was reached through a variable of the loop, a global or a class, and
+            not through the attributes of a root.
+        is_container: The root or variable is a container, such as a global list.
+        has_tensors: The owner held a tensor when training began, at any depth. Its numbers then
+            count as training state. Also set for schedulers, and for library objects that count.
+        has_caches: The owner has non-persistent buffers, which its other attributes may describe.
     """
 
     path: str
@@ -75,27 +95,29 @@ class Owner:
 
 
 class HeldGraph(ObjectGraph):
-    """Walks the attributes of the roots depth first.
-
-    Then it follows their methods to the globals and closures that those mention.
+    """The objects that the roots and the trained models reach, by path. The constructor walks.
 
     Args:
-        optimized: The parameters that are in an optimizer but in no model.
+        optimized: By path, the parameters that are in a registered optimizer but in no model.
 
     Attributes:
-        owners: By the path of each object.
-        tensors: The tensors and arrays, which may be written in place.
-        optimizers: Those that are not in `parts`.
-        with_gradients: The parameters outside the models. The Trainer clears only the model's
-            gradients, so theirs add up.
-        registries: The paths of the dicts in which untrained modules keep their parameters, buffers
-            and submodules.
-        classes: The class that each path had.
+        owners: The `Owner` of each path.
+        tensors: By path, the tensors and NumPy arrays, which training may write in place.
+        optimizers: By path, the optimizers that are not in `parts`.
+        with_gradients: The optimized parameters outside the models, by the path of their gradient.
+            The Hugging Face Trainer clears only the model's gradients, so these gradients add up
+            from step to step, and are state.
+        registries: The paths of the dicts `_parameters`, `_buffers` and `_modules` of untrained
+            modules.
+        classes: The class that each path had. An entry stays when the object is forgotten.
+        ignored_ids: The ids of the objects that are not searched.
+        loop: The code that runs the script's own loop, or None.
+        loop_variables: The variables of that loop.
     """
 
     def __init__(self, parts: Parts, roots: Roots, optimized: Mapping[str, torch.Tensor]) -> None:
         super().__init__()
-        self.owners = {"": Owner("")}
+        self.owners = {NO_PARENT: Owner(NO_PARENT)}
         self.tensors: dict[str, Any] = {}
         self.optimizers: dict[str, Optimizer] = {}
         self.with_gradients: dict[str, torch.Tensor] = {}
@@ -103,22 +125,36 @@ class HeldGraph(ObjectGraph):
         self.classes: dict[str, type] = {}
         self.ignored_ids = set(roots.ignored_ids)
         self.loop = roots.loop
+        self.loop_variables = LoopVariables(roots.loop)
         self._discarded = roots.discarded
         self._libraries = origins.LIBRARIES | roots.libraries
-        self._variables: dict[str, Any] = {}
-        self._flat_shards: set[str] = set()
-        self._ignored_names = {
+
+        # Which attributes of an object are searched, by the object's id. See `entries_of`.
+        self._ignored_names_of_roots = {
             id(root): roots.shared.get(name, roots.ignored_names)
             for name, root in roots.objects.items()
         }
         self._only_names: dict[int, set[str]] = {}
         self._counting_ids: set[int] = set()
-        self._depth = 0
-        self._code: deque[Any] = deque()
-        self._is_following_code = False
-        self._fsdp_shards: dict[tuple[int, str], torch.Tensor] = {}
 
-        self._register_parts(parts)
+        # What `parts` has.
+        self._trained_modules: dict[str, nn.Module] = {}
+        self._trained_addresses: set[int] = set()
+        self._known_optimizer_ids: set[int] = set()  # further optimizers are added when found
+
+        # The shards of untrained modules. FSDP2's are by the id of the layer and the name in it.
+        self._fsdp1_shard_paths: set[str] = set()
+        self._fsdp2_shards: dict[tuple[int, str], torch.Tensor] = {}
+
+        self._depth = 0
+        self._pending_code: deque[Any] = deque()
+        self._is_following_code = False
+        self._walk_all(parts, roots, optimized)
+
+    def _walk_all(self, parts: Parts, roots: Roots, optimized: Mapping[str, torch.Tensor]) -> None:
+        """Walk in the order that stored runs depend on. Add a new kind of object at the end."""
+        self._register_models(parts.models)
+        self._register_optimizers_and_schedulers(parts)
         for name, parameter in optimized.items():
             self._add_optimized(name, parameter)
         self._visit_trained(parts.models)
@@ -126,80 +162,78 @@ class HeldGraph(ObjectGraph):
             self.add(name, root)
         self.walk()
         if roots.follows_code:
-            self.ignored_ids.update(_ids_in([parts.extras, parts.rank_extras]))
+            self.ignored_ids.update(_ids_of_extras([parts.extras, parts.rank_extras]))
             try:
-                self._follow_code(frame_of(roots.loop))
+                self._follow_code()
             except Exception:  # noqa: BLE001
                 # A variable may hold anything, and the job would run without us (I23).
                 self.unexplored.append("the script's variables")
+        # The parameters that only an unregistered optimizer refers to.
         for path, optimizer in self.optimizers.items():
-            for number, parameter in enumerate(
-                p for group in optimizer.param_groups for p in group["params"]
-            ):
+            parameters = (one for group in optimizer.param_groups for one in group["params"])
+            for number, parameter in enumerate(parameters):
                 self._add_optimized(f"{path} parameter {number}", parameter, path)
-        self._add_counting({**roots.named(), **self.objects})
+        self._add_counting_objects({**roots.named(), **self.objects})
         self.walk_container_attributes()
 
-    def leaves(self, path: str) -> list[torch.Tensor]:
-        """Return the plain tensors that hold this rank's values of one of `tensors`, or none if
-        they cannot be read now.
+    # -- looking up --------------------------------------------------------------------------------
+
+    def local_tensors(self, path: str) -> list[torch.Tensor]:
+        """Return the plain tensors that hold this rank's values of `tensors[path]`.
+
+        That is the tensor itself, the local shard of a sharded tensor, the parts of a quantized
+        tensor, or a tensor that shares an array's memory. The list is empty if the values cannot
+        be read now.
         """
         value = self.tensors[path]
         if kind_of(value) is Kind.ARRAY:
-            # torch has no negative strides.
+            # torch has no negative strides, which `array[::-1]` has.
             reversed_axes = [axis for axis, stride in enumerate(value.strides) if stride < 0]
             tensor = tensor_of(np.flip(value, tuple(reversed_axes)) if reversed_axes else value)
             return [] if tensor is None else [tensor]
-        found = list(wrappers.leaves(sharded.local(zero3.shard_of(value))).values())
-        return found if all(map(is_dense, found)) else []
+        local = list(wrappers.leaves(sharded.local(zero3.shard_of(value))).values())
+        return local if all(map(is_dense, local)) else []
+
+    def readable_tensors(self, paths: Iterable[str] | None = None) -> dict[str, list[torch.Tensor]]:
+        """Return the `local_tensors` of these paths, or of all. Unreadable ones are left out."""
+        return {
+            path: local
+            for path in (self.tensors if paths is None else paths)
+            if (local := self.local_tensors(path))
+        }
 
     def is_shard(self, path: str) -> bool:
-        """Return True if one of `tensors` is this rank's part of a larger one."""
+        """Return True if this rank has only a part of `tensors[path]`."""
         value = self.tensors[path]
-        return path in self._flat_shards or (
+        return path in self._fsdp1_shard_paths or (
             kind_of(value) is Kind.TENSOR and sharded.local(zero3.shard_of(value)) is not value
         )
 
     def is_container(self, path: str) -> bool:
+        """Return True for a dict or a sequence. A module's registry counts as its attributes."""
         return kind_of(self.objects[path]) in CONTAINERS and path not in self.registries
 
+    # -- letting go --------------------------------------------------------------------------------
+
     def forget_discarded(self) -> None:
-        """See `Roots.discarded`."""
+        """Drop the tensors that `Roots.discarded` returns, unless another object holds them too."""
         for path in filter(None, map(self.path_of, self._discarded())):
             if path in self.tensors and self._num_parents[path] == 1:
                 self.forget(path)
 
     def release_assigned_variables(self) -> list[str]:
-        """Return the loop's variables that have been assigned since the last call, and let go of
-        their first values.
+        """Drop the initial values of the loop's variables that were assigned since the last call.
+
+        Returns the names of those variables, to tell the user that a restart does not restore them.
         """
-        frame = frame_of(self.loop) if self._variables else None
-        if frame is None:
-            return []
-        now = frame.f_locals
-        assigned = [
-            name
-            for name, first in self._variables.items()
-            if not entries.is_same(now.get(name, ABSENT), first)
-        ]
-        for name in assigned:
-            del self._variables[name]
-        self._unlink("", assigned)
-        # Before Python 3.13 this is a copy, which would keep a step's tensors alive during the next
-        # step. A debugger writes it back.
-        if (
-            type(now) is dict
-            and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-            and not (sys.gettrace() or sys.getprofile())
-        ):
-            for name in now.keys() - self._variables.keys():
-                if kind_of(now[name]) is not Kind.SCALAR:
-                    del now[name]
-        return [name for name in assigned if name not in ("_", "epoch")]
+        assigned = self.loop_variables.drop_assigned()
+        self._unlink(NO_PARENT, assigned)
+        return [name for name in assigned if name not in _LOOP_COUNTERS]
 
-    # -- what the walker asks ----------------------------------------------------------------------
+    # -- overrides of `ObjectGraph` ----------------------------------------------------------------
 
-    def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
+    def add(self, path: str, value: Any, parent: str = NO_PARENT, key: Any = None) -> Any:
+        """Add a value that `parent` holds, unless it is ignored or cannot change in place."""
         kind = kind_of(value)
         if kind in (Kind.SCALAR, Kind.IMMUTABLE) or id(value) in self.ignored_ids:
             return value
@@ -210,6 +244,7 @@ class HeldGraph(ObjectGraph):
         return super().add(path, value, parent, key)
 
     def schedule(self, path: str, parent: str, key: Any) -> None:
+        """Give a new object its owner, and visit the object at once: this walk is depth first."""
         value = self.objects[path]
         self.classes[path] = type(value)
         self.owners[path] = self._owner_of(path, value, parent)
@@ -221,134 +256,161 @@ class HeldGraph(ObjectGraph):
         self._depth -= 1
 
     def visit(self, path: str, value: Any) -> None:
+        """Add what an object holds. If that raises, the object is listed in `unexplored`."""
         try:
-            self._visit(path, value)
+            self._visit_by_kind(path, value)
         except Exception:  # noqa: BLE001
             # Any object may be here, such as a proxy or a tensor without memory.
             self.tensors.pop(path, None)
             self.unexplored.append(path)
 
     def entries_of(self, value: Any) -> dict[Any, Any] | None:
+        """Return a copy of the entries or attributes that may be the script's state.
+
+        Returns None for a value that can have neither.
+        """
         found = entries.read(value)
         if found is None:
             return None
         if id(value) in self._only_names:
-            return {
-                name: child for name, child in found.items() if name in self._only_names[id(value)]
-            }
+            only_names = self._only_names[id(value)]
+            return {name: child for name, child in found.items() if name in only_names}
         if kind_of(value) in (Kind.DICT, Kind.CODE) or id(value) in self._counting_ids:
             return found
         cls: Any = type(value)
-        theirs = origins.library_attributes(cls, self._libraries)
-        for name in chain(
-            _OF_MODULE if issubclass(cls, nn.Module) else (), self._ignored_names.get(id(value), ())
-        ):
+        library_names = origins.library_attributes(cls, self._libraries)
+        torch_names = _TORCH_MODULE_ATTRIBUTES if issubclass(cls, nn.Module) else ()
+        for name in chain(torch_names, self._ignored_names_of_roots.get(id(value), ())):
             found.pop(name, None)
+        # In a subclass of a library's class, the attributes that the library assigns are not the
+        # script's state. A module in such an attribute is searched all the same.
         return {
             name: child
             for name, child in found.items()
-            if name not in theirs or kind_of(child) is Kind.MODULE
+            if name not in library_names or kind_of(child) is Kind.MODULE
         }
 
     def links(self, value: Any) -> Iterator[tuple[str, Any]]:
+        """Yield by name what a function leads to, such as its closure or its bound arguments.
+
+        For an instance of one of the script's classes, queue the class for `CodeFollower`.
+        """
         if type(value) is functools.partial:
             yield "func", value.func
-            yield from (
-                (str(key), part)
-                for key, part in chain(enumerate(value.args), value.keywords.items())
-            )
+            arguments = chain(enumerate(value.args), value.keywords.items())
+            yield from ((str(key), argument) for key, argument in arguments)
         elif kind_of(value) is Kind.CODE:
             yield from super().links(value)
         elif self.is_from_project(type(value)):
-            self._code.append(type(value))
+            self._pending_code.append(type(value))
 
     def child_path(self, path: str, holder: Any, key: Any, position: int) -> str:
+        """Return the path of an entry. In the registry "net buffers", "mean" is "net.mean"."""
         if path in self.registries:
-            return f"{path.rpartition(' ')[0]}.{key}"
+            module_path = path.rpartition(" ")[0]
+            return f"{module_path}.{key}"
         return super().child_path(path, holder, key, position)
 
+    def is_from_project(self, code: Any) -> bool:
+        """Return True for the script's code, and for a class that a program defines in a function.
+
+        Such a class may keep state in the function's variables, even if the program is installed.
+        """
+        return origins.is_from_project(code) or origins.is_from_local_class(code)
+
     def forget(self, path: str) -> None:
+        """Drop all references to an object, so that its memory can be freed."""
         super().forget(path)
         self.tensors.pop(path, None)
         self.optimizers.pop(path, None)
 
     # -- objects -----------------------------------------------------------------------------------
 
-    def _visit(self, path: str, value: Any) -> None:
+    def _visit_by_kind(self, path: str, value: Any) -> None:
         match kind_of(value):
             case Kind.TENSOR | Kind.ARRAY:
                 self._visit_tensor(path, value)
             case Kind.MODULE:
-                self._visit_module(path, value)
+                self._visit_untrained_module(path, value)
             case Kind.OPTIMIZER:
                 self._visit_optimizer(path, value)
             case Kind.CODE:
-                self._code.append(value)
+                self._pending_code.append(value)
                 for name, part in self.links(value):
                     self.add(f"{path}.{name}", part, path)
             case Kind.DATA | Kind.FILE:
                 pass
-            case Kind.OBJECT if not self._is_open(value):
+            case Kind.OBJECT if not self._may_hold_state(value):
                 pass
             case Kind.DICT | Kind.SEQUENCE if len(value) > MAX_TENSORS:
-                # Comparing it at each step would take too long.
+                # Comparing so long a container at each step would take too long.
                 self.unexplored.append(path)
             case _:
                 super().visit(path, value)
 
-    def is_from_project(self, code: Any) -> bool:
-        return origins.is_from_project(code) or origins.is_from_local_class(code)
-
-    def _is_open(self, value: Any) -> bool:
+    def _may_hold_state(self, value: Any) -> bool:
+        """Return True if the attributes of an ordinary object are to be searched."""
         cls: Any = type(value)
         if issubclass(cls, DATA_CLASSES):
             return False
-        if cls is CellType or id(value) in self._ignored_names or origins.is_algorithm_class(cls):
+        is_root = id(value) in self._ignored_names_of_roots
+        if cls is CellType or is_root or origins.is_algorithm_class(cls):
             return True
         if not origins.is_open_class(cls, self._libraries) or origins.belongs_to_process(cls):
             return False
+        # A library's class that gets here is a plain namespace, such as `argparse.Namespace`.
         if (
             not self._is_following_code
             or origins.is_library_class(cls)
             or self.is_from_project(cls)
         ):
             return True
-        # A variable may hold any client of any package. An average or the like has its tensors near
-        # the surface.
-        return any(map(_is_or_has_tensor, (entries.read(value) or {}).values()))
+        # A variable holds an object of an unknown package, which may be the client of any service.
+        # Unlike a client, a moving average or the like has tensors directly in its attributes.
+        return any(map(_is_or_begins_with_tensor, (entries.read(value) or {}).values()))
 
     def _owner_of(self, path: str, value: Any, parent: str) -> Owner:
-        above = self.owners[parent]
+        """Return a new owner for a root, a variable or an object. Return the parent's otherwise."""
+        parent_owner = self.owners[parent]
         kind = kind_of(value)
-        is_object = (
-            kind in (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER) and type(value) is not CellType
+        is_cell = type(value) is CellType  # the holder of one variable of a closure
+        is_object = kind in (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER) and not is_cell
+        # A global, a class attribute, or a variable in the closure of a function in a variable.
+        is_variable_of_code = (
+            parent_owner.is_variable
+            and kind_of(self.objects.get(parent_owner.path)) is Kind.CODE
+            and not is_cell
         )
-        is_in_variable = not parent or (
-            above.is_variable and kind_of(self.objects.get(above.path)) is Kind.CODE
-        )
-        if is_in_variable and (not parent or type(value) is not CellType):
+        if parent == NO_PARENT or is_variable_of_code:
             owner = Owner(
                 path, is_variable=self._is_following_code, is_container=kind in CONTAINERS
             )
         elif is_object:
-            owner = Owner(path, above, is_in_model=above.is_in_model, is_variable=above.is_variable)
+            owner = Owner(
+                path,
+                parent_owner,
+                is_in_model=parent_owner.is_in_model,
+                is_variable=parent_owner.is_variable,
+            )
         else:
-            return above
-        # Its numbers are training state all the same.
+            return parent_owner
+        # A scheduler has no tensors, but its numbers are training state all the same.
         owner.has_tensors = issubclass(type(value), LRScheduler)
         return owner
 
     def _visit_tensor(self, path: str, value: Any) -> None:
+        """Add a tensor or an array to `tensors`, and set `has_tensors` in the owners above it."""
         self.tensors[path] = value
-        leaves = self.leaves(path)
-        # A view, as in a `state_dict()`.
-        if any(leaf.untyped_storage().data_ptr() in self._trained_memory for leaf in leaves):
+        local = self.local_tensors(path)
+        # A view of a trained tensor, as in `model.state_dict()`, is restored with the model.
+        if any(one.untyped_storage().data_ptr() in self._trained_addresses for one in local):
             del self.tensors[path]
             return
-        if self.owners[path].is_variable and any(map(_may_be_mapped, leaves)):
+        if self.owners[path].is_variable and any(map(_may_be_mapped_file, local)):
             del self.tensors[path]
-            leaves = []
-        if not leaves and (torch.is_tensor(value) or value.flags.writeable):
+            local = []
+        # A read-only array cannot change, so the user need not hear that it is not watched.
+        if not local and (torch.is_tensor(value) or value.flags.writeable):
             self.unexplored.append(path)
         owner: Owner | None = self.owners[path]
         while owner is not None:
@@ -356,53 +418,60 @@ class HeldGraph(ObjectGraph):
             owner = owner.parent
 
     def _visit_optimizer(self, path: str, optimizer: Optimizer) -> None:
-        layers = list(members(optimizer).values())
-        # DeepSpeed's are no members.
-        if self._optimizer_ids.isdisjoint(map(id, (*layers, *layers_of(optimizer, "optimizer")))):
-            self._optimizer_ids.update(map(id, layers))
+        """Add an optimizer to `optimizers`, unless it is or wraps one that is known already."""
+        inner = list(members(optimizer).values())
+        # `members` does not look through DeepSpeed's optimizers, which Accelerate wraps.
+        wrapped = layers_of(optimizer, "optimizer")
+        if self._known_optimizer_ids.isdisjoint(map(id, (*inner, *wrapped))):
+            self._known_optimizer_ids.update(map(id, inner))
             self.optimizers[path] = optimizer
 
-    def _add_optimized(self, path: str, parameter: torch.Tensor, parent: str = "") -> None:
+    def _add_optimized(self, path: str, parameter: torch.Tensor, parent: str = NO_PARENT) -> None:
+        """Add an optimizer's parameter. Watch its gradient too, unless it is in a trained model."""
         self.add(path, parameter, parent)
         if self.path_of(parameter) in self.tensors:
             self.with_gradients[f"{path} gradient"] = parameter
 
-    def _add_counting(self, objects: Mapping[str, Any]) -> None:
-        """Look into the libraries' objects that count. An adapter saves what its roots hold.
+    def _add_counting_objects(self, objects: Mapping[str, Any]) -> None:
+        """Search the library objects that count and have only plain data, such as SciPy's `Sobol`.
 
-        They come last, so that they rename nothing that a stored run refers to.
+        The roots are left out, because the adapter saves what their libraries keep in them.
         """
-        others = {path: one for path, one in objects.items() if id(one) not in self._ignored_names}
-        for place, value in plain_counting_objects(others):
+        root_ids = self._ignored_names_of_roots.keys()
+        others = {path: value for path, value in objects.items() if id(value) not in root_ids}
+        for found_at, value in plain_counting_objects(others):
             if id(value) in self.ignored_ids or self.path_of(value) in self.holders:
                 continue
             self._counting_ids.add(id(value))
-            path = self.register(place, value)
+            path = self.register(found_at, value)
             self.classes[path] = type(value)
             self.owners[path] = Owner(path, has_tensors=True)  # so its numbers are training state
             self._visit_entries(path, value)
         self.walk()
 
-    # -- modules -----------------------------------------------------------------------------------
+    # -- the registered parts ----------------------------------------------------------------------
 
-    def _register_parts(self, parts: Parts) -> None:
-        """Name what is saved anyway, because other objects refer to it."""
-        self._trained: dict[str, nn.Module] = {}
-        self._trained_memory: set[int] = set()
-        for key, model in parts.models.items():
+    def _register_models(self, models: Mapping[str, nn.Module]) -> None:
+        """Name the trained modules and their parameters, without searching them.
+
+        An object whose path begins with ":" is never forgotten.
+        """
+        for key, model in models.items():
             for name, module in names.modules(model):
                 path = self.register(".".join(filter(None, ("model", key, name))), module)
-                self._trained[path] = module
-                self._num_parents[path] += 1
+                self._trained_modules[path] = module
+                self._num_parents[path] += 1  # so that the module is never forgotten either
                 for attribute, parameter in module._parameters.items():
                     if parameter is not None:
                         self.register(f":{path}.{attribute}", parameter)
-            # Megatron's DDP hides that method.
-            held = map(sharded.local, chain(model.parameters(), nn.Module.buffers(model)))
-            self._trained_memory |= {
-                tensor.untyped_storage().data_ptr() for tensor in held if is_dense(tensor)
-            } - {0}
-        self._optimizer_ids = {
+            # Megatron's DDP hides the method `buffers` behind an attribute of that name.
+            trained = map(sharded.local, chain(model.parameters(), nn.Module.buffers(model)))
+            addresses = {one.untyped_storage().data_ptr() for one in trained if is_dense(one)}
+            self._trained_addresses |= addresses - {0}  # the address of every empty tensor
+
+    def _register_optimizers_and_schedulers(self, parts: Parts) -> None:
+        """Name the registered optimizers and schedulers, without searching them."""
+        self._known_optimizer_ids = {
             id(member)
             for optimizer in parts.optimizers.values()
             for member in members(optimizer).values()
@@ -414,178 +483,143 @@ class HeldGraph(ObjectGraph):
             )
         for key, scheduler in parts.schedulers.items():
             self.register(f":scheduler{key}", scheduler)
-            inner = [vars(scheduler).get("scheduler", scheduler)]  # Accelerate wraps it
-            for one in inner:
+            inner = [vars(scheduler).get("scheduler", scheduler)]  # Accelerate wraps a scheduler
+            for one in inner:  # the list grows by the members of a `SequentialLR` or the like
                 self.register(f":scheduler{key} part", one)
                 inner += vars(one).get("_schedulers", ())
 
     def _visit_trained(self, models: Mapping[str, nn.Module]) -> None:
+        """Search the plain attributes of the trained modules, such as `model.temperature`."""
         outermost = {id(names.unwrap(model)) for model in models.values()}
-        for path, module in self._trained.items():
+        for path, module in self._trained_modules.items():
             self.owners[path] = Owner(path, is_in_model=True, is_layer=id(module) not in outermost)
         if sharded.fsdp1_handles(models):  # FSDP1 turns parameters into plain attributes
             self.unexplored.append("the plain attributes of a model under FSDP1")
             return
-        for path, module in self._trained.items():
-            if "_defaults" not in vars(module):  # Lightning's adapter saves its metrics
-                self._visit_attributes(path, module)
+        for path, module in self._trained_modules.items():
+            is_metric = "_defaults" in vars(module)  # of torchmetrics; Lightning's adapter saves it
+            if not is_metric:
+                self._visit_module_attributes(path, module)
 
-    def _visit_attributes(self, path: str, module: nn.Module) -> None:
+    # -- modules -----------------------------------------------------------------------------------
+
+    def _visit_module_attributes(self, path: str, module: nn.Module) -> None:
+        """Search a module's attributes, other than its parameters, buffers and submodules."""
         cls: Any = type(module)
         self.owners[path].has_caches = bool(module._non_persistent_buffers_set)
         if origins.is_library_class(cls, self._libraries) and not origins.is_algorithm_class(cls):
-            # Only what the script has added. Engines and hooks add private attributes, and more of
-            # them during training.
+            # In a library's module, watch only what the script has added. Hooks and DeepSpeed
+            # ("ds_") add attributes of their own, and more of them during training.
             added = {
                 name for name in self.entries_of(module) or () if not name.startswith(("_", "ds_"))
             }
-            if not added or (
-                path not in self._trained
-                and self.path_of(module._modules.get("module")) in self._trained
-            ):
+            if not added or self._wraps_trained_module(path, module):
                 return
             self._only_names[id(module)] = added
         super().visit(path, module)
 
-    def _visit_module(self, path: str, module: Any) -> None:
-        # FSDP may have left gathered parameters in the modules. Resharding on some ranks only would
-        # make the next forward pass hang.
-        if hasattr(type(module), "_get_fsdp_state"):
-            for shard in (
-                shard for group in sharded.param_groups(module) for shard in group.fsdp_params
-            ):
-                self._fsdp_shards[id(shard._module_info.module), shard._module_info.param_name] = (
-                    shard.sharded_param
-                )
-        flat = getattr(vars(module).get("_handle"), "flat_param", None)
-        if flat is not None:
-            self._flat_shards.add(f"{path} shard")
-            self.add(f"{path} shard", getattr(flat, "_local_shard", flat).detach(), path)
-        is_flat = any(
-            f"{path}.".startswith(f"{shard.removesuffix(' shard')}.") for shard in self._flat_shards
+    def _wraps_trained_module(self, path: str, module: nn.Module) -> bool:
+        """Return True for a wrapper such as DDP, which has a trained module as `module`."""
+        return (
+            path not in self._trained_modules
+            and self.path_of(module._modules.get("module")) in self._trained_modules
         )
-        is_swapped = type(module._parameters) not in DICTS.values() or any(
-            (id(module), key) in self._fsdp_shards for key in module._parameters
+
+    def _visit_untrained_module(self, path: str, module: Any) -> None:
+        """Add all that a module outside `parts` holds, such as a teacher model."""
+        self._find_fsdp_shards(path, module)
+        # Under FSDP1, the parameters are views of one flat tensor, and plain attributes.
+        is_under_fsdp1 = any(
+            f"{path}.".startswith(f"{shard.removesuffix(' shard')}.")
+            for shard in self._fsdp1_shard_paths
         )
-        if is_swapped:
-            for key, parameter in list(module._parameters.items()):
-                self.add(f"{path}.{key}", self._fsdp_shards.get((id(module), key), parameter), path)
-        elif not is_flat:
+        # FSDP2 swaps the entries of `_parameters` in each forward pass, which is no assignment by
+        # the script. So that dict is not watched, and neither is a library's substitute for it.
+        library_manages_parameters = type(module._parameters) not in DICTS.values() or any(
+            (id(module), name) in self._fsdp2_shards for name in module._parameters
+        )
+        if library_manages_parameters:
+            for name, parameter in list(module._parameters.items()):
+                shard = self._fsdp2_shards.get((id(module), name), parameter)
+                self.add(f"{path}.{name}", shard, path)
+        elif not is_under_fsdp1:
             self._add_registry(path, "parameters", module._parameters)
         self._add_registry(path, "buffers", module._buffers)
-        if not is_flat:
-            self._visit_attributes(path, module)
+        if not is_under_fsdp1:
+            self._visit_module_attributes(path, module)
         self._add_registry(path, "modules", module._modules)
 
-    def _add_registry(self, path: str, name: str, registry: Any) -> None:
-        if not isinstance(registry, dict):  # TorchScript's
+    def _find_fsdp_shards(self, path: str, module: Any) -> None:
+        """Take this rank's shards from FSDP's own objects, if FSDP manages this module.
+
+        FSDP may have left gathered parameters in the layers. Resharding them here is not possible:
+        if only some ranks did, the next forward pass would hang.
+        """
+        if hasattr(type(module), "_get_fsdp_state"):  # FSDP2
+            for group in sharded.param_groups(module):
+                for parameter in group.fsdp_params:
+                    info = parameter._module_info
+                    self._fsdp2_shards[id(info.module), info.param_name] = parameter.sharded_param
+        flat = getattr(vars(module).get("_handle"), "flat_param", None)
+        if flat is not None:  # FSDP1
+            self._fsdp1_shard_paths.add(f"{path} shard")
+            self.add(f"{path} shard", getattr(flat, "_local_shard", flat).detach(), path)
+
+    def _add_registry(self, module_path: str, name: str, registry: Any) -> None:
+        """Add a module's `_parameters`, `_buffers` or `_modules`."""
+        if not isinstance(registry, dict):  # TorchScript has a wrapper, which cannot be watched
             for key, child in registry.items():
-                self.add(f"{path}.{key}", child, path)
+                self.add(f"{module_path}.{key}", child, module_path)
         elif registry:
-            self.registries.add(f"{path} {name}")
-            self.add(f"{path} {name}", registry, path)
+            self.registries.add(f"{module_path} {name}")
+            self.add(f"{module_path} {name}", registry, module_path)
 
-    # -- code --------------------------------------------------------------------------------------
+    # -- variables and code ------------------------------------------------------------------------
 
-    def _follow_code(self, frame: FrameType | None) -> None:
-        """Add the globals that reachable code mentions.
-
-        All globals of a large project would cost much, and hardly any is state.
-        """
+    def _follow_code(self) -> None:
+        """Add what the loop's variables hold, and the globals that reachable code mentions."""
+        frame = frame_of(self.loop)
         self._is_following_code = True
-        self._mentioned: dict[ModuleType, set[str]] = defaultdict(set)
-        self._of_loop: set[tuple[int, str]] = set()
         if frame is not None:
-            self._add_variables(frame)
-            self._add_globals(frame.f_globals, frame.f_code)
-        seen = set()
-        while self._code or self._queue:
-            self.walk()
-            code = self._code.popleft() if self._code else None
-            if id(code) not in seen:
-                seen.add(id(code))
-                self._visit_code(code)
-        for module, mentioned in self._mentioned.items():
-            self._only_names[id(module)] = mentioned
-            self.holders[self._add_namespace(module)] = Holder(
-                module, self.entries_of(module) or {}
-            )
+            self.loop_variables.read(frame)
+            variables = self.loop_variables.initial_values
+            # Another variable may hold a part of a loader, such as its generator.
+            for value in variables.values():
+                if kind_of(value) is Kind.DATA:
+                    self.ignored_ids |= ids_below(value)
+            for name, value in variables.items():
+                self.add(name, value, key=name)
+        CodeFollower(self, self._pending_code).follow(frame)
 
-    def _add_variables(self, frame: FrameType) -> None:
-        """Add what the loop's variables hold.
+    def is_searched_class(self, cls: Any) -> bool:
+        """Return True if the attributes and methods of a class may lead to the script's state."""
+        return self.is_from_project(cls) and not issubclass(cls, DATA_CLASSES)
 
-        The variables themselves are the script's to set: most hold a batch or its logits.
-        """
-        variables = frame.f_locals
-        own = top_level_variables(frame.f_code) if variables is frame.f_globals else set(variables)
-        self._of_loop = {(id(variables), name) for name in own}
-        self._variables = {
-            name: variables[name]
-            for name in sorted(own)
-            if name in variables and not name.startswith(("__", "@"))
-        }
-        for value in self._variables.values():
-            if kind_of(value) is Kind.DATA:
-                self.ignored_ids |= ids_below(value)
-        for name, value in self._variables.items():
-            self.add(name, value, key=name)
-
-    def _visit_code(self, code: Any) -> None:
-        if type(code) is FunctionType and self.is_from_project(code):
-            self._add_globals(code.__globals__, code.__code__)
-            if vars(code):
-                self._visit_entries(self._add_namespace(code), code)
-        elif (
-            issubclass(type(code), type)
-            and self.is_from_project(code)
-            and not issubclass(code, DATA_CLASSES)
-        ):
-            path = self._add_namespace(code)
-            self._visit_entries(path, code)
-            self._code += code.__bases__
-            for name, member in vars(code).items():
-                if type(member) in (staticmethod, classmethod, property):
-                    self.add(
-                        f"{path}.{name}",
-                        member.fget if type(member) is property else member.__func__,
-                        path,
-                    )
-                elif name == "__call__":
-                    self.add(f"{path}.{name}", member, path)
-
-    def _add_globals(self, variables: Mapping[str, Any], code: CodeType) -> None:
-        module = sys.modules.get(str(variables.get("__name__")))
-        modules = [module] if module is not None and vars(module) is variables else []
-        mentioned = [name for name in origins.names_in(code) if not name.startswith("__")]
-        for module in modules:
-            path = self._add_namespace(module)
-            for name in mentioned:
-                value: Any = vars(module).get(name)
-                if issubclass(type(value), ModuleType):  # as in `settings.scale`
-                    modules += (
-                        [value] if value not in modules and self.is_from_project(value) else []
-                    )
-                elif (
-                    name not in self._mentioned[module]
-                    and (id(vars(module)), name) not in self._of_loop
-                ):
-                    self._mentioned[module].add(name)
-                    self.add(f"{path}.{name}", value, path, name)
-
-    def _add_namespace(self, code: Any) -> str:
-        path = self.register(
-            origins.module_name(getattr(code, "__qualname__", code.__name__)), code
-        )
-        self._num_parents[path] += 1
+    def add_namespace(self, code: Any) -> str:
+        """Name a Python module, a class or a function that may hold variables. Returns its path."""
+        name = origins.module_name(getattr(code, "__qualname__", code.__name__))
+        path = self.register(name, code)
+        self._num_parents[path] += 1  # so that the namespace is never forgotten
+        # A function that was found in an attribute has had the owner of that attribute so far.
         if path not in self.owners or self.owners[path].path != path:
             self.owners[path] = Owner(path, is_variable=True)
         return path
 
+    def add_attributes(self, path: str, code: Any) -> None:
+        """Add the attributes of a class or a function, and watch them for assignments."""
+        self._visit_entries(path, code)
+
+    def watch_globals(self, module: ModuleType, global_names: set[str]) -> None:
+        """Watch these globals of a Python module for assignments."""
+        self._only_names[id(module)] = global_names
+        self.holders[self.add_namespace(module)] = Holder(module, self.entries_of(module) or {})
+
 
 def _is_visited_later(value: Any) -> bool:
-    """The first format did not look into these.
+    """Return True for a value that the walk of the oldest stored format did not look into.
 
-    They must not give another path to an object that it has named.
+    These are functions, subclasses of containers, objects with only slots, and library objects.
+    They are visited last, so that they give no other path to an object that an old run has stored.
     """
     cls: Any = type(value)
     if kind_of(value) is Kind.OBJECT:
@@ -597,23 +631,24 @@ def _is_visited_later(value: Any) -> bool:
     )
 
 
-def _may_be_mapped(tensor: torch.Tensor) -> bool:
+def _may_be_mapped_file(tensor: torch.Tensor) -> bool:
     return tensor.nbytes > MAX_BORROWED_BYTES and not tensor.untyped_storage().resizable()
 
 
-def _is_or_has_tensor(value: Any) -> bool:
+def _is_or_begins_with_tensor(value: Any) -> bool:
+    """Return True for a tensor, array, module or optimizer, or a container that begins with one."""
     if kind_of(value) in CONTAINERS:
         value = next(iter(dict.values(value) if isinstance(value, dict) else value), None)
     return kind_of(value) in (Kind.TENSOR, Kind.ARRAY, Kind.MODULE, Kind.OPTIMIZER)
 
 
-def _ids_in(values: Iterable[Any]) -> Iterator[int]:
-    """Yield the ids of the extras, and of the containers around them.
+def _ids_of_extras(values: Iterable[Any]) -> Iterator[int]:
+    """Yield the ids of the objects that the script has registered as extras, and their containers.
 
-    Tensors come and go, so they are compared at each snapshot.
+    Tensors are left out, because the script may replace them. Each scan compares them instead.
     """
     for value in values:
         if kind_of(value) not in (Kind.SCALAR, Kind.IMMUTABLE, Kind.TENSOR):
             yield id(value)
         if kind_of(value) in CONTAINERS and len(value) <= MAX_ITEMS:
-            yield from _ids_in(value.values() if isinstance(value, dict) else value)
+            yield from _ids_of_extras(value.values() if isinstance(value, dict) else value)

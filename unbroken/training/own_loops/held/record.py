@@ -1,8 +1,13 @@
-"""What a rank's state says about the held values, beside their tensors."""
+"""The stored form of one rank's unregistered state, apart from the values of its tensors.
+
+Values are identified by *paths*, such as "trainer.ref_model.head.weight", which are the same at
+each start of the script. The names of `Record`'s fields and the order of the other classes' fields
+are stored, so they must not change.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -10,8 +15,13 @@ from unbroken.core.errors import Damaged
 
 
 class Change(msgspec.Struct, array_like=True):
-    """The new value of the attribute `key` of the object at `path`, or without a key that object's
-    content. See `discovery.encoder`.
+    """A new value of an attribute, or the new content of a container, generator or optimizer.
+
+    Attributes:
+        path: The path of the object that has changed.
+        key: The name of the attribute, or None if `node` is the object's whole content.
+        node: The value as plain data, in the format of `unbroken.state.discovery.encoder`.
+        has_tensors: Whether `node` refers to stored tensors.
     """
 
     path: str
@@ -21,13 +31,26 @@ class Change(msgspec.Struct, array_like=True):
 
     @property
     def name(self) -> str:
+        """The path of the changed value, as messages give it."""
         return ".".join(filter(None, (self.path, self.key)))
 
 
-class Saved(msgspec.Struct, array_like=True):
-    """In the first format: a value's place and skeleton.
+class TensorLocation(NamedTuple):
+    """Where a tensor is in a snapshot, which stores tensors in named lists."""
 
-    `parent` is None if its tensors are filled in place.
+    name: str
+    position: int
+
+
+class FirstFormatValue(msgspec.Struct, array_like=True):
+    """A changed value in the *first format*, which only old runs have.
+
+    Attributes:
+        parent: The path of the object that holds the value. None if the value is one of the
+            script's tensors, which is filled in place.
+        key: The value's attribute name, key or index in the parent. If it is None, the key is found
+            from the value's path.
+        skeleton: The value as plain data, with indices in place of its tensors.
     """
 
     parent: str | None = None
@@ -35,9 +58,14 @@ class Saved(msgspec.Struct, array_like=True):
     skeleton: Any = None
 
 
-class Copy(msgspec.Struct, array_like=True):
-    """In the first format: a module that was copied from the trained module `source` during
-    training.
+class FirstFormatCopy(msgspec.Struct, array_like=True):
+    """In the first format, a module that the script has copied from a trained one during training.
+
+    Attributes:
+        parent, key: The path of the object that holds the copy, and the copy's key in that object.
+        source: The name of the trained module.
+        modes: The flag `training` of each layer.
+        requires_grad: That flag of each parameter.
     """
 
     parent: str
@@ -48,39 +76,55 @@ class Copy(msgspec.Struct, array_like=True):
 
 
 class Record(msgspec.Struct, omit_defaults=True):
-    """A rank's part, stored as MessagePack.
+    """What training has changed on one rank. It is stored as MessagePack.
 
     Attributes:
-        written: The paths of the script's tensors that have been written in place. They are stored
-            under these names.
-        tensors: By the number that the nodes of `changes` use, a tensor's stored name and its index
-            in that list.
+        changes: The assigned attributes, and the changed containers, generators and optimizers.
+        written: The paths of the script's tensors that training has written in place. Each is
+            stored under its path.
+        tensors: The locations of the tensors in `changes`, by the number that the nodes use.
         referenced: The paths of the script's objects that the nodes refer to.
-        digests: Of each object's unchanged tensors, which a restart relies on the script to build
-            again.
-        left, lost: What has changed and is not saved. See `selection`.
-        counters: See `LibraryCounters`.
-        has_container_attributes: See `Decoder`. It is set only if the script has such containers.
-        saved, copies, constants: The first format's counterparts of `changes` and `digests`.
+        digests: For each object whose tensors are all unchanged, such as "trainer.ref_model", a
+            digest of the tensors. They are not stored, so a restarted script must build the same.
+        left: The paths that are not saved and probably do not matter, such as a cache. A restart
+            lists them.
+        lost: The paths that cannot be saved and probably matter. They make a restart inexact.
+        counters: By path, the counters in library objects that have moved. They are only compared.
+        has_container_attributes: Whether the script has subclasses of dict, list, deque or set
+            whose attributes were searched too. Older versions did not search those attributes.
+        saved, copies: The first format's counterparts of `changes`, by path.
+        constants: The first format's counterpart of `digests`.
     """
 
     changes: list[Change] = []
     written: list[str] = []
-    tensors: dict[int, tuple[str, int]] = {}
+    tensors: dict[int, TensorLocation] = {}
     referenced: list[str] = []
     digests: dict[str, str] = {}
     left: list[str] = []
     lost: list[str] = []
     counters: dict[str, int] = {}
     has_container_attributes: bool = False
-    saved: dict[str, Saved] = {}
-    copies: dict[str, Copy] = {}
+    saved: dict[str, FirstFormatValue] = {}
+    copies: dict[str, FirstFormatCopy] = {}
     constants: dict[str, str] = {}
 
 
 def decode_record(stored: bytes) -> Record:
-    """Raise Damaged if the bytes are no record."""
+    """Return the record in `stored`. No bytes stand for an empty record.
+
+    Raises:
+        Damaged: The bytes are not a record.
+    """
     try:
         return msgspec.msgpack.decode(stored, type=Record) if stored else Record()
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Damaged("/loader/held", f"is not valid: {error}") from error
+
+
+def top_object_of(path: str) -> str:
+    """Return the first two parts of a path: "trainer.ref_model" for "trainer.ref_model.head.bias".
+
+    The tensors of one such *top object* share a digest, and messages name them together.
+    """
+    return ".".join(path.split(".")[:2])

@@ -1,8 +1,7 @@
-"""Where the discovery of state begins."""
+"""The *roots*: the objects and the code from which the search for unregistered state begins."""
 
 from __future__ import annotations
 
-import dis
 import inspect
 import itertools
 import sys
@@ -12,22 +11,26 @@ from typing import Any, NamedTuple
 
 
 class Roots(NamedTuple):
-    """The roots besides the trained models.
+    """Tells the search where to begin, and what to skip. The trained models are always searched.
+
+    An *adapter*, the code that connects unbroken to one trainer, supplies the roots.
 
     Attributes:
         objects: The trainer, its callbacks and the like, by a name that is the same at each start.
-        ignored_names: Attributes of those objects that the adapter saves itself.
-        ignored_ids: Objects that are saved in another way, such as the generators of the training
-            loader.
-        loop: The code that runs the script's own loop, whose variables are roots too.
-        follows_code: Whether to look at the class attributes, closures and globals that the
-            objects' methods use.
-        discarded: Returns those tensors among the objects that the script no longer refers to.
-        libraries: Further packages whose own state the adapter saves. Only what the script adds to
-            their modules is looked at.
-        shared: For an object in which both the script and a library keep state, the library's
-            attributes.
-        named: Returns further objects by path, at which a name in `variables` may begin.
+            The name begins the stored path of all that the object holds.
+        ignored_names: The attributes of `objects` that the adapter saves itself.
+        ignored_ids: The ids of objects that are saved in another way, such as the generators of the
+            training loader.
+        loop: The function or module that runs the script's own loop. Its variables are roots too.
+        follows_code: Whether to search the loop's variables, and the class attributes, closures and
+            globals that the objects' methods use.
+        discarded: Returns the tensors below `objects` that the script no longer refers to. The
+            search drops these tensors, so that their memory is freed.
+        libraries: Further packages whose own state the adapter saves. In the modules of such a
+            package, only the attributes that the script has added are searched.
+        shared: By a name in `objects`, the attributes that a library keeps in that object, such as
+            Megatron's counters in `args`. They take the place of `ignored_names` for that object.
+        named: Returns further objects by path. A name in the option `variables` may begin at one.
     """
 
     objects: Mapping[str, Any] = {}
@@ -42,19 +45,24 @@ class Roots(NamedTuple):
 
 
 def named_by_class(objects: Iterable[Any]) -> dict[str, Any]:
-    """Name objects so that adding one of another class renames none."""
-    found: dict[str, Any] = {}
-    for one in objects:
-        kind = type(one).__name__
-        candidates = itertools.chain([kind], (f"{kind} {number}" for number in itertools.count(2)))
-        found[next(name for name in candidates if name not in found)] = one
-    return found
+    """Return the objects by the names of their classes, such as "Average" and "Average 2".
+
+    Unlike positions, these names stay the same when the script adds an object of another class.
+    """
+    by_name: dict[str, Any] = {}
+    for value in objects:
+        class_name = type(value).__name__
+        numbered = (f"{class_name} {number}" for number in itertools.count(2))
+        candidates = itertools.chain([class_name], numbered)
+        by_name[next(name for name in candidates if name not in by_name)] = value
+    return by_name
 
 
 def calling_code() -> CodeType | None:
-    """Return the innermost running function or module outside unbroken.
+    """Return the code of the innermost running function or module outside unbroken, or None.
 
-    Generators, such as a progress bar, do not count.
+    Call it from a function that the script's loop calls, to get `Roots.loop`. Generators are
+    skipped, because a progress bar may stand between the loop and unbroken.
     """
     outside = (
         frame.f_code
@@ -65,26 +73,16 @@ def calling_code() -> CodeType | None:
 
 
 def frame_of(code: CodeType | None) -> FrameType | None:
-    """Find running code.
+    """Return the innermost frame of this thread that runs `code`, or None.
 
-    A reference to its frame would keep the variables alive after it has returned.
+    Do not keep the frame. It would keep the function's variables alive after the function returns.
     """
     return next((frame for frame in _stack() if frame.f_code is code), None)
 
 
 def _stack() -> Iterator[FrameType]:
+    """Yield the frames of this thread, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         yield frame
         frame = frame.f_back
-
-
-def top_level_variables(code: CodeType) -> set[str]:
-    """Return the names that a module assigns at its top level, and that none of its functions
-    declares `global`.
-    """
-    return {
-        instruction.argval
-        for instruction in dis.get_instructions(code)
-        if instruction.opname == "STORE_NAME"
-    }

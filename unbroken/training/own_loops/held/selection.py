@@ -1,57 +1,89 @@
-"""Decide the fate of each value that training has assigned.
+"""Decide which of the values that training has assigned go into a snapshot.
 
-None is dropped in silence, unless it belongs to the process.
+Restoring everything would do harm. After `self.file, self.is_open = open(name), True`, a restart
+that got back `is_open` would write to a file that it has not opened. So each value gets a `Fate`.
+No value is dropped in silence, unless it belongs to the process.
 
-saved             tensors, generators, and the plain values of training state
-of the process    timers, files, clients, functions and activations
-left              named at a restart: caches, long logs, and values that may describe the process,
-                  such as the flag `is_connected`
-lost              named in a warning at once: tensors, optimizers and iterators that a restart
-                  cannot put back
+A value with tensors, or with an object that cannot be saved, decides its own fate. The fate of a
+*plain value*, such as a number or a list of strings, is a guess from the other attributes of its
+object, the *owner*. For example, a count beside a moving average is saved.
 """
 
 from __future__ import annotations
 
-import re
+import enum
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from typing import Any, Literal
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
-from unbroken.state.discovery import entries
-from unbroken.state.discovery.encoder import state_of
-from unbroken.state.discovery.graph import ABSENT
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
-from unbroken.training.own_loops.held.codec import Encoded, HeldEncoder
-from unbroken.training.own_loops.held.graph import CONTAINERS, DATA_CLASSES, HeldGraph, Owner
+from unbroken.training.own_loops.held.assignments import AssignmentTracker, names_duration
+from unbroken.training.own_loops.held.codec import EncodedChange, HeldEncoder
+from unbroken.training.own_loops.held.graph import (
+    CONTAINERS,
+    DATA_CLASSES,
+    NO_PARENT,
+    HeldGraph,
+    Owner,
+)
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
-from unbroken.training.own_loops.held.record import Change
 
 MAX_GROWTHS = 64
-"""A list of tensors that has grown so often collects outputs.
+"""A value whose number of tensors has grown so often collects outputs, and is no longer saved.
 
 Saving it would cost more with every step.
 """
 
-Fate = Literal["saved", "of the process", "left", "lost"]
+_TRAINER_PATH = "trainer"
+"""The name that adapters give to the trainer among the roots."""
 
-_DURATION = re.compile(r"(?<![a-z])(time|runtime|elapsed|duration|deadline|seconds)(?![a-z])")
-_STATEFUL = (Kind.TENSOR, Kind.ARRAY, Kind.MODULE, Kind.OPTIMIZER, Kind.ITERATOR)
+_STATEFUL_KINDS = (Kind.TENSOR, Kind.ARRAY, Kind.MODULE, Kind.OPTIMIZER, Kind.ITERATOR)
+
+AreSavedElsewhere = Callable[[Sequence[torch.Tensor]], bool]
+"""Tells whether other parts of the snapshot, such as the extras, hold all of these tensors."""
+
+
+class Fate(enum.Enum):
+    """What becomes of an assigned value."""
+
+    SAVED = enum.auto()
+    """Tensors, random generators, and the plain values of training state."""
+
+    IGNORED = enum.auto()
+    """Neither saved nor mentioned: files, locks, functions, activations, and tensors that another
+    part of the snapshot holds.
+    """
+
+    LEFT = enum.auto()
+    """Left to the script, and listed at a restart: caches, long logs, and values that may describe
+    the process, such as the flag `is_connected`.
+    """
+
+    LOST = enum.auto()
+    """Named in a warning at once: tensors, optimizers and iterators that a restart cannot put
+    back.
+    """
 
 
 class Selection:
-    """Follows one graph.
+    """Encodes the assignments in one graph, and sorts them by their fate.
+
+    Create it when training begins, and call `update` before each snapshot.
 
     Args:
-        is_attached: The script does not know of restarts. One that calls unbroken may count or
+        is_attached: The script runs under `unbroken run --attach`, and does not know of restarts.
+            More of its plain values are saved then. A script that calls unbroken may count or
             collect per process on purpose, and has `extras` for what it wants back.
+        variables: The paths that the user has chosen to save or to leave. They get no fate here.
 
     Attributes:
-        saved, left, lost, encoder: The result of the last `update`.
+        saved: The changes that the last `update` has chosen for the snapshot.
+        encoder: The encoder that has the tensors of those changes.
+        left, lost: The paths with these fates at the last `update`.
     """
 
     def __init__(
@@ -64,306 +96,198 @@ class Selection:
     ) -> None:
         self.graph = graph
         self.initial_entries = InitialEntries(graph)
+        self.assignments = AssignmentTracker(graph)
         self._models = models
         self._is_attached = is_attached
         self._variables = variables
-        self._first_states = {path: state_of(value) for path, value in graph.with_state.items()}
-        self._first_shapes = {
-            path: value.shape for path, value in graph.tensors.items() if graph.leaves(path)
+        self._initial_shapes = {
+            path: value.shape for path, value in graph.tensors.items() if graph.local_tensors(path)
         }
-        self._first_marks = {
-            path: _mark_of(value)
-            for path, value in {**graph.optimizers, **graph.with_gradients}.items()
-        }
-        self._given_up: dict[str, Fate] = {}
-        self._lengths: dict[str, int] = {}
-        self._growths: Counter[str] = Counter()
-        self._were_empty: set[str] = set()
-        """The attributes that were None or absent when training began."""
-        self._measuring: set[Owner] = set()
-        """The objects in which training has replaced a float, such as the best loss."""
-        self._restored: set[tuple[str, str | None]] = set()
-        self._always_left = [*graph.lost, *graph.unexplored]
-        graph.watch()
+        # The values that were too large once. They keep their fate, and are not encoded again.
+        self._oversized: dict[str, Fate] = {}
+        self._num_tensors: dict[str, int] = {}
+        self._num_growths: Counter[str] = Counter()
+        # What the graph cannot watch. Nobody knows whether these paths have changed.
+        self._unwatched = [*graph.lost, *graph.unexplored]
 
-    def update(self, is_covered: Callable[[Sequence[torch.Tensor]], bool]) -> None:
-        """Encode what has changed.
-
-        `is_covered` tells whether other parts of the snapshot hold some tensors.
-        """
+    def update(self, are_saved_elsewhere: AreSavedElsewhere) -> None:
+        """Find and encode the assignments, and set `saved`, `encoder`, `left` and `lost`."""
         self.graph.forget_discarded()
-        self._always_left += self.graph.release_assigned_variables()
-        candidates = [
-            candidate
-            for candidate in self._candidates()
-            if candidate[2] not in self._given_up and not self._variables.names(candidate[2])
+        self._unwatched += self.graph.release_assigned_variables()
+        assignments = [
+            one
+            for one in self.assignments.find()
+            if one.name not in self._oversized and not self._variables.names(one.name)
         ]
-        fates = dict(self._given_up)
-        incomplete: set[Owner] = set()
+        fates = dict(self._oversized)
+        incomplete_owners: set[Owner] = set()
         referenced: set[str] = set()
         while True:
             self.encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
-            found = [self.encoder.encode(*candidate) for candidate in candidates]
+            encoded = [self.encoder.encode(*assignment) for assignment in assignments]
             referenced |= self.encoder.referenced
-            fates |= self._judge(found, is_covered, incomplete)
-            self.saved = [one for one in found if fates[one.name] == "saved"]
-            if len(self.saved) == len(found) or not self.encoder.has_aliases:
+            fates |= self._decide_fates(encoded, are_saved_elsewhere, incomplete_owners)
+            self.saved = [one for one in encoded if fates[one.name] is Fate.SAVED]
+            if len(self.saved) == len(encoded) or not self.encoder.has_aliases:
                 break
-            candidates = [candidate for candidate in candidates if fates[candidate[2]] == "saved"]
+            # A saved change may refer to a part of a dropped change. Encode the saved ones alone.
+            assignments = [one for one in assignments if fates[one.name] is Fate.SAVED]
         self.graph.forget_orphans(referenced)
-        self.left = [name for name, fate in fates.items() if fate == "left"]
-        self.left += [name for name in self._always_left if not self._variables.names(name)]
-        self.lost = [name for name, fate in fates.items() if fate == "lost"]
+        self.left = [name for name, fate in fates.items() if fate is Fate.LEFT]
+        self.left += [name for name in self._unwatched if not self._variables.names(name)]
+        self.lost = [name for name, fate in fates.items() if fate is Fate.LOST]
 
-    def undo(self) -> None:
-        """Take back what repeated code has assigned to the plain attributes of training state.
-
-        A snapshot omits unchanged ones.
-        """
-        graph = self.graph
-        for path in graph.written():
-            holder, before = graph.holders[path]
-            owner = graph.owners[path]
-            if (
-                isinstance(before, list)
-                or not (owner.is_in_model or owner.has_tensors)
-                or owner.has_caches
-            ):
-                continue
-            now = graph.entries_of(holder) or {}
-            changed = [
-                key
-                for key in now
-                if before.get(key) is not ABSENT and not _is_kept(before, key, now[key])
-            ]
-            # Else they may describe a file or a cache.
-            if all(type(before.get(key)) in (bool, int, float) for key in changed):
-                for key in changed:
-                    entries.put(holder, key, before[key])
-
-    def expect(self, changes: Sequence[Change], kept: Set[str]) -> None:
-        """Prepare for a restore that refers to the paths in `kept`.
-
-        Its values stay saved, even if they equal the script's.
-        """
-        graph = self.graph
-        for change in changes:
-            self._restored.add((change.path, change.key))
-            self._first_states.pop(change.path, None)
-            self._first_marks.pop(change.path, None)
-            if change.path not in graph.holders:
-                continue
-            before = graph.holders[change.path].before
-            if change.key is not None:
-                graph.release(change.path, [change.key])
-            else:  # a dict may still refer to its first values
-                graph.release(
-                    change.path,
-                    [key for key in before if graph.path_of(before[key]) not in kept]
-                    if type(before) is dict
-                    else None,
-                )
-
-    def _candidates(self) -> list[tuple[str, str | None, str, Any]]:
-        """Return the arguments of `HeldEncoder.encode` for each change, and let go of the values
-        that were replaced.
-        """
-        graph = self.graph
-        found: list[tuple[str, str | None, str, Any]] = []
-        for path in graph.written():
-            if path in graph.holders:
-                found += self._changes_of(path)
-        found = [candidate for candidate in found if candidate[0] in graph.holders]
-        found += [
-            (path, None, path, one)
-            for path, one in graph.with_state.items()
-            if state_of(one) != self._first_states.get(path)
-        ]
-        for path, optimizer in graph.optimizers.items():
-            if self._has_moved(path, optimizer):
-                found.append((path, None, path, optimizer))
-        for path, parameter in graph.with_gradients.items():
-            if self._has_moved(path, parameter):
-                found.append((path, "grad", f"{path.rpartition(' ')[0]}.grad", parameter.grad))
-        return found
-
-    def _has_moved(self, path: str, value: Any) -> bool:
-        if path in self._first_marks and self._first_marks[path] != _mark_of(value):
-            del self._first_marks[path]
-        return path not in self._first_marks
-
-    def _changes_of(self, path: str) -> Iterator[tuple[str, str | None, str, Any]]:
-        graph = self.graph
-        holder, before = graph.holders[path]
-        if isinstance(before, list):
-            graph.release(path)
-            yield path, None, path, holder
-            return
-        now = graph.entries_of(holder) or {}
-        is_container = graph.is_container(path)
-        keys = [
-            key
-            for key in (before if is_container else before | now)
-            if key not in now or not _is_kept(before, key, now[key])
-        ]
-        for key in keys:
-            name = graph.child_path(path, holder, key, 0)
-            value = now.get(key, ABSENT)
-            if before.get(key) is None:
-                self._were_empty.add(name)
-            if (
-                issubclass(type(value), float | np.floating)
-                and not graph.timers.clock_of(name, value)
-                and not _is_duration(key)
-            ):
-                self._measuring.add(graph.owners[path])
-            if not is_container:
-                yield path, key, name, value
-        graph.release(path, keys)
-        if is_container:
-            yield path, None, path, holder
-
-    def _judge(
+    def _decide_fates(
         self,
-        found: list[Encoded],
-        is_covered: Callable[[Sequence[torch.Tensor]], bool],
-        incomplete: set[Owner],
+        encoded: list[EncodedChange],
+        are_saved_elsewhere: AreSavedElsewhere,
+        incomplete_owners: set[Owner],
     ) -> dict[str, Fate]:
-        """First settle what does not depend on the other attributes of the object."""
+        """Return the fate of each change by its name, and add to `incomplete_owners`.
+
+        The plain values come last, because their fates depend on the others in the same owner.
+        """
         fates: dict[str, Fate] = {}
-        with_tensors = set()
-        for one in found:
+        owners_with_saved_tensors = set()
+        for one in encoded:
             owner = self._owner_of(one)
-            if (fate := self._own_fate(one, owner)) is None:
+            if (fate := self._fate_by_content(one, owner)) is None:
                 continue
-            has_opened = one.name in self._were_empty and not all(
-                issubclass(type(handle), DATA_CLASSES) for handle in one.handles
-            )
-            if (
-                has_opened
-                or (one.change.key is None and one.handles)
-                or (one.tensors and fate in ("left", "lost"))
-            ):
-                incomplete.add(owner)
-            above: Owner | None = owner if one.tensors and fate == "saved" else None
+            if self._makes_owner_incomplete(one, fate):
+                incomplete_owners.add(owner)
+            numbers = one.tensor_numbers
+            above: Owner | None = owner if numbers and fate is Fate.SAVED else None
             while above is not None:
-                with_tensors.add(above)
+                owners_with_saved_tensors.add(above)
                 above = above.parent
-            is_elsewhere = bool(one.tensors) and is_covered(
-                self.encoder.tensors[one.tensors.start : one.tensors.stop]
-            )
-            fates[one.name] = "of the process" if is_elsewhere else fate
-        for one in (one for one in found if one.name not in fates):
+            if numbers and are_saved_elsewhere(self.encoder.tensors[numbers.start : numbers.stop]):
+                fate = Fate.IGNORED
+            fates[one.name] = fate
+        for one in encoded:
+            if one.name in fates:
+                continue
             owner = self._owner_of(one)
             is_saved = self._is_training_state(
-                one, owner, has_tensors=owner in with_tensors, is_incomplete=owner in incomplete
+                one,
+                owner,
+                has_tensors=owner.has_tensors or owner in owners_with_saved_tensors,
+                is_incomplete=owner in incomplete_owners,
             )
-            fates[one.name] = "saved" if is_saved else "left"
+            fates[one.name] = Fate.SAVED if is_saved else Fate.LEFT
         return fates
 
-    def _own_fate(self, one: Encoded, owner: Owner) -> Fate | None:
-        """Return None for a plain value."""
+    def _fate_by_content(self, one: EncodedChange, owner: Owner) -> Fate | None:
+        """Return the fate that the value itself decides, or None for a plain value."""
         kind = kind_of(one.value)
-        is_named = self.graph.path_of(one.value) is not None
-        if (kind is Kind.TENSOR and not one.value.is_leaf) or (kind is Kind.CODE and not is_named):
-            return "of the process"
-        is_collection = owner.is_container and not (
-            self._is_attached or owner.has_tensors or owner in self._measuring
+        is_activation = kind is Kind.TENSOR and not one.value.is_leaf
+        is_new_code = kind is Kind.CODE and self.graph.path_of(one.value) is None
+        if is_activation or is_new_code:
+            return Fate.IGNORED
+        # Such as a variable `losses = []`, which a script that calls unbroken fills for a plot.
+        collects_outputs = owner.is_container and not (
+            self._is_attached or owner.has_tensors or owner in self.assignments.owners_with_metrics
         )
+        has_tensors = bool(one.tensor_numbers)
         if one.is_too_large or self._keeps_growing(one):
-            self._given_up[one.name] = "lost" if one.tensors and not is_collection else "left"
-            return self._given_up[one.name]
-        if one.handles:
-            if not is_collection and (
-                one.tensors or any(kind_of(handle) in _STATEFUL for handle in one.handles)
-            ):
-                return "lost"
-            return (
-                "left"
-                if one.name in self.encoder.unsaved or one.handles[0] is not one.value
-                else "of the process"
+            fate = Fate.LOST if has_tensors and not collects_outputs else Fate.LEFT
+            self._oversized[one.name] = fate
+            return fate
+        if one.unsavable:
+            has_state = has_tensors or any(
+                kind_of(part) in _STATEFUL_KINDS for part in one.unsavable
             )
-        if one.tensors:
-            return "left" if is_collection or self._is_cache(one, owner) else "saved"
-        had_tensor = one.name in self._first_shapes or one.change.path in self.graph.with_gradients
-        return "saved" if had_tensor or kind in (Kind.GENERATOR, Kind.OPTIMIZER) else None
+            if has_state and not collects_outputs:
+                return Fate.LOST
+            # The value is itself a lock, a logger or the like. An unknown object is in `unsaved`.
+            is_harmless = one.unsavable[0] is one.value and one.name not in self.encoder.unsaved
+            return Fate.IGNORED if is_harmless else Fate.LEFT
+        if has_tensors:
+            return Fate.LEFT if collects_outputs or self._is_cache(one, owner) else Fate.SAVED
+        # Such as None in the place of a tensor or a gradient. A restart must drop the tensor too.
+        had_tensor = (
+            one.name in self._initial_shapes or one.change.path in self.graph.with_gradients
+        )
+        return Fate.SAVED if had_tensor or kind in (Kind.GENERATOR, Kind.OPTIMIZER) else None
+
+    def _makes_owner_incomplete(self, one: EncodedChange, fate: Fate) -> bool:
+        """Return True if a restart will lack something that the owner's flags may describe."""
+        # As in `self.file = open(name)`, where the attribute was None.
+        has_opened = one.name in self.assignments.initially_empty and any(
+            not issubclass(type(part), DATA_CLASSES) for part in one.unsavable
+        )
+        is_unsavable_content = one.change.key is None and bool(one.unsavable)
+        has_unsaved_tensors = bool(one.tensor_numbers) and fate in (Fate.LEFT, Fate.LOST)
+        return has_opened or is_unsavable_content or has_unsaved_tensors
 
     def _is_training_state(
-        self, one: Encoded, owner: Owner, *, has_tensors: bool, is_incomplete: bool
+        self, one: EncodedChange, owner: Owner, *, has_tensors: bool, is_incomplete: bool
     ) -> bool:
-        """Guess whether a value without tensors belongs to the training."""
+        """Guess whether a plain value belongs to the training, and not to the process.
+
+        Args:
+            has_tensors: The owner had tensors at first, or has some that are saved now.
+            is_incomplete: The owner has something that a restart will lack.
+        """
         cls = type(one.value)
-        has_tensors |= owner.has_tensors
-        # A flag or a count may say that a file is open or that a cache is filled.
+        # A flag or a count may say that a file is open or that a cache is filled. A float, such as
+        # the best loss, does not, unless it is in a layer of the model.
         if (is_incomplete or owner.has_caches) and (cls is not float or owner.is_layer):
             return False
-        if (one.change.path, one.change.key) in self._restored:
+        # An earlier process has taken this value for training state.
+        if self.assignments.was_restored(one.change):
             return True
-        is_window = cls is deque and one.value.maxlen is not None
-        # Another container may be a log.
-        if is_window or (owner.is_in_model and kind_of(one.value) not in CONTAINERS):
+        # In a model, any container but a window may be a log.
+        is_model_attribute = owner.is_in_model and kind_of(one.value) not in CONTAINERS
+        if _is_window(one.value) or is_model_attribute:
             return True
-        if (
-            _is_duration(one.change.key)
-            and cls is float
-            and one.change.node == one.value
-            and not has_tensors
-        ):
-            return False  # a time limit applies to one launch
-        is_trainer = owner.path == "trainer"
+        # A time limit applies to one launch, so `self.elapsed` begins anew. A start time is another
+        # matter: its node only names the clock, which a restart reads again.
+        is_duration = (
+            names_duration(one.change.key) and cls is float and one.change.node == one.value
+        )
+        if is_duration and not has_tensors:
+            return False
+        is_trainer = owner.path == _TRAINER_PATH
+        # A flag of the trainer, a module, a class or a function says what the process has prepared.
         if cls is bool and (is_trainer or kind_of(self.graph.objects.get(owner.path)) is Kind.CODE):
-            return False  # these say what the process has prepared
+            return False
         return (
             has_tensors
             or is_trainer
-            or owner in self._measuring
+            or owner in self.assignments.owners_with_metrics
             or (self._is_attached and cls is not bool)
         )
 
-    def _is_cache(self, one: Encoded, owner: Owner) -> bool:
-        """Return True for a tensor that a layer of the trained model has created or resized, such
-        as a mask or a kept activation.
+    def _is_cache(self, one: EncodedChange, owner: Owner) -> bool:
+        """Return True if a layer of the trained model has created or resized one of the tensors.
+
+        Such a tensor is probably a mask or a kept activation.
         """
         if not owner.is_layer:
             return False
         encoder = self.encoder
         shapes = {
             encoder.tensor_paths[number]: encoder.shards.get(number, encoder.tensors[number]).shape
-            for number in one.tensors
+            for number in one.tensor_numbers
         }
-        return any(self._first_shapes.get(path) != shape for path, shape in shapes.items())
+        return any(self._initial_shapes.get(path) != shape for path, shape in shapes.items())
 
-    def _keeps_growing(self, one: Encoded) -> bool:
-        is_bounded = kind_of(one.value) is Kind.OPTIMIZER or (
-            type(one.value) is deque and one.value.maxlen is not None
-        )
-        if is_bounded:
+    def _keeps_growing(self, one: EncodedChange) -> bool:
+        """Note whether a value has gained tensors. Return True once it exceeds `MAX_GROWTHS`."""
+        if kind_of(one.value) is Kind.OPTIMIZER or _is_window(one.value):  # their size is bounded
             return False
-        self._growths[one.name] += len(one.tensors) > self._lengths.get(one.name, 0)
-        self._lengths[one.name] = len(one.tensors)
-        return min(self._growths[one.name], len(one.tensors)) > MAX_GROWTHS
+        num_tensors = len(one.tensor_numbers)
+        if num_tensors > self._num_tensors.get(one.name, 0):
+            self._num_growths[one.name] += 1
+        self._num_tensors[one.name] = num_tensors
+        # A list that the script clears now and then grows often too, but stays short.
+        return self._num_growths[one.name] > MAX_GROWTHS and num_tensors > MAX_GROWTHS
 
-    def _owner_of(self, one: Encoded) -> Owner:
-        return self.graph.owners.get(one.change.path, self.graph.owners[""])
-
-
-def _mark_of(value: Any) -> list[Any]:
-    """Return something that changes when an optimizer steps, or a parameter gets a gradient."""
-    if torch.is_tensor(value):
-        parts = [value.grad]
-    else:
-        tables = (
-            table
-            for table in (*value.param_groups, *getattr(value, "state", {}).values())
-            if isinstance(table, dict)
-        )
-        parts = [part for table in tables for name, part in table.items() if name != "params"]
-    return [(id(part), part._version) if torch.is_tensor(part) else repr(part) for part in parts]
+    def _owner_of(self, one: EncodedChange) -> Owner:
+        """Return the owner of the changed object. The path of a gradient has none of its own."""
+        return self.graph.owners.get(one.change.path, self.graph.owners[NO_PARENT])
 
 
-def _is_kept(before: Mapping[Any, Any], key: Any, value: Any) -> bool:
-    return entries.is_same(before.get(key, ABSENT), value)
-
-
-def _is_duration(key: Any) -> bool:
-    return type(key) is str and _DURATION.search(key.lower()) is not None
+def _is_window(value: Any) -> bool:
+    """Return True for a deque of bounded length, such as the last ten losses."""
+    return type(value) is deque and value.maxlen is not None

@@ -1,51 +1,66 @@
-"""For `unbroken check`: compare every tensor that a trainer can reach, whether snapshots hold it or
-not.
+"""Find the tensors that a restart has lost, for `unbroken check`.
+
+That command trains a script in several *trials*, with and without a restart. Equal weights do not
+prove that nothing was lost: a moving average may have started anew. So each trial writes a
+fingerprint of every tensor that the trainer can reach, whether snapshots hold the tensor or not.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 import msgspec
 
 from unbroken.core.launch.trial import Trial
 
-if TYPE_CHECKING:
-    from unbroken.training.own_loops.held.held_state import HeldState
+
+class TensorFingerprint(NamedTuple):
+    """A tensor's dtype and shape as text, and a hash of its values."""
+
+    form: str
+    digest: str
 
 
-def write_fingerprints(held: HeldState, trial: Trial | None, step: int, rank: int) -> None:
-    """List this rank's tensors at a boundary after the trial's restart."""
+def write_fingerprints(
+    fingerprints: Callable[[], Mapping[str, TensorFingerprint]],
+    trial: Trial | None,
+    step: int,
+    rank: int,
+) -> None:
+    """Write this rank's fingerprints, by path, to a file. Call after each step.
+
+    Does nothing outside a trial, or until the step after the trial's restart.
+    """
     if trial is not None and step > trial.kill_step:
         Path(trial.held_folder).mkdir(exist_ok=True)
-        Path(trial.held_folder, f"{step}-{rank}.json").write_bytes(
-            msgspec.json.encode(held.fingerprints())
-        )
+        file = Path(trial.held_folder, f"{step}-{rank}.json")
+        file.write_bytes(msgspec.json.encode(fingerprints()))
 
 
 def first_held_difference(one: Trial, other: Trial, steps: range) -> tuple[int | None, list[str]]:
-    """Return the first step at which a tensor differs, and the names of those that do.
+    """Return the first step at which two trials differ, and the paths of the differing tensors.
 
-    One of another shape is taken for a cache.
+    Returns `(None, [])` if the trials agree on all ranks. A tensor is ignored if only one trial has
+    it, or if its dtype or shape differs, because it is probably a cache.
     """
     for step in steps:
-        names = set()
-        for path in Path(one.held_folder).glob(f"{step}-*.json"):
-            ours, theirs = _read(path), _read(Path(other.held_folder, path.name))
-            names |= {
-                name
-                for name in ours.keys() & theirs.keys()
-                if ours[name][0] == theirs[name][0] and ours[name] != theirs[name]
+        differing = set()
+        for file in Path(one.held_folder).glob(f"{step}-*.json"):
+            ours = _read_fingerprints(file)
+            theirs = _read_fingerprints(Path(other.held_folder, file.name))
+            differing |= {
+                path
+                for path in ours.keys() & theirs.keys()
+                if ours[path].form == theirs[path].form and ours[path].digest != theirs[path].digest
             }
-        if names:
-            return step, sorted(names)
+        if differing:
+            return step, sorted(differing)
     return None, []
 
 
-def _read(path: Path) -> dict[str, tuple[str, str]]:
-    return (
-        msgspec.json.decode(path.read_bytes(), type=dict[str, tuple[str, str]])
-        if path.exists()
-        else {}
-    )
+def _read_fingerprints(file: Path) -> dict[str, TensorFingerprint]:
+    if not file.exists():
+        return {}
+    return msgspec.json.decode(file.read_bytes(), type=dict[str, TensorFingerprint])

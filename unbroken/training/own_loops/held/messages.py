@@ -1,0 +1,105 @@
+"""Tell the user which of a script's unregistered values are not saved, or were not restored."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import torch
+
+from unbroken.core.errors import describe
+from unbroken.core.log import logger
+from unbroken.state.discovery.sizes import LargeVariables
+from unbroken.training.own_loops.held.record import top_object_of
+
+MAX_NAMES_IN_WARNING = 4
+MAX_NAMES_IN_NOTE = 12
+
+
+class SaveReporter:
+    """Reports on the content of snapshots, and says each thing only once."""
+
+    def __init__(self) -> None:
+        self._reported_lost: set[str] = set()
+        self._large = LargeVariables()
+        self._must_report_older_version = False
+
+    def resume(self, lost: Iterable[str], *, is_from_older: bool) -> None:
+        """Continue after an earlier process.
+
+        Args:
+            lost: The paths that the earlier process has reported as lost.
+            is_from_older: The earlier process ran a version that saved no unregistered state.
+        """
+        self._reported_lost = set(lost)
+        self._must_report_older_version = is_from_older
+
+    def report(self, lost: Sequence[str], stored: Mapping[str, Sequence[torch.Tensor]]) -> None:
+        """Report what is new in a snapshot.
+
+        Args:
+            lost: The paths that have changed and cannot be saved.
+            stored: The snapshot's tensors, by path.
+        """
+        newly_lost = [path for path in lost if path not in self._reported_lost]
+        self._reported_lost.update(newly_lost)
+        if newly_lost and _is_rank_zero():
+            logger.warning(
+                f"WARNING: {_listed(newly_lost)} has changed and cannot be saved, so a restart may "
+                "change the result. Create it before training begins, or set "
+                "UNBROKEN_VARIABLES=-NAME if the training does not depend on it"
+            )
+        self._large.report(
+            (top_object_of(path), tensor) for path, tensors in stored.items() for tensor in tensors
+        )
+        if self._must_report_older_version and stored:
+            self._must_report_older_version = False
+            logger.warning(
+                f"WARNING: an earlier version of unbroken did not save {_listed_objects(stored)}, "
+                "so this resume has started it from the script's values. It is saved from now on."
+            )
+
+
+def describe_mismatch(paths: Iterable[str]) -> str:
+    """Return why a resume is inexact, given the paths that do not have their earlier values."""
+    return f"{_listed_objects(paths)} could not be given its earlier values"
+
+
+def report_restore(mismatch: str, left: Sequence[str]) -> None:
+    """On rank 0, warn of an inexact resume, and list the paths that are left to the script.
+
+    `mismatch` is a result of `describe_mismatch`, or "".
+    """
+    if mismatch and _is_rank_zero():
+        logger.warning(
+            f"WARNING: {mismatch}, so the result may differ from that of an uninterrupted run. "
+            "Seed it, or name it in UNBROKEN_VARIABLES"
+        )
+    if left and _is_rank_zero():
+        logger.info(
+            f"These are left to the script, and not restored: {_listed(left, MAX_NAMES_IN_NOTE)}. "
+            "If the training depends on one of them, name it in UNBROKEN_VARIABLES."
+        )
+
+
+def report_failed_scan(error: Exception) -> None:
+    """Warn that the search for changes has ended on this rank, because of `error`."""
+    logger.warning(
+        "WARNING: the state beside the model is no longer saved, so a restart may change "
+        f"the result: {describe(error)}"
+    )
+
+
+def _is_rank_zero() -> bool:
+    """Return True on rank 0, and in a job without a process group."""
+    return not (torch.distributed.is_initialized() and torch.distributed.get_rank())
+
+
+def _listed_objects(paths: Iterable[str]) -> str:
+    """List the objects that these paths lie in, such as "trainer.ref_model" for its weights."""
+    return _listed(sorted(set(map(top_object_of, paths))))
+
+
+def _listed(names: Sequence[str], limit: int = MAX_NAMES_IN_WARNING) -> str:
+    """Return a text such as "a, b and 3 more"."""
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
