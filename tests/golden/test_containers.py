@@ -74,7 +74,7 @@ def held_state_of(state):
 def restored_by_loop(stored):
     known = LoopGraph({"state": (state := set_up())}, None)
     resume = Resume(known, bytes.fromhex(stored["position"]), [], CPU)
-    resume.arrive(Variables(known.variables))
+    resume.restore_snapshot(Variables(known.variables))
     LOADERS.remove()
     assert not resume.missing
     return state

@@ -27,7 +27,7 @@ def before_the_loop():
 def test_a_stored_loader_is_built_again():
     known, variables = before_the_loop()
     position = bytes.fromhex(json.loads(GOLDEN.read_text()))
-    Resume(known, position, [], torch.device("cpu")).arrive(variables)
+    Resume(known, position, [], torch.device("cpu")).restore_snapshot(variables)
     LOADERS.remove()
     assert [batch.tolist() for batch in variables["loader"]] == [[5, 3], [1]]
 

@@ -59,7 +59,7 @@ def test_the_variables_of_the_first_release_are_restored():
         list(map(torch.tensor, stored["tensors"])),
         torch.device("cpu"),
     )
-    way.arrive(variables)
+    way.restore_snapshot(variables)
     assert not way.missing and not LOADERS.mismatch
     LOADERS.remove()
     assert (

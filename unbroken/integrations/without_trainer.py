@@ -156,7 +156,7 @@ def _warn_if_unprotected(warning: str = "") -> None:
 
 def _remedy(attachment: Attachment) -> str:
     # This module is loaded in the middle of torch's import.
-    from unbroken.integrations.loops.advice import packages_to_name
+    from unbroken.integrations.loops.flag_advice import packages_to_name
 
     if attachment.is_managed:
         return MANAGED

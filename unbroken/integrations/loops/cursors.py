@@ -21,8 +21,19 @@ from unbroken.core.ports import COST_CLOCK
 from unbroken.data.failed import loaded
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.integrations.loops import frames
-from unbroken.integrations.loops.makers import STRIDE, Maker, Mark
-from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Tracker, batch_digest
+from unbroken.integrations.loops.iterator_factory import (
+    ITEMS_PER_BOOKMARK,
+    Bookmark,
+    IteratorFactory,
+)
+from unbroken.integrations.loops.passes import (
+    LOADERS,
+    FetchGoal,
+    LoaderTracker,
+    Pass,
+    PassReplay,
+    batch_digest,
+)
 from unbroken.state.packing import fingerprint_of
 
 MAX_DRAWS = 8
@@ -43,7 +54,7 @@ _MAX_MEMBERS = 200
 _END = object()
 
 
-class Turns(NamedTuple):
+class BodyStandIn(NamedTuple):
     """How a restart reads a generator that expects the loop's body to run between its items.
 
     Attributes:
@@ -73,20 +84,20 @@ class Cursor:
         self.origin = origin
         self.count = 0
         self.goal: Mapping[str, Any] | None = None
-        self.maker: Maker | None = None
-        self.is_left = False
+        self.factory: IteratorFactory | None = None
+        self.is_abandoned = False
         self.reading_s = 0.0
-        self.turns: Turns | None = None
-        self.took_short_cut = self._takes_turns = False
-        self._taken = (0, 0)
+        self.body_stand_in: BodyStandIn | None = None
+        self.took_short_cut = self._uses_stand_in = False
+        self._taken_in_step = (0, 0)
         self._iterator: Any = None
-        self._replaced: list[Any] = []
+        self._replaced_iterators: list[Any] = []
         """Earlier iterators. A generator that is freed may close what the new one uses."""
-        self._start = LOADERS.streams.read()
-        self._is_plain = False
-        self._draws: dict[int, dict[str, Any]] = {}
-        self._digest = ""
-        self._fetches: dict[Tracker, int] = {}
+        self._streams_at_start = LOADERS.streams.read()
+        self._is_builtin_sequence = False
+        self._streams_before_item: dict[int, dict[str, Any]] = {}
+        self._last_digest = ""
+        self._fetches: dict[LoaderTracker, int] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_iterator"), name)
@@ -108,32 +119,36 @@ class Cursor:
 
     @metered
     def __next__(self) -> Any:
-        if self._is_plain:
+        if self._is_builtin_sequence:
             item = next(self._iterator)
         elif LOADERS.is_fetching:
             item = unmetered_next(self._iterator)
         else:
             # Like `consuming`, in fewer calls.
-            LOADERS.consumers.append(self)
-            self.is_left = False
+            LOADERS.active_cursors.append(self)
+            self.is_abandoned = False
             try:
-                item = self._next_in_turns(self.turns) if self.turns else self._next_recorded()
+                item = (
+                    self._next_during_replay(self.body_stand_in)
+                    if self.body_stand_in
+                    else self._next_recorded()
+                )
             finally:
-                LOADERS.consumers.pop()
+                LOADERS.active_cursors.pop()
         self.count += 1
-        if LOADERS.consumers or LOADERS.is_replaying:
+        if LOADERS.active_cursors or LOADERS.is_replaying:
             return item
-        self._taken = LOADERS.step, self.taken_in(LOADERS.step) + 1
+        self._taken_in_step = LOADERS.step, self.taken_in(LOADERS.step) + 1
         if LOADERS.may_skip and not LOADERS.is_dropping:
             _raise_if_failed(item)
         return item
 
     def taken_in(self, step: int) -> int:
         """Return how many items the script has taken in this step, if none since."""
-        return self._taken[1] if self._taken[0] == step else 0
+        return self._taken_in_step[1] if self._taken_in_step[0] == step else 0
 
     def start(self, iterable: Any) -> Cursor:
-        self._is_plain = type(iterable) in (range, list, tuple, itertools.count)
+        self._is_builtin_sequence = type(iterable) in (range, list, tuple, itertools.count)
         with self.consuming():
             self._iterator = iter(iterable)
         return self
@@ -141,18 +156,18 @@ class Cursor:
     @contextmanager
     def consuming(self) -> Iterator[None]:
         """Take the passes that the block begins or fetches from for this cursor's."""
-        consumers = LOADERS.consumers
-        consumers.append(self)
-        self.is_left = False
+        active_cursors = LOADERS.active_cursors
+        active_cursors.append(self)
+        self.is_abandoned = False
         try:
             yield
         finally:
-            consumers.pop()
+            active_cursors.pop()
 
-    def _next_in_turns(self, turns: Turns) -> Any:
+    def _next_during_replay(self, stand_in: BodyStandIn) -> Any:
         """Read without the loop's body. After an error, begin again with a stand-in for it."""
-        if self._takes_turns:
-            turns.restore()
+        if self._uses_stand_in:
+            stand_in.restore()
             return self._next_recorded()
         try:
             return self._next_recorded()
@@ -162,21 +177,21 @@ class Cursor:
             # Before the first item, no body was left out. A fault of the storage may pass.
             if not self.count or kind_of_exception(error) != "script":
                 raise
-        self._takes_turns, count = True, self.count
-        turns.restore()
-        self._start_again(turns.make)
+        self._uses_stand_in, count = True, self.count
+        stand_in.restore()
+        self._start_again(stand_in.make)
         for self.count in range(count):
-            self._next_in_turns(turns)
+            self._next_during_replay(stand_in)
         self.count = count
-        return self._next_in_turns(turns)
+        return self._next_during_replay(stand_in)
 
     def _start_again(self, make: Callable[[], Iterator[Any]]) -> None:
         for tracker, number in list(self._fetches.items()):
             tracker.replay = None
-            for consumer in LOADERS.consumers:
-                consumer.count_fetches(tracker, -number)
-        self._replaced.append(self._iterator)
-        LOADERS.streams.write(self._start)
+            for cursor in LOADERS.active_cursors:
+                cursor.count_fetches(tracker, -number)
+        self._replaced_iterators.append(self._iterator)
+        LOADERS.streams.write(self._streams_at_start)
         self._iterator = make()
 
     def _next_recorded(self) -> Any:
@@ -184,8 +199,12 @@ class Cursor:
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
         before = {} if self._fetches else streams.read()
-        maker = None if self.goal or self._fetches else self.maker
-        arguments = maker.read_arguments(self.count) if maker and not self.count % STRIDE else {}
+        factory = None if self.goal or self._fetches else self.factory
+        arguments = (
+            factory.read_arguments(self.count)
+            if factory and not self.count % ITEMS_PER_BOOKMARK
+            else {}
+        )
         began_s = COST_CLOCK.monotonic()
         # A pass leaves out the loader's time itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
@@ -193,33 +212,33 @@ class Cursor:
             self.reading_s += COST_CLOCK.monotonic() - began_s
         # Else the loader's tracker records all this.
         if LOADERS.num_fetches == fetches and not self._fetches:
-            self._digest = batch_digest(item)
-            if maker:
-                maker.record(self.count, self._digest, arguments)
+            self._last_digest = batch_digest(item)
+            if factory:
+                factory.record(self.count, self._last_digest, arguments)
             if fingerprint_of(before) != fingerprint_of(streams.read()):
-                first, *others = [*self._draws.items(), (self.count, before)]
-                self._draws = dict([first, *others[-MAX_DRAWS:]])
+                first, *others = [*self._streams_before_item.items(), (self.count, before)]
+                self._streams_before_item = dict([first, *others[-MAX_DRAWS:]])
         return item
 
     # -- saving ------------------------------------------------------------------------------------
 
-    def count_fetches(self, tracker: Tracker, number: int) -> None:
+    def count_fetches(self, tracker: LoaderTracker, number: int) -> None:
         self._fetches[tracker] = self._fetches.get(tracker, 0) + number
 
     @property
-    def trackers(self) -> list[Tracker]:
+    def trackers(self) -> list[LoaderTracker]:
         """The loaders that this cursor has read from."""
         return list(self._fetches)
 
-    def owned(self) -> list[Tracker]:
+    def owned_trackers(self) -> list[LoaderTracker]:
         """Return the trackers whose newest pass is this cursor's."""
         trackers = (tracker for tracker in self._fetches if tracker in LOADERS.trackers.values())
         return [tracker for tracker in trackers if any(owner() is self for owner in tracker.owners)]
 
     def state(self) -> dict[str, Any]:
-        owned = self.owned()
+        owned = self.owned_trackers()
         keeps_items = bool(owned) and any(
-            type(member) is itertools.cycle for member in self.members()
+            type(member) is itertools.cycle for member in self.inner_iterators()
         )
         loaders = []
         for tracker, fetches in self._fetches.items():
@@ -233,21 +252,21 @@ class Cursor:
             )
         return {
             "count": self.count,
-            "start": self._start,
-            "draws": self._draws,
-            "digest": self._digest,
+            "start": self._streams_at_start,
+            "draws": self._streams_before_item,
+            "digest": self._last_digest,
             "loaders": loaders,
-            "taken": self._taken,
+            "taken": self._taken_in_step,
             "counters": self.counters(),
-        } | (self.maker.state() if self.maker else {})
+        } | (self.factory.state() if self.factory else {})
 
     def counters(self) -> dict[str, int]:
         """Return the integers that the program's generator reads later. A restart compares them.
 
         Below any other iterator of the program, a thread may be reading ahead.
         """
-        is_comparable = not (self._is_plain or self.took_short_cut or LOADERS.is_resplit)
-        for member in self.members() if is_comparable else ():
+        is_comparable = not (self._is_builtin_sequence or self.took_short_cut or LOADERS.is_resplit)
+        for member in self.inner_iterators() if is_comparable else ():
             if type(member).__module__ not in ("builtins", "itertools", __name__):
                 break
             frame = member.gi_frame if type(member) is GeneratorType else None
@@ -259,7 +278,7 @@ class Cursor:
                 }
         return {}
 
-    def members(self) -> list[Any]:
+    def inner_iterators(self) -> list[Any]:
         """Return the iterators that this one reads from, as far as they can be found."""
         found, seen = [self._iterator], set()
         for member in found:
@@ -281,13 +300,13 @@ class Cursor:
 
     # -- resuming ----------------------------------------------------------------------------------
 
-    def aim(self, goal: Mapping[str, Any]) -> None:
+    def set_goal(self, goal: Mapping[str, Any]) -> None:
         """Begin to repeat the saved cursor.
 
         Call before `start`, if the iterator is still to be made.
         """
         self.goal = goal
-        self._start = goal["start"]
+        self._streams_at_start = goal["start"]
         self._fetches = {
             tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped
         }
@@ -299,25 +318,25 @@ class Cursor:
         while self.count < count and next(self, _END) is not _END:
             pass
 
-    def skip_to(self, count: int, remember: Callable[[], Callable[[], None]]) -> None:
+    def skip_to(self, count: int, make_undo: Callable[[], Callable[[], None]]) -> None:
         """Like `advance`. If that would take minutes, go on from the newest position that the
         program has held.
 
-        `remember` returns a function that undoes all later changes to the program's objects.
+        `make_undo` returns a function that undoes all later changes to the program's objects.
         """
-        maker, goal = self.maker, self.goal
-        if maker is not None and goal is not None and not LOADERS.is_resplit:
-            maker.load(goal)
-            marks = maker.marks_between(self.count, count)
-            if marks and not self._reaches_soon(marks[0].taken):
+        factory, goal = self.factory, self.goal
+        if factory is not None and goal is not None and not LOADERS.is_resplit:
+            factory.load(goal)
+            bookmarks = factory.bookmarks_between(self.count, count)
+            if bookmarks and not self._reaches_soon(bookmarks[0].taken):
                 digests = {
                     number: digest
-                    for mark in marks
-                    for number, digest in enumerate(mark.digests, mark.taken + 1)
+                    for bookmark in bookmarks
+                    for number, digest in enumerate(bookmark.digests, bookmark.taken + 1)
                     if number <= count
                 }
                 digests |= {count: goal["digest"]} if count == goal["count"] else {}
-                self._try_mark(maker, marks[0], digests, remember())
+                self._try_bookmark(factory, bookmarks[0], digests, make_undo())
         self.advance(count)
 
     def _reaches_soon(self, count: int) -> bool:
@@ -330,40 +349,46 @@ class Cursor:
                 return False
         return True
 
-    def _try_mark(
-        self, maker: Maker, mark: Mark, digests: Mapping[int, str], undo: Callable[[], None]
+    def _try_bookmark(
+        self,
+        factory: IteratorFactory,
+        bookmark: Bookmark,
+        digests: Mapping[int, str],
+        undo: Callable[[], None],
     ) -> None:
         """Go on with a new iterator if it has these `digests`, by the number of items."""
         first, taken, streams = self._iterator, self.count, LOADERS.streams.read()
         with suppress(Exception):  # the program's code, in a use that it may not be meant for
-            self._iterator, self.count = maker.make(mark), mark.taken
+            self._iterator, self.count = factory.make(bookmark), bookmark.taken
             for count, digest in digests.items():
                 self.advance(count)
-                if (self.count, self._digest) != (count, digest):
+                if (self.count, self._last_digest) != (count, digest):
                     break
             else:
-                self._replaced.append(first)
+                self._replaced_iterators.append(first)
                 self.took_short_cut = True
                 return
-        self._replaced.append(self._iterator)
+        self._replaced_iterators.append(self._iterator)
         self._iterator, self.count = first, taken
         LOADERS.streams.write(streams)
         undo()
         logger.info(
-            f"`{maker.text}` does not continue from its changed arguments, "
+            f"`{factory.text}` does not continue from its changed arguments, "
             "so its items are read again from the first."
         )
 
-    def goal_for(self, tracker: Tracker) -> Goal | None:
+    def goal_for(self, tracker: LoaderTracker) -> FetchGoal | None:
         """Loaders are told apart by the order in which this cursor first uses them."""
         self.count_fetches(tracker, 0)
         number = list(self._fetches).index(tracker)
         if self.goal is None or number >= len(self.goal["loaders"]):
             return None
         saved = self.goal["loaders"][number]
-        return Goal(saved["fetches"] - self._fetches[tracker], saved["saved"], saved["is_direct"])
+        return FetchGoal(
+            saved["fetches"] - self._fetches[tracker], saved["saved"], saved["is_direct"]
+        )
 
-    def arrive(self) -> bool:
+    def finish_replay(self) -> bool:
         """End the repetition. Returns False if it has led elsewhere."""
         goal = self.goal
         assert goal is not None
@@ -372,21 +397,23 @@ class Cursor:
                 continue
             # The pass may have begun without a fetch, or the script has made its fetches before the
             # loop.
-            tracker.replay = replay = tracker.replay or Replay(
+            tracker.replay = replay = tracker.replay or PassReplay(
                 tracker, saved["saved"], is_direct=True
             )
             replay.finish()
             if (newest := tracker.newest_pass()) is not None:
                 newest.resume(replay)
-        self._taken = goal.get("taken", (0, 0))
+        self._taken_in_step = goal.get("taken", (0, 0))
         saved_fetches = [saved["fetches"] for saved in goal["loaders"]]
         # Without a fetch, a pass that was made before its cursor is not listed.
         has_same_fetches = [*filter(None, self._fetches.values())] == [*filter(None, saved_fetches)]
         self.goal = None
-        self._draws = dict(goal["draws"])
-        if self.maker is not None:
-            self.maker.load(goal)
-        return has_same_fetches and self.count == goal["count"] and self._digest == goal["digest"]
+        self._streams_before_item = dict(goal["draws"])
+        if self.factory is not None:
+            self.factory.load(goal)
+        return (
+            has_same_fetches and self.count == goal["count"] and self._last_digest == goal["digest"]
+        )
 
 
 def iterate(iterable: Any) -> Any:

@@ -16,7 +16,7 @@ from blake3 import blake3
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.parts import FoundParts
+from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.snapshot.capture import sampling
 from unbroken.state import packing, sharded, tensors, zero3
 
@@ -26,10 +26,10 @@ MAX_MEMBERS = 16
 class StateDigests:
     """The digests of the state after each step of one loop."""
 
-    def __init__(self, known: LoopGraph, parts: FoundParts) -> None:
-        self._known = known
-        self._parts = parts
-        self._samplers = [Sampler() for _ in range(parts.num_turns)]
+    def __init__(self, graph: LoopGraph, trained: TrainedObjects) -> None:
+        self._graph = graph
+        self._trained = trained
+        self._hashers = [TensorHasher() for _ in range(trained.num_shares)]
         self._carried: list[str] = []
 
     @property
@@ -39,22 +39,22 @@ class StateDigests:
         state = "state of the random generators\nstate of the model or optimizer"
         return f"batch\n{state}\nvalue of {variables}"
 
-    def take(
+    def compute(
         self, step: int, frames: list[dict[str, Any]], streams: dict[str, Any]
     ) -> tuple[str, str, str]:
-        carried = carried_tensors(frames, self._known.path_of)
+        carried = carried_tensors(frames, self._graph.path_of)
         self._carried = list(carried)
-        turn = step % self._parts.num_turns
+        share_index = step % self._trained.num_shares
         # Libraries draw from Python's generator in their threads.
         generators = packing.fingerprint_of(streams | {"python": None})
         return (
             text_digest(generators or b""),
-            self._samplers[turn].digest(self._parts.state_tensors(turn)),
-            Sampler().digest(chain(*carried.values())),
+            self._hashers[share_index].digest(self._trained.state_tensors(share_index)),
+            TensorHasher().digest(chain(*carried.values())),
         )
 
 
-class Sampler:
+class TensorHasher:
     """Hashes a sample of each tensor, with one wait for the device.
 
     It keeps its plan while it is given the same tensors.

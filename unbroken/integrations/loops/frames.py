@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from types import FrameType
 from typing import Any
 
-from unbroken.integrations.loops.liveness import EVERY, Names, Scope
+from unbroken.integrations.loops.liveness import ALL_VARIABLES, Names, Scope
 from unbroken.integrations.loops.sites import SOURCES
 
 _HAS_COPY = sys.version_info < (3, 13)
@@ -21,7 +21,7 @@ def read(frame: FrameType, names: Names) -> dict[str, Any]:
     variables = frame.f_locals
     found = {
         name: variables[name]
-        for name in sorted(variables if EVERY in names else names)
+        for name in sorted(variables if ALL_VARIABLES in names else names)
         if name in variables
     }
     _drop_copy(frame, variables)

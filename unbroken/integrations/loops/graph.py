@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Set
 from itertools import chain
 from types import CellType, FunctionType, ModuleType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -69,6 +69,16 @@ Other state in a library needs no entry: see `held.counters`.
 _LOADER_ATTRIBUTES = ("dataset", "collate_fn")
 
 
+class Location(NamedTuple):
+    """Where the set-up has left a value: the holder, and the key, index or attribute name in it.
+
+    For a variable, `holder` is None and `key` is the variable's name.
+    """
+
+    holder: Any
+    key: Any
+
+
 class LoopGraph(ObjectGraph):
     """Walks a loop's objects.
 
@@ -90,18 +100,18 @@ class LoopGraph(ObjectGraph):
         variables: Mapping[str, Any],
         namespace: Mapping[str, Any] | None,
         selected: Variables = NO_VARIABLES,
-        of_engine: tuple[type, ...] = (),
+        engine_classes: tuple[type, ...] = (),
     ) -> None:
         super().__init__()
-        self._saved_by_others = (*_SAVED_BY_OTHERS, *of_engine)
+        self._saved_by_others = (*_SAVED_BY_OTHERS, *engine_classes)
         self.selected = selected
         self.savable_loaders: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
         self._iterator_names: dict[int, list[str]] = {}
-        self.places: dict[str, tuple[Any, Any]] = {}
+        self.tensor_locations: dict[str, Location] = {}
         self._parents: dict[str, tuple[str, Any]] = {}
         self.large = LargeVariables()
         self._cursors: dict[int, Cursor] = {}
-        self._with_cursors: set[str] = set()
+        self._cursor_holders: set[str] = set()
         self._namespace = namespace
 
         self.variables = {
@@ -153,9 +163,9 @@ class LoopGraph(ObjectGraph):
                 self.register(f":{path}.{name}", member)
         self.walk_container_attributes()
         self.initial_entries = InitialEntries(self)
-        self.watch(excluded=self._with_cursors)  # a cursor moves without a write to its holder
+        self.watch(excluded=self._cursor_holders)  # a cursor moves without a write to its holder
 
-    def remember(self) -> Callable[[], None]:
+    def make_undo(self) -> Callable[[], None]:
         """Return a function that gives all holders, generators and files their present state."""
         contents: list[tuple[Any, Any]] = [
             (value, entries.items_of(value) if isinstance(before, list) else self.entries_of(value))
@@ -194,7 +204,7 @@ class LoopGraph(ObjectGraph):
         if is_raw_iterator(value):
             value = self._as_cursor(path, value, holder, key)
         if type(value) is Cursor:
-            self._with_cursors.add(parent)
+            self._cursor_holders.add(parent)
         # A restart may have chosen another output folder.
         if type(value) is str and os.sep in value:
             self.register(path, value)
@@ -202,7 +212,7 @@ class LoopGraph(ObjectGraph):
 
     def schedule(self, path: str, parent: str, key: Any) -> None:
         if kind_of(self.objects[path]) in (Kind.TENSOR, Kind.ARRAY):
-            self.places[path] = self._holder_of(parent, key), key
+            self.tensor_locations[path] = Location(self._holder_of(parent, key), key)
         self._parents[path] = parent, key
         super().schedule(path, parent, key)
 

@@ -34,37 +34,37 @@ An engine's loop may evaluate first.
 """
 
 _run: LoopRun | None = None
-_owner = 0
+_owner_pid = 0
 _searching = OptionalPart("the search for a loop that trains through a callback")
 
 
 def loop(path: str, line: int) -> AbstractContextManager[None]:
     """Return the context that encloses a loop."""
     site = SOURCES[path].sites.get(line) if path in SOURCES else None
-    if site is None or not _is_wanted():
+    if site is None or not _hooks_are_active():
         return contextlib.nullcontext()
     if site.is_training and not site.is_in_generator:
-        return _Entered(site, sys._getframe(1))
+        return _LoopContext(site, sys._getframe(1))
     if _run is not None:
         may_train = site.is_in_generator or site in _run.indirect_sites
         if may_train and _run.follows(site, sys._getframe(1)):
-            return _Entered(site, sys._getframe(1))
+            return _LoopContext(site, sys._getframe(1))
     elif site.num_misses < MAX_MISSES and (site.source.is_engine or not site.is_in_generator):
-        if (bindings := _bindings(site, sys._getframe(1))) is not None:
-            return _Entered(site, sys._getframe(1), bindings)
+        if (bindings := _find_bindings(site, sys._getframe(1))) is not None:
+            return _LoopContext(site, sys._getframe(1), bindings)
         site.num_misses += 1
     return contextlib.nullcontext()
 
 
-def _bindings(site: Site, frame: FrameType) -> Bindings | None:
-    from unbroken.integrations.loops.indirect import training_bindings
+def _find_bindings(site: Site, frame: FrameType) -> Bindings | None:
+    from unbroken.integrations.loops.indirect_loops import training_bindings
 
     return _searching.call(lambda: training_bindings(site, frame))
 
 
 def over(line: int, iterable: Any) -> Any:
     """Return what a `for` statement iterates over."""
-    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _is_wanted():
+    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return iterable
     return _run.over(iterable)
 
@@ -74,7 +74,7 @@ def again(line: int) -> bool:
 
     Returns False to skip the loop of a run that is finished.
     """
-    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _is_wanted():
+    if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return True
     return _run.next_iteration()
 
@@ -82,14 +82,14 @@ def again(line: int) -> bool:
 def leaving(line: int, number: int, condition: Any) -> bool:
     """Return the truth of the condition of one of a loop's exits."""
     is_true = bool(condition)
-    if _run is not None and _run.is_innermost(sys._getframe(1), line) and _is_wanted():
+    if _run is not None and _run.is_innermost(sys._getframe(1), line) and _hooks_are_active():
         _run.tested_exit(number, is_true=is_true)
     return is_true
 
 
 def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     """Return `iter(iterable)`, in a form that a restart can create again if it is a loader's."""
-    if function is not iter or not _is_wanted() or (_run is None and not _will_train()):
+    if function is not iter or not _hooks_are_active() or (_run is None and not _will_train()):
         return function(iterable)
     from unbroken.integrations.loops.cursors import iterate
 
@@ -106,7 +106,7 @@ def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
 
 def assigned_loss(value: Any) -> None:
     """Called after each assignment to `loss`, in a loop that has several."""
-    if _run is not None and _is_wanted():
+    if _run is not None and _hooks_are_active():
         _run.assigned_loss(sys._getframe(1), value)
 
 
@@ -122,7 +122,11 @@ def patch_data_loader(module: ModuleType) -> None:
 
     @functools.wraps(plain_iter)
     def early_iter(loader: Any) -> Any:
-        if not is_constructor_of(loader, sys._getframe(1)) or not _is_wanted() or not _will_train():
+        if (
+            not is_constructor_of(loader, sys._getframe(1))
+            or not _hooks_are_active()
+            or not _will_train()
+        ):
             return plain_iter(loader)
         from unbroken.integrations.loops.passes import LOADERS
 
@@ -132,7 +136,7 @@ def patch_data_loader(module: ModuleType) -> None:
     Patch(declared.EARLY_LOADERS, module.DataLoader, __iter__=early_iter)
 
 
-class _Entered:
+class _LoopContext:
     def __init__(self, site: Site, frame: FrameType, bindings: Bindings | None = None) -> None:
         self._bindings = bindings
         self._site = site
@@ -140,17 +144,17 @@ class _Entered:
         self._is_root = self._is_level = False
 
     def __enter__(self) -> None:
-        global _run, _owner
+        global _run, _owner_pid
         if _run is not None:
-            _run.enter(self._site, self._frame)
+            _run.enter_level(self._site, self._frame)
             self._is_level = True
             return
         with uncatchable():
-            if not _fits():
+            if not _libraries_are_supported():
                 return
             from unbroken.integrations.loops.opening import open_run
 
-            _run, _owner = open_run(self._site, self._frame, self._bindings), os.getpid()
+            _run, _owner_pid = open_run(self._site, self._frame, self._bindings), os.getpid()
         self._is_root = _run is not None
 
     def __exit__(
@@ -162,11 +166,11 @@ class _Entered:
         global _run
         run, frame = _run, self._frame
         del self._frame
-        if run is None or os.getpid() != _owner:
+        if run is None or os.getpid() != _owner_pid:
             return
         if run.is_reading_generator:
             run.close_generator(frame, self._site)
-        if error is not None and self._site.source.is_engine and _is_engines_break(error):
+        if error is not None and self._site.source.is_engine and _is_engine_termination(error):
             error = None
         if self._is_root:
             _run = None
@@ -178,11 +182,11 @@ class _Entered:
 
 def _will_train() -> bool:
     with uncatchable():
-        return has_training_site() and _fits()
+        return has_training_site() and _libraries_are_supported()
 
 
 @functools.cache
-def _fits() -> bool:
+def _libraries_are_supported() -> bool:
     """Loaders are tracked before any run is opened, so this comes before that too."""
     from unbroken.integrations.library_changes import fits_libraries
 
@@ -192,16 +196,16 @@ def _fits() -> bool:
     return fits_libraries(directory, adapter="unbroken.integrations.loops.opening")
 
 
-def _is_engines_break(error: BaseException) -> bool:
+def _is_engine_termination(error: BaseException) -> bool:
     """Ignite leaves its loops with an exception after `terminate`, and at `max_iters`."""
     return type(error).__name__.startswith("_EngineTerminate")
 
 
-def _is_wanted() -> bool:
+def _hooks_are_active() -> bool:
     if threading.current_thread() is not threading.main_thread():
         return False
     if _run is not None:
-        return os.getpid() == _owner
+        return os.getpid() == _owner_pid
     data = sys.modules.get("torch.utils.data")
     attachment = attachment_in_force()  # None inside a trainer
     return (

@@ -72,7 +72,7 @@ def patch_interpreter(module: ModuleType) -> None:
     """
     install()
     if os.path.isfile(module.argv[0]) and not hasattr(module.modules["__main__"], "__file__"):
-        sys.addaudithook(_run_instead)
+        sys.addaudithook(_run_main_script_with_hooks)
 
 
 def script_code(path: str) -> CodeType | None:
@@ -109,7 +109,7 @@ def _add_training_packages(script: str) -> None:
     _searching.call(lambda: project.packages.update(project.training_packages(script)))
 
 
-def _run_instead(event: str, args: tuple[Any, ...]) -> None:
+def _run_main_script_with_hooks(event: str, args: tuple[Any, ...]) -> None:
     if event != "cpython.run_file" or (code := script_code(args[0])) is None:
         return
     variables = vars(sys.modules["__main__"])
@@ -134,4 +134,4 @@ def _run_instead(event: str, args: tuple[Any, ...]) -> None:
 
 
 # Or debuggers would not see the script.
-_run_instead.__cantrace__ = True  # type: ignore[attr-defined]
+_run_main_script_with_hooks.__cantrace__ = True  # type: ignore[attr-defined]

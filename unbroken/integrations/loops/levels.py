@@ -28,7 +28,7 @@ class Level:
         has_inner: Whether another training loop may run inside this one.
         top, top_streams: The variables and the generators when the present iteration began, if it
             may enter another level.
-        top_loaders: By path, `Tracker.own_state` at that moment.
+        top_loaders: By path, `LoaderTracker.own_state` at that moment.
         remade: By id, the unsaved objects that were there when it was entered. A restart runs the
             code that has made them.
         assigned: The variables that this code assigns, or that were restored before it.

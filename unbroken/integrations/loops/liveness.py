@@ -14,7 +14,7 @@ Scope = ast.Module | Function
 Loop = ast.For | ast.While
 Names = frozenset[str]
 
-EVERY = "*"
+ALL_VARIABLES = "*"
 """Stands for all variables, before a call such as `locals()`."""
 
 _READ_ALL = ("locals", "globals", "eval", "exec")
@@ -38,7 +38,7 @@ class Liveness:
         self._around: dict[ast.stmt, Names] = {}
         self._at_head: dict[ast.stmt, Names] = {}
         self._after: dict[ast.stmt, Names] = {}
-        self._captured = Names().union(*map(_reads, _closures(scope))) - {EVERY}
+        self._captured = Names().union(*map(_reads, _closures(scope))) - {ALL_VARIABLES}
         self._block(scope.body, _NONE, _Exits())
 
     def at_head(self, loop: Loop) -> Names:
@@ -58,7 +58,7 @@ class Liveness:
         return (
             self.around(max(spanning, key=lambda one: (one.lineno, one.col_offset)))
             if spanning
-            else Names({EVERY})
+            else Names({ALL_VARIABLES})
         )
 
     def _block(self, statements: Sequence[ast.stmt], live: Names, exits: _Exits) -> Names:
@@ -165,7 +165,7 @@ def _reads(node: ast.AST) -> Names:
         return (
             _NONE
             if isinstance(node.ctx, ast.Store)
-            else Names({EVERY if node.id in _READ_ALL else node.id})
+            else Names({ALL_VARIABLES if node.id in _READ_ALL else node.id})
         )
     names = Names().union(*map(_reads, ast.iter_child_nodes(node)))
     if isinstance(node, ast.AugAssign):

@@ -22,6 +22,7 @@ from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.integrations.adapter import TrainingSetup
 from unbroken.integrations.loops import project
+from unbroken.integrations.loops.features import LoopFeature
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.sites import SOURCES
 from unbroken.integrations.megatron.parts import (
@@ -48,7 +49,7 @@ _WRAPPER = "megatron.core.distributed.data_parallel_base", "_BaseDataParallel"
 
 def engine_classes() -> tuple[type, ...]:
     """Return the classes whose state `CoreTraining` saves. Imports nothing."""
-    return (*_imported(*_OPTIMIZER), *_imported(*_SCHEDULER))
+    return (*_class_if_imported(*_OPTIMIZER), *_class_if_imported(*_SCHEDULER))
 
 
 def is_left_out_of_project() -> bool:
@@ -95,24 +96,24 @@ class CoreTraining:
     def __init__(self, chunks: list[Any], optimizers: list[Any], scheduler: Any) -> None:
         self.chunks = chunks
         self.global_steps = 0
-        self._optimizer, *self._others = optimizers
+        self._optimizer, *self._other_optimizers = optimizers
         self._scheduler = scheduler
         self._has_updated = False
 
     @classmethod
-    def among(cls, known: LoopGraph) -> CoreTraining | None:
+    def find_in(cls, graph: LoopGraph) -> CoreTraining | None:
         """Return None unless the loop has an optimizer of Megatron's, and a model for it."""
-        found = [one for _, one in known.of_type(_imported(*_OPTIMIZER))]
+        found = [one for _, one in graph.of_type(_class_if_imported(*_OPTIMIZER))]
         chained = [member for one in found for member in getattr(one, "chained_optimizers", ())]
         optimizers = [one for one in found if id(one) not in map(id, chained)]
-        wrapped = (one for _, one in known.of_type(_imported(*_WRAPPER)))
+        wrapped = (one for _, one in graph.of_type(_class_if_imported(*_WRAPPER)))
         chunks = [one for one in wrapped if any(p.requires_grad for p in one.parameters())]
         if not optimizers or not chunks:
             return None
         # Nothing would save one of torch's beside Megatron's, so it counts as a further optimizer.
         inner = {id(vars(one).get("optimizer")) for one in (*found, *chained)}
-        optimizers += [one for _, one in known.of_type(Optimizer) if id(one) not in inner]
-        scheduler = next((one for _, one in known.of_type(_imported(*_SCHEDULER))), None)
+        optimizers += [one for _, one in graph.of_type(Optimizer) if id(one) not in inner]
+        scheduler = next((one for _, one in graph.of_type(_class_if_imported(*_SCHEDULER))), None)
         return cls(chunks, optimizers, scheduler)
 
     def prepare(self, directory: str, exits: ExitStack) -> bool:
@@ -121,7 +122,9 @@ class CoreTraining:
         args = SimpleNamespace(**plain_values(settings), rank=dist.get_rank())
         parts = find_parts(
             self.chunks,
-            [self._optimizer, *self._others] if self._others else self._optimizer,
+            [self._optimizer, *self._other_optimizers]
+            if self._other_optimizers
+            else self._optimizer,
             self._scheduler,
             args,
             program="Megatron-Core",
@@ -133,12 +136,14 @@ class CoreTraining:
         self.engine = parts.engine
         self.engine.progress = {"iteration": self.engine.updates, FLOPS: 0.0}
         self._plain_step = self._optimizer.step
-        exits.enter_context(Patch(declared.MEGATRON_CORE_STEP, self._optimizer, step=self._step))
+        exits.enter_context(
+            Patch(declared.MEGATRON_CORE_STEP, self._optimizer, step=self._counted_step)
+        )
         for optimizer in self.engine.optimizers:
-            exits.callback(after_each_step(self._updated, optimizer).remove)
+            exits.callback(after_each_step(self._on_optimizer_step, optimizer).remove)
         return True
 
-    def complete(self, setup: TrainingSetup) -> TrainingSetup:
+    def complete_setup(self, setup: TrainingSetup) -> TrainingSetup:
         """Add the engine to what the loop has found."""
         return dataclasses.replace(
             setup,
@@ -147,7 +152,7 @@ class CoreTraining:
             scheduler=None,
             engines={"": self.engine},
             extras=setup.extras | {EXTRAS_KEY: self.engine},
-            settings={**setup.settings, "engine": "megatron"},
+            settings={**setup.settings, **LoopFeature.MEGATRON_CORE.setting},
             discovery=lambda: setup.discovery()._replace(libraries=LIBRARIES),
         )
 
@@ -155,7 +160,7 @@ class CoreTraining:
         """Return what the engine leaves to the loop."""
         return self._parts.rank_state() | {
             "rates": [float(group["lr"]) for group in self._groups_without_schedule()],
-            "has_hooks": self._has_hooks,
+            "has_hooks": self._has_gather_hooks,
             "gathered_chunks": self._gathered_chunks(),
         }
 
@@ -164,7 +169,7 @@ class CoreTraining:
         self._parts.gather_weights()
         # These loops turn the hooks on after their first iteration, which a restart leaves out.
         # Without them, no rank would gather the weights that the others have updated.
-        if saved["has_hooks"] and not self._has_hooks:
+        if saved["has_hooks"] and not self._has_gather_hooks:
             for chunk in self.chunks:
                 chunk.enable_forward_pre_hook()
             # With the hooks, they put back the functions that start a virtual stage's gather early.
@@ -179,7 +184,7 @@ class CoreTraining:
             self._parts.load_rank_state(saved)
 
     @property
-    def _has_hooks(self) -> bool:
+    def _has_gather_hooks(self) -> bool:
         return bool(self.chunks[0].remove_forward_pre_hook_handles)
 
     @property
@@ -192,9 +197,9 @@ class CoreTraining:
         Only the schedule of a virtual pipeline calls them, and it makes them a list.
         """
         functions = self._config.param_sync_func
-        known = [chunk.start_param_sync for chunk in self.chunks]
-        if isinstance(functions, list) and all(one in known for one in functions):
-            return [known.index(one) for one in functions]
+        chunk_functions = [chunk.start_param_sync for chunk in self.chunks]
+        if isinstance(functions, list) and all(one in chunk_functions for one in functions):
+            return [chunk_functions.index(one) for one in functions]
         return []
 
     def _has_missed_graph_capture(self) -> bool:
@@ -209,7 +214,7 @@ class CoreTraining:
         optimizers = self.engine.optimizers if self._scheduler is None else []
         return [group for optimizer in optimizers for group in optimizer.param_groups]
 
-    def _step(self, *args: Any, **kwargs: Any) -> Any:
+    def _counted_step(self, *args: Any, **kwargs: Any) -> Any:
         self._has_updated = False
         result = self._plain_step(*args, **kwargs)
         self.global_steps += 1
@@ -219,9 +224,9 @@ class CoreTraining:
             self.engine.updates += 1
         return result
 
-    def _updated(self, *_: Any) -> None:
+    def _on_optimizer_step(self, *_: Any) -> None:
         self._has_updated = True
 
 
-def _imported(module: str, name: str) -> tuple[type, ...]:
+def _class_if_imported(module: str, name: str) -> tuple[type, ...]:
     return (getattr(sys.modules[module], name),) if module in sys.modules else ()

@@ -37,14 +37,14 @@ from unbroken.state.rng import RngState
 from unbroken.training.own_loops.batch_digest import content_digest, thinned
 from unbroken.worker.attach.wrapping import process_rank
 
-VERSION = 2
+POSITION_VERSION = 2
 
-MAX_WHOLE = 1 << 14
+MAX_HASHED_ELEMENTS = 1 << 14
 """A tensor of a batch with more elements is sampled, so that a batch of images costs no more than
 one of tokens.
 """
 
-_own_iters: dict[Any, Any] = {}
+_original_iters: dict[Any, Any] = {}
 """The `__iter__` of each loader class that is tracked."""
 
 _END = object()
@@ -52,16 +52,16 @@ _END = object()
 
 def batch_digest(batch: Any) -> str:
     """Return the digest by which a restart compares a batch that it loads again."""
-    return content_digest(thinned(batch, MAX_WHOLE))
+    return content_digest(thinned(batch, MAX_HASHED_ELEMENTS))
 
 
-class Goal(NamedTuple):
+class FetchGoal(NamedTuple):
     """What a cursor has to repeat of one loader.
 
     Attributes:
         remaining: The number of fetches.
         saved: The state of the loader's tracker, if its newest pass was this cursor's.
-        is_direct: See `Replay`.
+        is_direct: See `PassReplay`.
     """
 
     remaining: int
@@ -69,18 +69,18 @@ class Goal(NamedTuple):
     is_direct: bool
 
 
-class Consumer(Protocol):
+class ReadingCursor(Protocol):
     """A cursor, as a pass sees it."""
 
-    is_left: bool
+    is_abandoned: bool
     goal: Mapping[str, Any] | None
 
-    def count_fetches(self, tracker: Tracker, number: int) -> None: ...
+    def count_fetches(self, tracker: LoaderTracker, number: int) -> None: ...
 
-    def goal_for(self, tracker: Tracker) -> Goal | None: ...
+    def goal_for(self, tracker: LoaderTracker) -> FetchGoal | None: ...
 
 
-class Loaders:
+class LoaderRegistry:
     """The process's trackers.
 
     The `__iter__` of torch's and torchdata's loader is replaced while there may be any.
@@ -101,8 +101,8 @@ class Loaders:
     def __init__(self) -> None:
         self.streams = RngState(0, torch.device("cpu"))
         self.is_quiet = False
-        self.consumers: list[Consumer] = []
-        self.trackers: dict[int, Tracker] = {}
+        self.active_cursors: list[ReadingCursor] = []
+        self.trackers: dict[int, LoaderTracker] = {}
         self.is_replaying = self.is_fetching = False
         self.digest = ""
         self.samples = 0
@@ -110,10 +110,10 @@ class Loaders:
         self.num_fetches = 0
         self.is_resplit = self.may_skip = self.is_dropping = False
         self.step = 0
-        self.version = VERSION
+        self.version = POSITION_VERSION
         self.path_of: Callable[[Any], str | None] = lambda _: None
         self._patches: dict[Any, Patch] = {}
-        self._owner = 0
+        self._owner_pid = 0
 
     def install(self) -> None:
         def tracked_iter(loader: Any) -> Any:
@@ -123,28 +123,28 @@ class Loaders:
         torchdata = sys.modules.get("torchdata.stateful_dataloader")
         kinds: set[Any] = {DataLoader, getattr(torchdata, "StatefulDataLoader", DataLoader)}
         for kind in kinds - self._patches.keys():
-            _own_iters[kind] = kind.__iter__
+            _original_iters[kind] = kind.__iter__
             self._patches[kind] = Patch(
                 declared.LOADER_POSITIONS,
                 kind,
                 __iter__=tracked_iter,
                 _get_iterator=_TrackedGetIterator(kind._get_iterator),
             )
-        self._owner = os.getpid()
+        self._owner_pid = os.getpid()
 
     def remove(self) -> None:
         """Leave the loaders as they were. Passes that are under way continue."""
         while self._patches:
             self._patches.popitem()[1].undo()
         for tracker in self.trackers.values():
-            tracker.placed.remove()
+            tracker.positioner.remove()
         self.trackers = {}
         self.path_of = lambda _: None
-        self.consumers = []
+        self.active_cursors = []
         self.is_replaying = self.is_resplit = self.may_skip = self.is_quiet = False
         self.step = 0
         self.mismatch = ""
-        self.version = VERSION
+        self.version = POSITION_VERSION
 
     def use_version(self, version: int) -> None:
         """Track only the loaders that a run of this version has positions for."""
@@ -154,9 +154,9 @@ class Loaders:
         for key, tracker in list(self.trackers.items()):
             if hasattr(tracker.loader, "state_dict") or tracker.keeps_pass:
                 tracker.is_dropped = True
-                self.trackers.pop(key).placed.remove()
+                self.trackers.pop(key).positioner.remove()
 
-    def track(self, loader: Any, path: str = "") -> Tracker | None:
+    def track(self, loader: Any, path: str = "") -> LoaderTracker | None:
         """Return the loader's tracker, or None if it cannot have one.
 
         One without a `path` was made during training.
@@ -167,13 +167,13 @@ class Loaders:
             if has_running_workers or (self.version == 1 and hasattr(loader, "state_dict")):
                 return None
             self._forget_unused()
-            self.trackers[id(loader)] = Tracker(self, loader)
+            self.trackers[id(loader)] = LoaderTracker(self, loader)
         tracker = self.trackers[id(loader)]
         tracker.path = tracker.path or path
-        tracker.placed.leave_generators(self.path_of)
+        tracker.positioner.leave_generators(self.path_of)
         return tracker
 
-    def take(self) -> tuple[str, int]:
+    def take_step_batches(self) -> tuple[str, int]:
         taken = (self.digest, self.samples)
         self.digest = ""
         self.samples = 0
@@ -182,24 +182,24 @@ class Loaders:
     def _forget_unused(self) -> None:
         for key, tracker in list(self.trackers.items()):
             if not tracker.path and tracker.open_pass() is None and not self.is_replaying:
-                self.trackers.pop(key).placed.remove()
+                self.trackers.pop(key).positioner.remove()
 
     def iterate(self, loader: Any, *, is_constructing: bool) -> Any:
         """Return `iter(loader)`, as a `Pass` if the training may read from it."""
-        is_ours = (
-            os.getpid() == self._owner
+        is_training_thread = (
+            os.getpid() == self._owner_pid
             and threading.current_thread() is threading.main_thread()
             and not self.is_fetching
         )
-        if not is_ours:
+        if not is_training_thread:
             return _plain_iter(loader)
-        may_train = self.consumers or (is_constructing and self.version > 1)
+        may_train = self.active_cursors or (is_constructing and self.version > 1)
         tracker = self.track(loader) if may_train else self.trackers.get(id(loader))
         if tracker is None or self._is_prepared(loader):
             return _plain_iter(loader)
         # An evaluation in the middle of an epoch.
         is_in_use = tracker.open_pass() is not None and (tracker.owners or not tracker.keeps_pass)
-        if not self.consumers and not self.is_replaying and is_in_use:
+        if not self.active_cursors and not self.is_replaying and is_in_use:
             return _plain_iter(loader)
         return Pass(tracker)
 
@@ -215,7 +215,7 @@ class Loaders:
             and getattr(loader, "next_iter_state", None) is None
         ):
             return False
-        if not any(consumer.goal and consumer.goal["loaders"] for consumer in self.consumers):
+        if not any(cursor.goal and cursor.goal["loaders"] for cursor in self.active_cursors):
             return True
         vars(loader).update(
             _iterator=None, _initial_iter_for_state_dict=False, next_iter_state=None
@@ -223,7 +223,7 @@ class Loaders:
         return False
 
 
-LOADERS = Loaders()
+LOADERS = LoaderRegistry()
 
 
 class _TrackedGetIterator:
@@ -253,11 +253,11 @@ class _TrackedGetIterator:
 
 
 def _plain_iter(loader: Any) -> Any:
-    kind = next(base for base in type(loader).__mro__ if base in _own_iters)
-    return _own_iters[kind](loader)
+    kind = next(base for base in type(loader).__mro__ if base in _original_iters)
+    return _original_iters[kind](loader)
 
 
-class Tracker:
+class LoaderTracker:
     """One loader and its newest pass.
 
     Attributes:
@@ -266,21 +266,21 @@ class Tracker:
         is_dropped: It tracks no more, and its passes are plain iterators.
     """
 
-    def __init__(self, loaders: Loaders, loader: Any) -> None:
+    def __init__(self, loaders: LoaderRegistry, loader: Any) -> None:
         self.loaders = loaders
         self.loader = loader
         self.path = ""
-        self.placed = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
-        self.placed.show_sampler_state()
+        self.positioner = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
+        self.positioner.show_sampler_state()
         self.is_dropped = False
-        self.fetched = self.length = self._number = 0
+        self.fetched = self.length = self._num_passes = 0
         self.owners: list[weakref.ref[Any]] = []
         self._pass: weakref.ref[Pass] | None = None
-        self._latest: dict[str, Any] = {"digest": "", "chain": "", "streams": {}}
+        self._last_fetch: dict[str, Any] = {"digest": "", "chain": "", "streams": {}}
         self._has_gap = False
         """Whether a batch of the newest pass has had no digest, which ends its chain."""
         self._restored: Mapping[str, Any] | None = None
-        self.replay: Replay | None = None
+        self.replay: PassReplay | None = None
 
     @property
     def name(self) -> str:
@@ -315,7 +315,7 @@ class Tracker:
         """Whether a subclass overrides `__iter__`."""
         return (
             next(base for base in type(self.loader).__mro__ if "__iter__" in vars(base))
-            not in _own_iters
+            not in _original_iters
         )
 
     def own_state(self) -> dict[str, Any]:
@@ -334,7 +334,7 @@ class Tracker:
                 if (kind := KINDS.get(type(attributes[name])))
             },
             # A pass saves the samplers itself.
-            "place": self.placed.state() if self._pass is None else None,
+            "place": self.positioner.state() if self._pass is None else None,
         }
 
     def load_own_state(self, saved: Mapping[str, Any]) -> None:
@@ -344,7 +344,7 @@ class Tracker:
             if kind := KINDS.get(type(attributes.get(name))):
                 kind.put(attributes[name], state)
         if saved["place"] is not None:
-            self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
+            self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
 
     def open_pass(self) -> Pass | None:
         """Return the newest pass if it is still in use.
@@ -352,20 +352,20 @@ class Tracker:
         A variable may keep one whose loop has ended early.
         """
         newest, owners = self.newest_pass(), [owner() for owner in self.owners]
-        is_left = bool(owners) and all(owner is None or owner.is_left for owner in owners)
-        return None if newest is None or newest.has_ended or is_left else newest
+        is_abandoned = bool(owners) and all(owner is None or owner.is_abandoned for owner in owners)
+        return None if newest is None or newest.has_ended or is_abandoned else newest
 
     def newest_pass(self) -> Pass | None:
         return self._pass() if self._pass else None
 
     def begin(self, new: Pass) -> Iterator[Any]:
         if self.loaders.may_skip:
-            self.placed.tolerate_errors()
-        self.placed.begin(self._number, self.loaders.streams)
-        self._number = self._number + 1
+            self.positioner.tolerate_errors()
+        self.positioner.begin(self._num_passes, self.loaders.streams)
+        self._num_passes = self._num_passes + 1
         self.fetched = 0
         self._restored = None
-        self._latest = {"digest": "", "chain": "", "streams": {}}
+        self._last_fetch = {"digest": "", "chain": "", "streams": {}}
         self._has_gap = False
         self.adopt(new)
         batches: Iterator[Any] = _plain_iter(self.loader)
@@ -378,15 +378,15 @@ class Tracker:
         """Note a fetch of the newest pass."""
         loaders = self.loaders
         self.fetched += 1
-        if not loaders.consumers:
+        if not loaders.active_cursors:
             return
         digest = chain = ""
         if not loaders.is_quiet:
             digest = batch_digest(batch)
             loaders.digest = text_digest(loaders.digest, digest)
-            chain = "" if self._has_gap else text_digest(self._latest["chain"], digest)
+            chain = "" if self._has_gap else text_digest(self._last_fetch["chain"], digest)
         self._has_gap |= loaders.is_quiet
-        self._latest = {"digest": digest, "chain": chain, "streams": loaders.streams.read()}
+        self._last_fetch = {"digest": digest, "chain": chain, "streams": loaders.streams.read()}
         loaders.samples += num_samples(batch)
 
     def state(self) -> dict[str, Any]:
@@ -394,51 +394,51 @@ class Tracker:
             return dict(self._restored)
         # Persistent workers have prefetched for a pass that was left early.
         if self.open_pass() is None:
-            self.placed.end_epoch()
+            self.positioner.end_epoch()
         counts = {
-            "number": self._number,
+            "number": self._num_passes,
             "fetched": self.fetched,
             "length": self.length,
             "is_kept": self.keeps_pass,
             "kept_in": self.kept_in,
         }
         return {
-            "place": self.placed.state(),
+            "place": self.positioner.state(),
             "path": self.path,
-            "batches": self.placed.length,
+            "batches": self.positioner.length,
             **counts,
-            **self._latest,
+            **self._last_fetch,
         }
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore a loader between two passes."""
-        self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
-        self._number = saved["number"]
+        self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
+        self._num_passes = saved["number"]
         self.length = saved["length"]
         # A loader that iterates by itself moves without a pass.
-        self._restored = saved if self._number else None
+        self._restored = saved if self._num_passes else None
         if self.kept_pass is not None and "kept_in" in saved:
             # The loader's own code decides whether it continues this pass or begins another.
             kept = self.newest_pass() or Pass(self)
-            kept.stand_for(saved)
+            kept.become_kept_pass(saved)
             vars(self.loader).update(dict.fromkeys(saved["kept_in"], kept))
 
     def enter(self, saved: Mapping[str, Any], skip: int, streams: RngState) -> Iterator[Any]:
         """Return the saved pass without its first `skip` batches."""
-        self._number = saved["number"]
+        self._num_passes = saved["number"]
         self.fetched = saved["fetched"]
         self.length = saved["length"]
-        self._latest = {key: saved[key] for key in self._latest}
+        self._last_fetch = {key: saved[key] for key in self._last_fetch}
         self._has_gap = bool(saved["streams"]) and not saved["chain"]
         self._restored = None
         if self.loaders.may_skip:
-            self.placed.tolerate_errors()
-        self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
-        self.placed.enter(self._number - 1, streams, saved["place"], skip)
-        return _Rest(_plain_iter(self.loader), self.placed.unskipped)
+            self.positioner.tolerate_errors()
+        self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
+        self.positioner.enter(self._num_passes - 1, streams, saved["place"], skip)
+        return _RemainingBatches(_plain_iter(self.loader), self.positioner.unskipped)
 
 
-class _Rest:
+class _RemainingBatches:
     """Like `islice`, with the iterator's attributes."""
 
     def __init__(self, whole: Iterator[Any], skip: int) -> None:
@@ -448,14 +448,14 @@ class _Rest:
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_whole"), name)
 
-    def __iter__(self) -> _Rest:
+    def __iter__(self) -> _RemainingBatches:
         return self
 
     def __next__(self) -> Any:
         return next(self._rest)
 
 
-class _LateStreams(RngState):
+class _SharedRngState(RngState):
     """A positioned loader restores the generators that it was entered with at its first new fetch,
     which a script may make at any time.
 
@@ -471,7 +471,7 @@ class _LateStreams(RngState):
         return self._shared
 
 
-class Replay:
+class PassReplay:
     """The saved pass of a loader, on its way to the saved position.
 
     Args:
@@ -479,26 +479,30 @@ class Replay:
             again.
     """
 
-    def __init__(self, tracker: Tracker, saved: Mapping[str, Any], *, is_direct: bool) -> None:
+    def __init__(
+        self, tracker: LoaderTracker, saved: Mapping[str, Any], *, is_direct: bool
+    ) -> None:
         self._tracker = tracker
         self.saved = saved
-        self._first = max(0, saved["fetched"] - 1) if is_direct else 0
-        self.streams = _LateStreams(tracker.loaders.streams)
-        self.batches = tracker.enter(saved, self._first, self.streams)
+        self._num_skipped = max(0, saved["fetched"] - 1) if is_direct else 0
+        self.streams = _SharedRngState(tracker.loaders.streams)
+        self.batches = tracker.enter(saved, self._num_skipped, self.streams)
         self._chain = ""
         self._loaded = 0
         self._is_done = False
-        self._held: Any = self._load() if saved["fetched"] else None
+        self._first_batch: Any = self._load() if saved["fetched"] else None
         # A consumer may write to it.
         self.placeholder = (
-            self._held if isinstance(self._held, FailedBatch) else copy.deepcopy(self._held)
+            self._first_batch
+            if isinstance(self._first_batch, FailedBatch)
+            else copy.deepcopy(self._first_batch)
         )
 
     def batch(self, number: int) -> Any:
         """Return a batch that had been fetched before the snapshot."""
-        if number < self._first:
+        if number < self._num_skipped:
             return self.placeholder
-        batch = self._held if number == self._first else self._load()
+        batch = self._first_batch if number == self._num_skipped else self._load()
         if number == self.saved["fetched"] - 1:
             self.finish()
         return batch
@@ -509,19 +513,19 @@ class Replay:
         """
         if not self._is_done:
             self._is_done, streams = True, self._tracker.loaders.streams
-            self._tracker.placed.catch_up(
+            self._tracker.positioner.catch_up(
                 streams, self.saved["streams"] or streams.read(), self.saved["place"]
             )
-        self._held = self.placeholder = None
+        self._first_batch = self.placeholder = None
 
     def _load(self) -> Any:
         batch = next(self.batches, None)
         digest = batch_digest(batch)
         self._chain = text_digest(self._chain, digest)
         self._loaded += 1
-        is_last = self._first + self._loaded == self.saved["fetched"]
+        is_last = self._num_skipped + self._loaded == self.saved["fetched"]
         saved_digest = self.saved["digest"]  # an evaluation's pass and a quiet step have none
-        has_chain = not self._first and self.saved["chain"]
+        has_chain = not self._num_skipped and self.saved["chain"]
         is_same = self._chain == self.saved["chain"] if has_chain else digest == saved_digest
         if is_last and saved_digest and not is_same:
             self._tracker.loaders.mismatch = f"{self._tracker.name} did not repeat its batches"
@@ -531,12 +535,12 @@ class Replay:
 class Pass:
     """Stands in for a DataLoader's iterator."""
 
-    def __init__(self, tracker: Tracker) -> None:
+    def __init__(self, tracker: LoaderTracker) -> None:
         self._tracker = tracker
         self._loaders = tracker.loaders
         self._fetched = 0
         self.has_ended = False
-        self._replay: Replay | None = None
+        self._replay: PassReplay | None = None
         self._placeholder: Any = _END
         self._batches: Iterator[Any] | None = None
         # During a restart, only its first fetch shows whether this is the saved pass, an earlier
@@ -546,9 +550,9 @@ class Pass:
             tracker.adopt(self)
         elif not self._is_replayed:
             self._batches = tracker.begin(self)
-        elif tracker.open_pass() is None or self._loaders.consumers:
+        elif tracker.open_pass() is None or self._loaders.active_cursors:
             tracker.adopt(self)
-        self._count(0)
+        self._count_fetches(0)
 
     def __getattr__(self, name: str) -> Any:
         batches = object.__getattribute__(self, "_batches")
@@ -581,7 +585,9 @@ class Pass:
         was_fetching = loaders.is_fetching
         loaders.is_fetching = True
         try:
-            batch = self._replayed() if loaders.is_replaying and loaders.consumers else _END
+            batch = (
+                self._replayed_batch() if loaders.is_replaying and loaders.active_cursors else _END
+            )
             if batch is _END:
                 batch = self._fetch()
         except StopIteration:
@@ -590,28 +596,28 @@ class Pass:
         finally:
             loaders.is_fetching = was_fetching
         self._fetched += 1
-        self._count(1)
-        return batch if loaders.consumers else loaded(batch)
+        self._count_fetches(1)
+        return batch if loaders.active_cursors else loaded(batch)
 
-    def stand_for(self, saved: Mapping[str, Any]) -> None:
+    def become_kept_pass(self, saved: Mapping[str, Any]) -> None:
         """Become the pass that the loader had kept. The next fetch enters it."""
         self._fetched = saved["fetched"]
         self.has_ended = True  # until then, a new pass is no evaluation inside this one
         self._tracker.adopt(self)
 
-    def resume(self, replay: Replay) -> None:
+    def resume(self, replay: PassReplay) -> None:
         """Continue as the saved pass."""
         self._replay = replay
         self._batches = replay.batches
         self._is_replayed = False
         self._tracker.adopt(self)
 
-    def _count(self, number: int) -> None:
-        for consumer in self._loaders.consumers:
-            consumer.count_fetches(self._tracker, number)
+    def _count_fetches(self, number: int) -> None:
+        for cursor in self._loaders.active_cursors:
+            cursor.count_fetches(self._tracker, number)
         self._loaders.num_fetches += number
         if self._tracker.newest_pass() is self:
-            self._tracker.owners = list(map(weakref.ref, self._loaders.consumers))
+            self._tracker.owners = list(map(weakref.ref, self._loaders.active_cursors))
 
     def _fetch(self) -> Any:
         tracker = self._tracker
@@ -631,26 +637,27 @@ class Pass:
         return batch
 
     def _enter_kept(self, saved: Mapping[str, Any]) -> None:
-        with self._tracker.placed.entering_late(self._loaders.streams):
-            replay = Replay(self._tracker, saved, is_direct=True)
+        with self._tracker.positioner.entering_late(self._loaders.streams):
+            replay = PassReplay(self._tracker, saved, is_direct=True)
             replay.finish()
         self.has_ended = False
         self.resume(replay)
 
-    def _replayed(self) -> Any:
+    def _replayed_batch(self) -> Any:
         """Return the batch for a cursor that repeats its fetches, or `_END` if this fetch is a real
         one.
         """
         tracker = self._tracker
         goal = next(
-            filter(None, (consumer.goal_for(tracker) for consumer in self._loaders.consumers)), None
+            filter(None, (cursor.goal_for(tracker) for cursor in self._loaders.active_cursors)),
+            None,
         )
         if goal is None:
             return _END
         if goal.saved is None:
             return self._earlier_batch(None)
         if tracker.replay is None:
-            tracker.replay = Replay(tracker, goal.saved, is_direct=goal.is_direct)
+            tracker.replay = PassReplay(tracker, goal.saved, is_direct=goal.is_direct)
 
         replay, total = tracker.replay, goal.saved["fetched"]
         if self._replay is None:
@@ -675,7 +682,7 @@ class Pass:
             and self._fetched < self._length(None)
         )
 
-    def _earlier_batch(self, replay: Replay | None) -> Any:
+    def _earlier_batch(self, replay: PassReplay | None) -> Any:
         self._is_replayed = True
         if self._fetched >= self._length(replay):
             raise StopIteration
@@ -685,9 +692,9 @@ class Pass:
             self._placeholder = next(_plain_iter(self._tracker.loader))
         return self._placeholder
 
-    def _length(self, replay: Replay | None) -> float:
+    def _length(self, replay: PassReplay | None) -> float:
         """A stream is taken to be as long as its last whole pass."""
-        length = self._tracker.placed.length
+        length = self._tracker.positioner.length
         if length is not None:
             return length
         return math.inf if replay is None else replay.saved["length"] or math.inf

@@ -10,15 +10,24 @@ from __future__ import annotations
 import ast
 import functools
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from unbroken.integrations.loops.liveness import Scope
 from unbroken.integrations.loops.sites import Site, Source, last_name, own_nodes, sources_with
 
-_OUTSIDE = frozenset(
+_EXTERNAL_FUNCTIONS = frozenset(
     "exists is_file is_set isfile monotonic monotonic_ns now perf_counter time time_ns utcnow".split()  # noqa: E501, SIM905
 )
 _CONVERSIONS = frozenset({"any", "bool", "float", "int", "item", "tensor", "to", "total_seconds"})
 _MAX_DEPTH = 5
+
+
+class _Definition(NamedTuple):
+    """A node that gives a variable or a function its value, with the file and scope it is in."""
+
+    statement: ast.AST
+    source: Source
+    scope: Scope
 
 
 @functools.lru_cache(maxsize=256)
@@ -27,7 +36,7 @@ def is_pause(site: Site, condition: ast.expr) -> bool:
 
     Call it only once the loop runs, when all of the project has been imported.
     """
-    return _is_outside(condition, site.source, site.scope, 0)
+    return _is_external(condition, site.source, site.scope, 0)
 
 
 def stop_variables(site: Site) -> set[str]:
@@ -44,29 +53,29 @@ def stop_variables(site: Site) -> set[str]:
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def _is_outside(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool:
+def _is_external(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool:
     """Return True if the value of an expression comes from outside the training."""
     if depth > _MAX_DEPTH:
         return False
     if isinstance(node, ast.Name | ast.Attribute):
-        return _all_outside(_assignments(node, source, scope), depth)
+        return _are_all_external(_assignments(node, source, scope), depth)
     operands = list(ast.iter_child_nodes(node))
     if isinstance(node, ast.Call):
         name = last_name(node.func)
-        if name in _OUTSIDE:
+        if name in _EXTERNAL_FUNCTIONS:
             return True
         if name not in _CONVERSIONS:
-            return _all_outside(_returns(name), depth)
+            return _are_all_external(_returns(name), depth)
         operands = [*node.args, *ast.iter_child_nodes(node.func)]
     # A training that has reached its end must not stay paused.
     if isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or):
-        return all(_is_outside(operand, source, scope, depth) for operand in node.values)
+        return all(_is_external(operand, source, scope, depth) for operand in node.values)
     if isinstance(node, ast.IfExp):  # such as `load(path) if exists(path) else 0`
         operands = [node.test] if isinstance(node.body, ast.Constant) else [node.body, node.orelse]
-    return any(_is_outside(operand, source, scope, depth) for operand in operands)
+    return any(_is_external(operand, source, scope, depth) for operand in operands)
 
 
-def _all_outside(statements: Iterator[tuple[ast.AST, Source, Scope]], depth: int) -> bool:
+def _are_all_external(statements: Iterator[_Definition], depth: int) -> bool:
     """Judge all statements that give a variable or a function its value.
 
     Those that only initialise it do not count.
@@ -86,38 +95,44 @@ def _all_outside(statements: Iterator[tuple[ast.AST, Source, Scope]], depth: int
             )
             verdicts.append(
                 _is_signal_handler(scope, source)
-                or any(_is_outside(test, source, scope, depth + 1) for test in tests)
+                or any(_is_external(test, source, scope, depth + 1) for test in tests)
             )
         elif value is not None and not isinstance(value, ast.Constant):
-            verdicts.append(_is_outside(value, source, scope, depth + 1))
+            verdicts.append(_is_external(value, source, scope, depth + 1))
     return bool(verdicts) and all(verdicts)
 
 
 def _assignments(
     variable: ast.Name | ast.Attribute, source: Source, scope: Scope
-) -> Iterator[tuple[ast.AST, Source, Scope]]:
+) -> Iterator[_Definition]:
     """Yield what binds a variable in its function or else in its file, or an attribute anywhere in
     the project.
     """
     name = last_name(variable)
     if isinstance(variable, ast.Attribute):
-        scopes = [(one, inner) for one in sources_with(rf"\.\s*{name}") for inner in one.ordinary]
+        scopes = [
+            (one, inner)
+            for one in sources_with(rf"\.\s*{name}")
+            for inner in one.interpreted_scopes
+        ]
         name = f".{name}"
     else:
-        is_local = name in _bindings(scope) and not _declares(scope, name)
-        owner = scope if is_local else source.ordinary[0]
+        is_local = name in _binding_nodes(scope) and not _declares_shared(scope, name)
+        owner = scope if is_local else source.interpreted_scopes[0]
         scopes = [
-            (source, inner) for inner in source.ordinary if inner is owner or _declares(inner, name)
+            (source, inner)
+            for inner in source.interpreted_scopes
+            if inner is owner or _declares_shared(inner, name)
         ]
     return (
-        (statement, one, inner)
+        _Definition(statement, one, inner)
         for one, inner in scopes
-        for statement in _bindings(inner).get(name, ())
+        for statement in _binding_nodes(inner).get(name, ())
     )
 
 
 @functools.cache
-def _bindings(scope: Scope) -> dict[str, list[ast.AST]]:
+def _binding_nodes(scope: Scope) -> dict[str, list[ast.AST]]:
     """Return the nodes that bind each name. An attribute begins with a dot."""
     found: dict[str, list[ast.AST]] = {}
     unpacked: dict[ast.AST, ast.AST] = {}
@@ -144,22 +159,22 @@ def _unpacked(statement: ast.AST) -> dict[ast.AST, ast.AST]:
     return {}
 
 
-def _returns(function: str) -> Iterator[tuple[ast.AST, Source, Scope]]:
+def _returns(function: str) -> Iterator[_Definition]:
     scopes = (
         (source, scope)
         for source in sources_with(rf"def\s+{function}")
-        for scope in source.ordinary
+        for scope in source.interpreted_scopes
         if getattr(scope, "name", None) == function
     )
     return (
-        (node, source, scope)
+        _Definition(node, source, scope)
         for source, scope in scopes
         for node in own_nodes(scope)
         if isinstance(node, ast.Return)
     )
 
 
-def _declares(scope: Scope, name: str) -> bool:
+def _declares_shared(scope: Scope, name: str) -> bool:
     return any(
         isinstance(node, ast.Global | ast.Nonlocal) and name in node.names
         for node in own_nodes(scope)
@@ -169,7 +184,7 @@ def _declares(scope: Scope, name: str) -> bool:
 def _is_signal_handler(scope: Scope, source: Source) -> bool:
     calls = (
         node
-        for node in ast.walk(source.ordinary[0])
+        for node in ast.walk(source.interpreted_scopes[0])
         if isinstance(node, ast.Call) and last_name(node.func) == "signal"
     )
     return any(

@@ -19,14 +19,14 @@ import msgspec
 import torch
 
 from unbroken.core.errors import Damaged
-from unbroken.integrations.loops.cursors import Cursor, Turns
+from unbroken.integrations.loops.cursors import BodyStandIn, Cursor
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.iterator_factory import last_assigned, new_iterator
 from unbroken.integrations.loops.levels import Level, Stack
-from unbroken.integrations.loops.makers import last_assigned, new_iterator
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.pauses import stop_variables
-from unbroken.integrations.loops.restoring import Restorer, TurnRestorer
-from unbroken.integrations.loops.saving import Capture, lost_of
+from unbroken.integrations.loops.restoring import BetweenItemsRestorer, Restorer
+from unbroken.integrations.loops.saving import Capture, lost_paths
 from unbroken.state import packing
 from unbroken.state.discovery.comparison import checking
 
@@ -73,7 +73,7 @@ class Position(msgspec.Struct):
 
 
 def position_of(
-    known: LoopGraph, levels: list[Level], now: Capture, *, is_finished: bool
+    graph: LoopGraph, levels: list[Level], now: Capture, *, is_finished: bool
 ) -> tuple[Position, list[torch.Tensor]]:
     """Describe the position between two iterations of the innermost level, and return it with its
     tensors.
@@ -88,25 +88,25 @@ def position_of(
             capture.data, numbers, (len(tensors) - len(capture.tensors), len(tensors))
         )
 
-    saved_levels, lost = [], list(known.lost)
+    saved_levels, lost = [], list(graph.lost)
     remade: set[int] = set()
     for level in levels:
-        members = set(map(id, level.cursor.members() if level.cursor is not None else ()))
-        remade |= level.remade.keys() | members | now.parts_of(members)
+        members = set(map(id, level.cursor.inner_iterators() if level.cursor is not None else ()))
+        remade |= level.remade.keys() | members | now.unsaved_part_ids(members)
         number = None if level.cursor is None else cursors.setdefault(level.cursor, len(cursors))
         top = None
         if level is not levels[-1] and level.top is not None:
-            level.top.drop_iterators(now)
+            level.top.drop_replaced_iterators(now)
             top = saved(level.top)
-            lost += lost_of(level.top, remade)
+            lost += lost_paths(level.top, remade)
         at_top = _packed(level.top_streams), _packed(level.top_loaders)
         saved_levels.append(
             SavedLevel(level.site.key, level.ordinal, number, level.first, top, *at_top)
         )
     saved_now = saved(now)
-    lost += lost_of(now, remade)
+    lost += lost_paths(now, remade)
 
-    owned = {tracker for cursor in cursors for tracker in cursor.owned()}
+    owned = {tracker for cursor in cursors for tracker in cursor.owned_trackers()}
     others = [tracker for tracker in LOADERS.trackers.values() if tracker not in owned]
     loaders = {}
     for tracker in others:
@@ -122,7 +122,7 @@ def position_of(
         saved_now,
         _packed(states),
         _packed(loaders),
-        sorted({path for path in lost if not known.selected.names(path)}),
+        sorted({path for path in lost if not graph.selected.names(path)}),
         LOADERS.version,
     ), tensors
 
@@ -142,39 +142,39 @@ class Resume:
     """
 
     def __init__(
-        self, known: LoopGraph, stored: bytes, tensors: list[torch.Tensor], device: torch.device
+        self, graph: LoopGraph, stored: bytes, tensors: list[torch.Tensor], device: torch.device
     ) -> None:
         self.position = decode_position(stored)
         self._stop_variables: set[str] = set()
-        self._known = known
+        self._graph = graph
         self._tensors = tensors
         self._device = device
         self._goals = packing.decode(self.position.cursors)
-        self._aimed: dict[int, Cursor] = {}
+        self._replayed_cursors: dict[int, Cursor] = {}
         self.missing: list[str] = []
         LOADERS.use_version(self.position.version)
         LOADERS.is_replaying = True
 
-    def leads_through(self, depth: int, level: Level) -> bool:
+    def is_saved_level(self, depth: int, level: Level) -> bool:
         levels = self.position.levels
         return depth < len(levels) and (levels[depth].key, levels[depth].ordinal) == (
             level.site.key,
             level.ordinal,
         )
 
-    def ends_at(self, depth: int) -> bool:
+    def is_innermost_depth(self, depth: int) -> bool:
         return depth == len(self.position.levels) - 1
 
-    def aim(self, depth: int, level: Level) -> None:
+    def prepare_level(self, depth: int, level: Level) -> None:
         """Call before the level's iterable is evaluated."""
         saved = self.position.levels[depth]
         level.first = saved.first
         self._stop_variables |= stop_variables(level.site)
         if level.cursor is not None and saved.cursor is not None:
-            level.cursor.aim(self._goals[saved.cursor])
-            self._aimed[saved.cursor] = level.cursor
+            level.cursor.set_goal(self._goals[saved.cursor])
+            self._replayed_cursors[saved.cursor] = level.cursor
 
-    def follow_loader(self, level: Level, numbers: range) -> None:
+    def adjust_range_goal(self, level: Level, numbers: range) -> None:
         """After a change of ranks, keep `for _ in range(len(loader))` in step with the iterator
         that its body reads from.
         """
@@ -192,10 +192,10 @@ class Resume:
         """
         depth, level = len(levels) - 1, levels[-1]
         if level.cursor is not None and level.cursor.goal is not None:
-            count = level.cursor.goal["count"] - (not self.ends_at(depth))
+            count = level.cursor.goal["count"] - (not self.is_innermost_depth(depth))
             saved = self.position.levels[depth].top or self.position.now
-            with self._allowing_turns(saved, Stack(levels, level.live_around), level):
-                level.cursor.skip_to(count, self._known.remember)
+            with self._with_body_stand_in(saved, Stack(levels, level.live_around), level):
+                level.cursor.skip_to(count, self._graph.make_undo)
 
     def restore_top(self, depth: int, stack: Stack) -> None:
         """Return to the beginning of an outer level's iteration."""
@@ -208,7 +208,7 @@ class Resume:
                 tracker.load_own_state(own_states[tracker.path])
         LOADERS.streams.write(packing.decode(saved.top_streams))
 
-    def arrive(self, stack: Stack) -> None:
+    def restore_snapshot(self, stack: Stack) -> None:
         """Restore the variables of the snapshot, and the loaders."""
         position = self.position
         restorer = self._restore(position.now, stack)
@@ -216,8 +216,8 @@ class Resume:
             self.missing += restorer.differences(stack.read())
         # The loop may have replaced the others since its epoch began.
         in_use = {*position.now.cursors, *(level.cursor for level in position.levels)}
-        for number, cursor in self._aimed.items():
-            has_arrived = cursor.arrive()
+        for number, cursor in self._replayed_cursors.items():
+            has_arrived = cursor.finish_replay()
             if number in in_use and not has_arrived:
                 LOADERS.mismatch = LOADERS.mismatch or "an iterator did not repeat its items"
             elif number in in_use:
@@ -228,16 +228,18 @@ class Resume:
         if LOADERS.is_resplit:  # the ranks read other batches now
             LOADERS.mismatch = ""
         LOADERS.is_replaying = False
-        LOADERS.take()
+        LOADERS.take_step_batches()
 
     @property
     def short_cuts(self) -> list[str]:
         """The expressions that were evaluated again at a position that the program has held."""
-        makers = (cursor.maker for cursor in self._aimed.values() if cursor.took_short_cut)
-        return [maker.text for maker in makers if maker is not None]
+        factories = (
+            cursor.factory for cursor in self._replayed_cursors.values() if cursor.took_short_cut
+        )
+        return [factory.text for factory in factories if factory is not None]
 
     @contextlib.contextmanager
-    def _allowing_turns(
+    def _with_body_stand_in(
         self, saved: SavedCapture, stack: Stack, level: Level | None = None
     ) -> Iterator[None]:
         """Let the cursors of the variables and of a level use `saved` between their items."""
@@ -248,16 +250,16 @@ class Resume:
             made[level.cursor] = cast(ast.For, level.site.node).iter, level.frame
 
         def restore() -> None:
-            stack.write(self._restorer(TurnRestorer, saved).restore(stack.read()))
+            stack.write(self._restorer(BetweenItemsRestorer, saved).restore(stack.read()))
 
         for cursor, (node, frame) in made.items():
             if node is not None:
-                cursor.turns = Turns(partial(new_iterator, node, frame, {}), restore)
+                cursor.body_stand_in = BodyStandIn(partial(new_iterator, node, frame, {}), restore)
         try:
             yield
         finally:
             for cursor in made:
-                cursor.turns = None
+                cursor.body_stand_in = None
 
     def _restore_loaders(self, saved: Mapping[str, Any]) -> None:
         for tracker in LOADERS.trackers.values():
@@ -271,7 +273,7 @@ class Resume:
 
     def _restore(self, saved: SavedCapture, stack: Stack) -> Restorer:
         restorer = self._restorer(Restorer, saved)
-        with self._allowing_turns(saved, stack):
+        with self._with_body_stand_in(saved, stack):
             stack.write(restorer.restore(stack.read()))
         return restorer
 
@@ -281,7 +283,7 @@ class Resume:
             "cursors": saved.cursors,
             "tensors": self._tensors[slice(*saved.tensors)],
         }
-        restorer = cls(self._known, capture, self._goals, self._aimed, self._device)
+        restorer = cls(self._graph, capture, self._goals, self._replayed_cursors, self._device)
         restorer.kept = self._stop_variables
         restorer.missing = self.missing
         return restorer

@@ -19,7 +19,7 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.passes import LOADERS, Tracker
+from unbroken.integrations.loops.passes import LOADERS, LoaderTracker
 from unbroken.integrations.loops.position import decode_position
 from unbroken.state import packing
 from unbroken.worker.attach.wrapping import process_rank
@@ -47,11 +47,11 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
     """
     position = decode_position(rank_state["position"])
     goals = packing.decode(position.cursors)
-    resting = packing.decode(position.loaders)
+    idle_loaders = packing.decode(position.loaders)
     in_use = [
         tracker
         for tracker in LOADERS.trackers.values()
-        if tracker.path and tracker.path not in resting
+        if tracker.path and tracker.path not in idle_loaders
     ]
 
     converted: list[int | None] = []
@@ -70,15 +70,15 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
         converted.append(_convert_cursor(goal, tracker, change))
         # A wrapper may begin that pass only after the resume.
         if tracker is not None and not saved["fetched"]:
-            resting[tracker.path] = saved | {"number": saved["number"] - 1, "is_next": True}
-    for saved in resting.values():
+            idle_loaders[tracker.path] = saved | {"number": saved["number"] - 1, "is_next": True}
+    for saved in idle_loaders.values():
         saved["is_kept"] = False
 
     if process_rank() >= change.before["world_size"]:  # or it would draw the same numbers as rank 0
         for capture in filter(None, [position.now, *(level.top for level in position.levels)]):
             capture.data["states"] = {}
     position.cursors = packing.encode(goals) or b""
-    position.loaders = packing.encode(resting) or b""
+    position.loaders = packing.encode(idle_loaders) or b""
     rank_state["position"] = msgspec.msgpack.encode(position)
     rank_state["gradients"]["pending"] = {}
     return converted[0] if converted and None not in converted else None
@@ -93,7 +93,7 @@ def convert_new_loader(cursor: Cursor) -> SplitChange | None:
     if LOADERS.is_resplit or not goal or len(trackers) != 1 or trackers[0].path:
         return None
     saved = next((loader["saved"] for loader in goal["loaders"]), None)
-    before, now = saved and saved.get("batches"), trackers[0].placed.length
+    before, now = saved and saved.get("batches"), trackers[0].positioner.length
     if not (before and now) or before == now or not _is_convertible(goal):
         return None
     LOADERS.is_resplit = True
@@ -102,10 +102,10 @@ def convert_new_loader(cursor: Cursor) -> SplitChange | None:
     return replace(change, converted=_convert_cursor(goal, trackers[0], change))
 
 
-def end_accumulation(known: LoopGraph) -> None:
+def end_accumulation(graph: LoopGraph) -> None:
     """A snapshot is between two updates, so Accelerate's count of micro-batches must be too."""
     kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
-    for _, accelerator in known.of_type(kind) if kind else ():
+    for _, accelerator in graph.of_type(kind) if kind else ():
         accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
 
 
@@ -130,7 +130,7 @@ def _is_convertible(goal: dict[str, Any]) -> bool:
 
 
 def _convert_cursor(
-    goal: dict[str, Any], tracker: Tracker | None, change: SplitChange
+    goal: dict[str, Any], tracker: LoaderTracker | None, change: SplitChange
 ) -> int | None:
     """`tracker` is None for a loader that each epoch creates, which does not exist yet."""
     (loader,) = goal["loaders"]
@@ -141,8 +141,8 @@ def _convert_cursor(
 
     length = exact = None
     if tracker is not None:
-        length = tracker.placed.length
-        exact = tracker.placed.resplit(saved["place"], saved["number"] - 1, done, change)
+        length = tracker.positioner.length
+        exact = tracker.positioner.resplit(saved["place"], saved["number"] - 1, done, change)
     else:
         saved["place"]["epoch_order"] = {}
     lengths = {"batches": saved.get("batches") or -1}, {"batches": length or -1}

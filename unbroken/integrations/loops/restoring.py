@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.dropped import DroppedPart
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.iterator_stubs import DroppedPart
 from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
 from unbroken.integrations.loops.saving import LoopEncoder
 from unbroken.state.discovery import entries
@@ -22,7 +22,7 @@ from unbroken.state.discovery.graph import ABSENT, Holder, label_of
 from unbroken.training.own_loops.held.initial_entries import InitialEntriesDecoder
 
 
-class _Entry(NamedTuple):
+class _RestoredEntry(NamedTuple):
     """A restored value. `place` is the depth of its frame, or the path of its holder."""
 
     place: int | str
@@ -48,22 +48,22 @@ class Restorer(InitialEntriesDecoder):
 
     def __init__(
         self,
-        known: LoopGraph,
+        graph: LoopGraph,
         saved: Mapping[str, Any],
         goals: Sequence[Mapping[str, Any]],
-        aimed: dict[int, Cursor],
+        replayed_cursors: dict[int, Cursor],
         device: torch.device,
     ) -> None:
-        super().__init__(known, saved["tensors"], device)
-        self.initial_entries = known.initial_entries
-        self._first_variables = known.variables
-        self._leaves = known.selected.leaves
-        self._remember = known.remember
+        super().__init__(graph, saved["tensors"], device)
+        self.initial_entries = graph.initial_entries
+        self._setup_variables = graph.variables
+        self._is_left_to_script = graph.selected.leaves
+        self._make_undo = graph.make_undo
         self._saved = saved
         self._goals = goals
-        self._aimed = aimed
-        self._writes: list[Callable[[], None]] = []
-        self._restored: list[_Entry] = []
+        self._replayed_cursors = replayed_cursors
+        self._pending_writes: list[Callable[[], None]] = []
+        self._restored: list[_RestoredEntry] = []
         self.has_container_attributes = saved["data"].get("has_container_attributes", False)
         self.kept: Container[str] = ()
         self.missing: list[str] = []
@@ -72,79 +72,83 @@ class Restorer(InitialEntriesDecoder):
         """Restore the known objects, and return what to assign in each frame, given its present
         variables.
         """
-        data, known = self._saved["data"], self.graph
-        self._advance_variables(frames)
+        data, graph = self._saved["data"], self.graph
+        self._advance_cursors(frames)
         assigned = [
-            self._variables(depth, nodes, live)
+            self._restore_variables(depth, nodes, live)
             for depth, (nodes, live) in enumerate(zip(data["frames"], frames, strict=False))
         ]
-        unsaved = () if self.has_container_attributes else known.container_attributes
-        for path, holder in known.holders.items():
-            if not self._leaves(path) and path not in unsaved:
-                self._holder(path, holder, data["changes"].get(path))
-        self.missing += [path for path in data["changes"] if path not in known.holders]
+        unsaved = () if self.has_container_attributes else graph.container_attributes
+        for path, holder in graph.holders.items():
+            if not self._is_left_to_script(path) and path not in unsaved:
+                self._restore_holder(path, holder, data["changes"].get(path))
+        self.missing += [path for path in data["changes"] if path not in graph.holders]
 
         # Only now, because the cursors above have run the script's generators, which change these
         # objects.
-        for write in self._writes:
+        for write in self._pending_writes:
             write()
-        self._writes.clear()  # they refer to this object, and would keep its cursors alive
+        self._pending_writes.clear()  # they refer to this object, and would keep its cursors alive
         self.restore_states()
         return assigned
 
     def restore_states(self) -> None:
         """Restore the random generators, input files and buffers."""
         for path, state in self._saved["data"]["states"].items():
-            if state is not None and path in self.graph.with_state and not self._leaves(path):
+            if (
+                state is not None
+                and path in self.graph.with_state
+                and not self._is_left_to_script(path)
+            ):
                 put_state(self.graph.with_state[path], state)
 
     def differences(self, frames: list[dict[str, Any]]) -> list[str]:
         """Encode the restored values again, and return the paths of those that are not the saved
         ones. Call once the frames have their variables.
         """
-        known, encoder = self.graph, LoopEncoder(self.graph, None)
+        graph, encoder = self.graph, LoopEncoder(self.graph, None)
         comparison = Comparison(self.tensors, encoder.tensors)
-        entries_of = functools.cache(lambda path: known.entries_of(known.objects[path]) or {})
+        entries_of = functools.cache(lambda path: graph.entries_of(graph.objects[path]) or {})
         found = []
         for place, key, node in self._restored:
             if isinstance(place, int):
                 path, value = key, frames[place].get(key, ABSENT)
             else:
-                path = known.child_path(place, known.objects[place], key, 0)
+                path = graph.child_path(place, graph.objects[place], key, 0)
                 value = entries_of(place).get(key, ABSENT)
             # A frame that has stopped at another line than before may not read the variable.
             is_dead = isinstance(place, int) and value is ABSENT
             if not is_dead and not comparison.is_equal(node, encoder.variable(path, value)):
                 found.append(path)
         for path, (how, content, *_) in self._saved["data"]["changes"].items():
-            if how == "items" and path in known.holders and not self._leaves(path):
-                value = known.objects[path]
+            if how == "items" and path in graph.holders and not self._is_left_to_script(path):
+                value = graph.objects[path]
                 now = encoder.items(path, value)
                 if not comparison.has_equal_items(content, now, is_set=isinstance(value, set)):
                     found.append(path)
         return found
 
-    def _advance_variables(self, frames: list[dict[str, Any]]) -> None:
+    def _advance_cursors(self, frames: list[dict[str, Any]]) -> None:
         """The script's generators may change the values of other variables, so they run first."""
         for nodes, live in zip(self._saved["data"]["frames"], frames, strict=False):
             for name, node in nodes.items():
                 match node:
-                    case ["cursor", *_, None | str()] if not self._leaves(name):
+                    case ["cursor", *_, None | str()] if not self._is_left_to_script(name):
                         with contextlib.suppress(Missing):  # it is reported in its turn
                             self.value(node, live.get(name, ABSENT))
 
-    def _variables(
+    def _restore_variables(
         self, depth: int, nodes: Mapping[str, Any], live: Mapping[str, Any]
     ) -> dict[str, Any]:
         changed = [[name, node] for name, node in nodes.items() if node != ["same"]]
-        before = self._first_variables
+        before = self._setup_variables
         return {
             name: before[name]
             for name, node in nodes.items()
             if node == ["same"] and name in before
-        } | self._entries(depth, changed, live)
+        } | self._restore_entries(depth, changed, live)
 
-    def _entries(
+    def _restore_entries(
         self, place: int | str, pairs: Sequence[Any], live: Mapping[Any, Any]
     ) -> dict[Any, Any]:
         """Return the entries that can be restored."""
@@ -156,7 +160,9 @@ class Restorer(InitialEntriesDecoder):
             try:
                 key = self.value(key_node, ABSENT)
                 name = f"{path}.{key_node}" if path else key_node
-                if self._leaves(name) or self._leaves(path + label_of(key, 0)):
+                if self._is_left_to_script(name) or self._is_left_to_script(
+                    path + label_of(key, 0)
+                ):
                     found |= {key: live[key]} if key in live else {}
                     continue
                 found[key] = self.value(node, live.get(key, ABSENT))
@@ -166,7 +172,7 @@ class Restorer(InitialEntriesDecoder):
                     # The flag's default is an attribute of the class.
                     found[key] = False
                 else:
-                    restored.append(_Entry(place, key, node))
+                    restored.append(_RestoredEntry(place, key, node))
             except Missing as missing:
                 is_whole = False
                 if not missing.is_harmless:
@@ -177,7 +183,7 @@ class Restorer(InitialEntriesDecoder):
         self._restored += [entry for entry in restored if entry.key in found]
         return found
 
-    def _holder(self, path: str, holder: Holder, change: list[Any] | None) -> None:
+    def _restore_holder(self, path: str, holder: Holder, change: list[Any] | None) -> None:
         value, before = holder
         # Later snapshots take these for unchanged, even those that have no path.
         if change is not None:
@@ -188,19 +194,19 @@ class Restorer(InitialEntriesDecoder):
             except (Missing, IndexError):
                 self.missing.append(path)
                 return
-            self._writes.append(functools.partial(self._fill_if_other, value, items))
+            self._pending_writes.append(functools.partial(self._fill_if_changed, value, items))
             return
         live = self.graph.entries_of(value) or {}
         _, pairs, dropped = change or (None, [], [])
         wanted = dict(before)
         for key in dropped:
             wanted.pop(self.value(key, ABSENT), None)
-        wanted |= self._entries(path, pairs, live)
+        wanted |= self._restore_entries(path, pairs, live)
         is_cache = change is None and issubclass(type(value), Dataset)
         if not is_cache:
-            self._writes.append(functools.partial(self.assign, value, wanted))
+            self._pending_writes.append(functools.partial(self.assign, value, wanted))
 
-    def _fill_if_other(self, sequence: Any, items: list[Any]) -> None:
+    def _fill_if_changed(self, sequence: Any, items: list[Any]) -> None:
         if not entries.are_identical(entries.items_of(sequence), items):
             self.fill(sequence, items)
 
@@ -217,7 +223,9 @@ class Restorer(InitialEntriesDecoder):
                 is_new = type(origin) is list
                 origin = self.value(origin, ABSENT) if is_new else self.graph.objects.get(origin)
                 live = ABSENT if is_new else live
-                return self._cursor(self._saved["cursors"][number], count, path, origin, live)
+                return self._restore_cursor(
+                    self._saved["cursors"][number], count, path, origin, live
+                )
             case ["dropped", path]:
                 return DroppedPart(path, self.missing)
         return super().value(node, live)
@@ -236,8 +244,10 @@ class Restorer(InitialEntriesDecoder):
                 return value
         return super().new(number, content, live)
 
-    def _cursor(self, number: int, count: int, path: str | None, origin: Any, live: Any) -> Cursor:
-        if number not in self._aimed:
+    def _restore_cursor(
+        self, number: int, count: int, path: str | None, origin: Any, live: Any
+    ) -> Cursor:
+        if number not in self._replayed_cursors:
             goal, objects = self._goals[number], self.graph.objects
             cursor: Any = objects.get(path) if path is not None else live
             is_remade = (
@@ -247,23 +257,23 @@ class Restorer(InitialEntriesDecoder):
                 and cursor.count <= count
             )
             if is_remade:
-                cursor.aim(goal)
+                cursor.set_goal(goal)
             elif origin is not None:
                 cursor = Cursor(origin)
-                cursor.aim(goal)
+                cursor.set_goal(goal)
                 cursor.start(cursor.origin)
             else:
                 raise Missing
-            self._aimed[number] = cursor
+            self._replayed_cursors[number] = cursor
         goal = self._goals[number]
         is_final = count == goal.get("count_before", goal["count"])  # see `resplit`
         wanted = goal["count"] if is_final else min(count, goal["count"])
-        self._aimed[number].skip_to(wanted, self._remember)
-        return self._aimed[number]
+        self._replayed_cursors[number].skip_to(wanted, self._make_undo)
+        return self._replayed_cursors[number]
 
 
-class TurnRestorer(Restorer):
-    """Stands in for the loop's body between two items of a generator. See `cursors.Turns`.
+class BetweenItemsRestorer(Restorer):
+    """Stands in for the loop's body between two items of a generator. See `cursors.BodyStandIn`.
 
     It leaves the iterators and the random generators where they are.
     """

@@ -32,35 +32,36 @@ from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSet
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import StateDigests
-from unbroken.integrations.loops.evidence import Evidence, listed
-from unbroken.integrations.loops.generators import follow_generator, runs_in
+from unbroken.integrations.loops.features import LoopFeature
+from unbroken.integrations.loops.generator_loops import follow_generator, runs_in
 from unbroken.integrations.loops.gradients import gradient_state, restore_gradients
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.indirect import (
+from unbroken.integrations.loops.indirect_loops import (
     inner_sites,
     training_bindings,
 )
+from unbroken.integrations.loops.iterator_factory import factory_of
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.losses import StepLoss
-from unbroken.integrations.loops.makers import maker_of
-from unbroken.integrations.loops.parted import Parting, find_parting
-from unbroken.integrations.loops.parts import FoundParts
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.position import Resume, position_of
-from unbroken.integrations.loops.rereading import RereadNotice
+from unbroken.integrations.loops.rank_drift import RankDrift, find_rank_drift
+from unbroken.integrations.loops.reread_warning import RereadWarning
 from unbroken.integrations.loops.resplit import (
     convert_new_loader,
     convert_position,
     end_accumulation,
     loaders_in_use,
 )
+from unbroken.integrations.loops.restore_errors import fallback_advice, may_be_from_restore
 from unbroken.integrations.loops.saving import Capture, capture
+from unbroken.integrations.loops.setup_check import SetupCheck, join_names
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
-from unbroken.integrations.loops.unbound import UnboundNotice
-from unbroken.integrations.loops.way_out import may_be_from_restore, way_out
+from unbroken.integrations.loops.trained_objects import TrainedObjects
+from unbroken.integrations.loops.unrestorable_variables import UnrestorableVariableWarning
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
@@ -83,6 +84,12 @@ SHORT_CUT = (
 )
 
 
+_EPOCHS_UNTIL_TRUSTED = 2
+"""A restore is a suspect for errors until this many epochs have ended: the resumed one, and one
+whole epoch.
+"""
+
+
 class LoopRun(Adapter):
     """One training: the outermost training loop, and those that run inside it.
 
@@ -94,8 +101,8 @@ class LoopRun(Adapter):
     def __init__(
         self,
         root: Level,
-        known: LoopGraph,
-        parts: FoundParts,
+        graph: LoopGraph,
+        trained: TrainedObjects,
         directory: str,
         bindings: Bindings | None = None,
     ) -> None:
@@ -108,34 +115,34 @@ class LoopRun(Adapter):
         }
         self.is_reading_generator = False
         self.exits = contextlib.ExitStack()
-        self._known = known
-        self._found = parts
-        self._evidence = Evidence(known)
+        self._graph = graph
+        self._trained = trained
+        self._setup_check = SetupCheck(graph)
         self._levels = [root]
-        self._num_unfollowed = 0
+        self._num_untracked_loops = 0
         """The number of running nested loops that are not tracked."""
-        self._resuming: Resume | None = None
-        self._live: Names | None = None
+        self._pending_resume: Resume | None = None
+        self._live_names: Names | None = None
         """The variables of the innermost frame that a snapshot needs.
 
         None where none can be taken.
         """
-        self._parting: Parting | None = None
+        self._drift: RankDrift | None = None
         self._has_begun = self._is_finished = False
-        self._num_updates = self._saved_updates = 0
-        self._stepped: set[int] = set()
+        self._num_updates = self._updates_at_step_end = 0
+        self._stepped_optimizer_ids: set[int] = set()
         self._learning_rate: float | None = None
         self._referenced: set[str] | None = None
-        self._problem = ""
-        self._digests = StateDigests(known, parts)
+        self._inexact_reason = ""
+        self._digests = StateDigests(graph, trained)
         self._loss = StepLoss()
-        self._rereading = RereadNotice()
-        self._unbound = UnboundNotice()
-        self._known_cursors = dict(known.of_type(Cursor))
+        self._reread_warning = RereadWarning()
+        self._unrestorable = UnrestorableVariableWarning()
+        self._setup_cursors = dict(graph.of_type(Cursor))
 
         # For skipping
-        self._iterations = 0
-        self._interval = 1
+        self._iterations_in_step = 0
+        self._iterations_per_step = 1
         """The iterations of the innermost level that the last update took."""
         self._has_dropped_no_data = False
         """Whether the previous step was left out by omitting only numbers.
@@ -153,78 +160,83 @@ class LoopRun(Adapter):
     # -- what the adapter asks for -----------------------------------------------------------------
 
     def describe(self) -> TrainingSetup:
-        found, world_size = self._found, dist.get_world_size() if dist.is_initialized() else 1
-        search = {"search": "wide"} if found.is_wide else {}
-        search |= {"found": "indirectly"} if self._bindings else {}
-        search |= {"engine": "megatron"} if megatron_core.is_left_out_of_project() else {}
-        self._evidence.measure(self._known.loaders)
+        trained = self._trained
+        world_size = dist.get_world_size() if dist.is_initialized() else 1
+        settings: dict[str, Any] = {"loader": "loops", "world_size": world_size}
+        if trained.is_wide_search:
+            settings |= LoopFeature.WIDE_SEARCH.setting
+        if self._bindings:
+            settings |= LoopFeature.INDIRECT_LOOPS.setting
+        if megatron_core.is_left_out_of_project():
+            settings |= LoopFeature.MEGATRON_CORE.setting
+        self._setup_check.measure_loaders(self._graph.loaders)
         setup = TrainingSetup(
-            model=found.models,
-            optimizer=found.optimizers,
-            scheduler=found.schedulers,
-            scaler=found.scaler,
-            wrapper=found.wrappers or None,
-            extras=dict(found.other_scalers),
-            settings={"loader": "loops", "world_size": world_size} | search,
-            on_rewind=self._after_hooks,
+            model=trained.models,
+            optimizer=trained.optimizers,
+            scheduler=trained.schedulers,
+            scaler=trained.scaler,
+            wrapper=trained.wrappers or None,
+            extras=dict(trained.other_scalers),
+            settings=settings,
+            on_rewind=self._restore_snapshot_variables,
             resplit=self._resplit,
             loader_change=self._loader_change,
             mismatch=self._mismatch,
             discovery=self._discovery,
             batches_per_step=world_size,
-            dataset=next((loader.dataset for loader in self._known.loaders.values()), None),
+            dataset=next((loader.dataset for loader in self._graph.loaders.values()), None),
         )
-        return setup if found.megatron is None else found.megatron.complete(setup)
+        return setup if trained.megatron is None else trained.megatron.complete_setup(setup)
 
     def holds(self) -> Mapping[str, Any]:
-        return {"script": self._found.held(self._referenced)}
+        return {"script": self._trained.untrained_state(self._referenced)}
 
     def _discovery(self) -> Roots:
         """Leave out what the loop's position holds."""
-        known = self._known
-        in_position = {id(known.objects[path]) for path in (*known.holders, *known.with_state)}
-        in_position -= {id(module) for _, module in known.of_type(torch.nn.Module)}
+        graph = self._graph
+        in_position = {id(graph.objects[path]) for path in (*graph.holders, *graph.with_state)}
+        in_position -= {id(module) for _, module in graph.of_type(torch.nn.Module)}
         return Roots(
             ignored_ids=in_position,
             follows_code=False,
-            discarded=lambda: self._found.discarded(self._referenced),
-            named=lambda: known.objects,
+            discarded=lambda: self._trained.discarded_tensors(self._referenced),
+            named=lambda: graph.objects,
         )
 
     def rank_state(self) -> dict[str, Any]:
-        if self._live is None:  # the run is being opened
+        if self._live_names is None:  # the run is being opened
             return {}
-        now = self._capture(self._live)
+        now = self._capture(self._live_names)
         self._referenced = now.referenced
         levels = self._levels if self._has_begun and not self._is_finished else []
-        position, tensors = position_of(self._known, levels, now, is_finished=self._is_finished)
+        position, tensors = position_of(self._graph, levels, now, is_finished=self._is_finished)
         if levels:
-            self._unbound.check(now, self._known.variables, levels, self.own_loop.completed)
-        unbound = [path for path in position.lost if path in self._unbound.names]
-        self._evidence.report_lost(unbound, is_silent=True)
-        self._evidence.report_lost(position.lost)
-        gradients = gradient_state(self._found.optimizers.values(), self._stepped)
+            self._unrestorable.check(now, self._graph.variables, levels, self.own_loop.completed)
+        unrestorable = [path for path in position.lost if path in self._unrestorable.names]
+        self._setup_check.report_lost(unrestorable, is_silent=True)
+        self._setup_check.report_lost(position.lost)
+        gradients = gradient_state(self._trained.optimizers.values(), self._stepped_optimizer_ids)
         state: dict[str, Any] = {
             "position": msgspec.msgpack.encode(position),
             "tensors": tensors,
             "gradients": gradients,
         }
         state |= {
-            "update_interval": self._interval,
+            "update_interval": self._iterations_per_step,
             "has_dropped_no_data": self._has_dropped_no_data,
         }
         state[PartedDigest.NAMES] = self._digests.names
-        state |= megatron_core.rank_state(self._found.megatron)
-        return state | self._evidence.state(now)
+        state |= megatron_core.rank_state(self._trained.megatron)
+        return state | self._setup_check.state(now)
 
     def _capture(self, live: Names) -> Capture:
         remade = {identity for level in self._levels for identity in level.remade}
-        return capture(self._known, Stack(self._levels, live).read(), remade)
+        return capture(self._graph, Stack(self._levels, live).read(), remade)
 
     def _loader_change(self, saved: Mapping[str, Any]) -> SplitChange | None:
         if "position" not in saved:
             return None
-        return self._evidence.loader_change(saved, loaders_in_use(saved))
+        return self._setup_check.loader_change(saved, loaders_in_use(saved))
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         LOADERS.is_resplit = True
@@ -235,8 +247,8 @@ class LoopRun(Adapter):
         )
 
     def _mismatch(self) -> str:
-        of_loaders = (tracker.placed.mismatch() for tracker in LOADERS.trackers.values())
-        return self._problem or next(filter(None, of_loaders), "")
+        of_loaders = (tracker.positioner.mismatch() for tracker in LOADERS.trackers.values())
+        return self._inexact_reason or next(filter(None, of_loaders), "")
 
     # -- the hooks ---------------------------------------------------------------------------------
 
@@ -246,25 +258,25 @@ class LoopRun(Adapter):
         Returns False if the job trains without a run.
         """
         LOADERS.install()
-        LOADERS.path_of = self._known.path_of
-        for path, loader in self._known.loaders.items():
+        LOADERS.path_of = self._graph.path_of
+        for path, loader in self._graph.loaders.items():
             LOADERS.track(loader, path)
         if not self.open():
             return False
         LOADERS.streams = self.own_loop.streams
         LOADERS.may_skip = self.own_loop.may_skip
         root = self._levels[0]
-        for name, value in self._known.variables.items():
+        for name, value in self._graph.variables.items():
             if type(value) is Cursor and name in root.live_at_head:
-                self._find_maker(value, ast.Name(name))
+                self._attach_factory(value, ast.Name(name))
         try:
             if self.is_resumed:
                 self._begin_resume()
-            if self._resuming is None or not self._resuming.position.levels:
+            if self._pending_resume is None or not self._pending_resume.position.levels:
                 self._begin_training(root.live_after if self._is_finished else root.live_around)
-            self._enter(root)
+            self._prepare_level(root)
         except BaseException as error:
-            self._judge(error)
+            self._report_error_cause(error)
             self.abandon()
             raise
         self.exits.callback(after_each_step(self._optimizer_stepped).remove)
@@ -272,43 +284,43 @@ class LoopRun(Adapter):
         return True
 
     @metered
-    def enter(self, site: Site, frame: FrameType) -> None:
+    def enter_level(self, site: Site, frame: FrameType) -> None:
         """Enter a training loop inside the outermost one."""
         outer = self._levels[-1]
         # A restart could not get back into a loop that runs while a generator is suspended.
-        is_unreachable = outer.site.is_in_generator and not _is_below(frame, outer.frame)
+        is_unreachable = outer.site.is_in_generator and not _is_called_from(frame, outer.frame)
         is_unreachable |= outer.generator is not None and not outer.generator.gi_running
         if (
-            self._num_unfollowed
+            self._num_untracked_loops
             or outer.top is None
             or is_unreachable
             or self.own_loop.safeguard.is_off
         ):
-            self._num_unfollowed += 1
+            self._num_untracked_loops += 1
             return
-        level = Level(site, frame, outer.num_entered, self._updates())
+        level = Level(site, frame, outer.num_entered, self._count_updates())
         outer.num_entered += 1
-        if self._resuming is not None and not self._resuming.leads_through(
+        if self._pending_resume is not None and not self._pending_resume.is_saved_level(
             len(self._levels), level
         ):
             # It had ended before the snapshot. It trains again, and that is undone.
-            self._num_unfollowed += 1
+            self._num_untracked_loops += 1
             return
         self._levels.append(level)
-        self._iterations = 0
+        self._iterations_in_step = 0
         with self.own_loop.safeguard.guard():
             stack = Stack(self._levels, level.live_around)
             stack.count_iterators()
             variables = stack.read()
-            unsaved = capture(self._known, variables).unsaved
+            unsaved = capture(self._graph, variables).unsaved
             level.remade = {id(value): value for value in unsaved.values()}
             level.assigned = {
                 name
                 for one in variables
                 for name, value in one.items()
-                if outer.top.needs_live.get(name) != id(value)
+                if outer.top.unrestorable.get(name) != id(value)
             }
-        self._enter(level)
+        self._prepare_level(level)
 
     def follows(self, site: Site, frame: FrameType) -> bool:
         """Return True if a generator's loop or one of `indirect_sites` is part of this run."""
@@ -331,10 +343,10 @@ class LoopRun(Adapter):
     def over(self, iterable: Any) -> Iterator[Any]:
         level = self._levels[-1]
         assert level.cursor is not None
-        LOADERS.consumers.remove(level.cursor)
+        LOADERS.active_cursors.remove(level.cursor)
         # A position with a goal for the cursor is from a release that has read the generator again.
         if type(iterable) is not range and level.cursor.goal is None and not self._is_finished:
-            items = follow_generator(level, iterable, lambda: self._resuming is not None)
+            items = follow_generator(level, iterable, lambda: self._pending_resume is not None)
             if items is not None:
                 level.cursor = None
                 level.has_inner = self.is_reading_generator = True
@@ -343,18 +355,18 @@ class LoopRun(Adapter):
         if type(iterable) is range:
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
-            if self._resuming is not None:
-                self._resuming.follow_loader(level, iterable)
+            if self._pending_resume is not None:
+                self._pending_resume.adjust_range_goal(level, iterable)
         elif level is self._levels[0] and issubclass(type(iterable), Iterator):
             node = cast(ast.For, level.site.node).iter
             # An iterator that the body reads too stays its variable's.
             if not isinstance(node, ast.Name) or node.id not in level.live_at_head:
-                self._find_maker(level.cursor, node)
+                self._attach_factory(level.cursor, node)
         return _Iterations(self, level.cursor.start(() if self._is_finished else iterable))
 
     @guarded
-    def _find_maker(self, cursor: Cursor, node: ast.expr) -> None:
-        cursor.maker = maker_of(node, self._levels[0].frame)
+    def _attach_factory(self, cursor: Cursor, node: ast.expr) -> None:
+        cursor.factory = factory_of(node, self._levels[0].frame)
         # It refers to the frame, whose variables must be freed when the function returns.
         self.exits.callback(setattr, cursor, "maker", None)
 
@@ -367,18 +379,18 @@ class LoopRun(Adapter):
         level = self._levels[-1]
         if self._is_finished:
             return False
-        if self._resuming is not None:
-            self._continue_resume(self._resuming, level)
+        if self._pending_resume is not None:
+            self._continue_resume(self._pending_resume, level)
         elif (
-            self._updates() > max(self._saved_updates, level.updates_before)
-            and not self._is_pausing
+            self._count_updates() > max(self._updates_at_step_end, level.updates_before)
+            and not self._is_paused
         ):
             self._finish_step(level.live_at_head)
-        if self._resuming is None:
+        if self._pending_resume is None:
             self._begin_step()
-            while self.skips_step and self._skip(level):
+            while self.skips_step and self._skip_step(level):
                 self._begin_step()
-            self._iterations += 1
+            self._iterations_in_step += 1
         if level.num_entered and level is self._levels[0]:
             self._num_epochs += 1
         level.num_entered = 0
@@ -389,15 +401,15 @@ class LoopRun(Adapter):
     @metered
     def assigned_loss(self, frame: FrameType, value: Any) -> None:
         """Called after an assignment to `loss`, in a loop that has several."""
-        has_updated = self._updates() > self._saved_updates
+        has_updated = self._count_updates() > self._updates_at_step_end
         if frame is self._levels[-1].frame and self.loop_phase is LoopPhase.IN_STEP:
             self._loss.assigned(value, is_after_update=has_updated)
 
     def cuts_epoch(self) -> bool:
         """Return True if `unbroken check` ends the innermost level here, to get to what follows."""
-        if not PROGRESS.cuts or len(self._levels) == 1 or self._resuming is not None:
+        if not PROGRESS.cuts or len(self._levels) == 1 or self._pending_resume is not None:
             return False
-        has_trained = self._updates() > self._levels[-1].updates_before
+        has_trained = self._count_updates() > self._levels[-1].updates_before
         return has_trained and self.own_loop.completed in PROGRESS.cuts
 
     @metered
@@ -405,48 +417,48 @@ class LoopRun(Adapter):
         """Called with the result of a condition under which the innermost level is left."""
         level = self._levels[-1]
         tested = level.site.exits[number]
-        if is_true != tested.leaves_if or self._is_pausing:
+        if is_true != tested.leaves_if or self._is_paused:
             return
         if not self.own_loop.safeguard.call(lambda: is_pause(level.site, tested.condition)):
             return
         self._paused_by = f"`{ast.unparse(tested.condition)}` in the loop at {level.site.place}"
-        self._updates_at_pause = self._updates()
+        self._updates_at_pause = self._count_updates()
         if (
             tested.is_at_end
-            and self._resuming is None
-            and self._updates() > max(self._saved_updates, level.updates_before)
+            and self._pending_resume is None
+            and self._count_updates() > max(self._updates_at_step_end, level.updates_before)
         ):
             self._finish_step(level.live_at_head)
             self.save()
             self.boundary()
 
     @property
-    def _is_pausing(self) -> bool:
+    def _is_paused(self) -> bool:
         """Whether the script is on its way out.
 
         Another update shows that it has only cut an epoch short.
         """
-        return self._updates() == self._updates_at_pause
+        return self._count_updates() == self._updates_at_pause
 
     @metered
     def leave_level(self, *, has_failed: bool) -> None:
-        if self._num_unfollowed:
-            self._num_unfollowed -= 1
+        if self._num_untracked_loops:
+            self._num_untracked_loops -= 1
             return
         level = self._levels.pop()
         PROGRESS.events.add("epoch")
         for cursor in (level.cursor, *level.remade.values()):
             if type(cursor) is Cursor:
-                cursor.is_left = True
-        if level.cursor in LOADERS.consumers:  # its iterable could not be evaluated
-            LOADERS.consumers.remove(level.cursor)
-        self._iterations = 0
-        if self._resuming is None and not has_failed:
+                cursor.is_abandoned = True
+        if level.cursor in LOADERS.active_cursors:  # its iterable could not be evaluated
+            LOADERS.active_cursors.remove(level.cursor)
+        self._iterations_in_step = 0
+        if self._pending_resume is None and not has_failed:
             self.boundary()  # only tells the watchdog that an evaluation may follow
 
     def end(self, error: BaseException | None) -> None:
         """Leave the outermost loop, and close the run."""
-        if self._is_pausing and not isinstance(error, Exception):
+        if self._is_paused and not isinstance(error, Exception):
             self.pause(self._paused_by)
         if error is not None:
             self._fail(error)
@@ -464,12 +476,15 @@ class LoopRun(Adapter):
         """Leave without saving, because the error may have come in the middle of a step."""
         if isinstance(error, Exception):
             # No batch is skipped for an error of the logging or the evaluation.
-            if self.loop_phase is LoopPhase.IN_STEP and self._updates() > self._saved_updates:
+            if (
+                self.loop_phase is LoopPhase.IN_STEP
+                and self._count_updates() > self._updates_at_step_end
+            ):
                 self.own_loop.session.context.bad_steps.report_error_moment("after_update")
                 self.boundary()
             elif is_from_evaluation(error):
                 self.cancel_step()
-            self._judge(error)
+            self._report_error_cause(error)
             self.leave(error)
             self.own_loop.interrupt()
         # The script may catch it, and train again.
@@ -478,7 +493,7 @@ class LoopRun(Adapter):
         # So that the training does not count as finished.
         self.exits.__exit__(RuntimeError, RuntimeError(), None)
 
-    def _judge(self, error: BaseException) -> None:
+    def _report_error_cause(self, error: BaseException) -> None:
         """Tell the launcher if the restore is the likely cause, and blame no batch then."""
         if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
@@ -487,51 +502,53 @@ class LoopRun(Adapter):
         bad_steps = loop.session.context.bad_steps
         step = loop.completed + 1
         # After one whole epoch, all code has probably met the restored values.
-        is_on_trial = self.is_resumed and plan.step > 0 and self._num_epochs < 2
+        is_restore_suspect = (
+            self.is_resumed and plan.step > 0 and self._num_epochs < _EPOCHS_UNTIL_TRUSTED
+        )
         with OptionalPart("the search for the cause of this error").guard():
-            is_doubted = is_on_trial and may_be_from_restore(
+            is_doubted = is_restore_suspect and may_be_from_restore(
                 error,
-                has_passed_before=self._resuming is not None or step <= plan.last_step,
+                has_passed_before=self._pending_resume is not None or step <= plan.last_step,
                 has_stepped=loop.completed > plan.step,
                 is_computing=bool(bad_steps.computing),
             )
             if is_doubted and not bad_steps.is_error_recorded(step, error):
                 bad_steps.computing = 0
-                tell(Doubted(step, way_out()))
+                tell(Doubted(step, fallback_advice()))
             else:
                 bad_steps.record_script_error(step, error)
 
     # -- saving ------------------------------------------------------------------------------------
 
-    def _enter(self, level: Level) -> None:
+    def _prepare_level(self, level: Level) -> None:
         level.has_inner = level.site.has_inner
         if self._bindings is not None:
             inner = inner_sites(level.site, self._bindings)
             level.has_inner |= not self.indirect_sites.isdisjoint(inner)
         if isinstance(level.site.node, ast.For):
             level.cursor = Cursor()
-        if self._resuming is not None:
-            self._resuming.aim(len(self._levels) - 1, level)
+        if self._pending_resume is not None:
+            self._pending_resume.prepare_level(len(self._levels) - 1, level)
         if level.cursor is not None:  # `enumerate(loader)` begins a pass before `over` sees it
-            LOADERS.consumers.append(level.cursor)
+            LOADERS.active_cursors.append(level.cursor)
 
     def _optimizer_stepped(self, optimizer: Optimizer, *_: Any) -> None:
-        if self._found.is_update(optimizer):
-            if not self._stepped:
+        if self._trained.is_update(optimizer):
+            if not self._stepped_optimizer_ids:
                 rate = optimizer.param_groups[0].get("lr")
                 # A tensor would need a wait for the device.
                 self._learning_rate = rate if isinstance(rate, float) else None
             self._num_updates += 1
-            self._stepped.add(id(optimizer))
+            self._stepped_optimizer_ids.add(id(optimizer))
 
-    def _updates(self) -> int:
-        return self._num_updates + self._found.engine_steps()
+    def _count_updates(self) -> int:
+        return self._num_updates + self._trained.engine_steps()
 
     def _remember_top(self, level: Level) -> None:
         level.top = self._capture(level.live_at_head)
         if level is self._levels[0]:
-            for maker in filter(None, (cursor.maker for cursor in level.top.cursors)):
-                maker.held = maker.marks
+            for factory in filter(None, (cursor.factory for cursor in level.top.cursors)):
+                factory.outer_bookmarks = factory.bookmarks
         level.top_loaders = {
             one.path: one.own_state()
             for one in LOADERS.trackers.values()
@@ -545,32 +562,32 @@ class LoopRun(Adapter):
         self.before_fetch()
         LOADERS.step = self.own_loop.completed + 1
         LOADERS.is_quiet = self.own_loop.is_quiet
-        self._stepped.clear()
-        self._iterations = 0
+        self._stepped_optimizer_ids.clear()
+        self._iterations_in_step = 0
         if not self.skips_step:
             self.own_loop.computing()
 
-    def _skip(self, level: Level) -> bool:
+    def _skip_step(self, level: Level) -> bool:
         """Drop the batches of a step that is left out, and return True.
 
         Otherwise let the body run without an update.
         """
-        if can_drop(level) and not self._has_dropped_no_data and not self._iterations:
-            cursors = capture(self._known, Stack(self._levels, level.live_at_head).read()).cursors
-            if batches := take_batches(level, self._interval, cursors):
+        if can_drop(level) and not self._has_dropped_no_data and not self._iterations_in_step:
+            cursors = capture(self._graph, Stack(self._levels, level.live_at_head).read()).cursors
+            if batches := take_batches(level, self._iterations_per_step, cursors):
                 self._allow_updates()
                 self._has_dropped_no_data = all(type(batch) is int for batch in batches)
-                self._live = level.live_at_head
-                LOADERS.take()
+                self._live_names = level.live_at_head
+                LOADERS.take_step_batches()
                 self.drop(batches)
                 self.end_step()
                 return True
         if self._suppression is None:
-            found = self._found
+            trained = self._trained
             self._suppression = contextlib.ExitStack()
             self._suppression.enter_context(
                 suppressed_updates(
-                    found.torch_optimizers, found.models.values(), self._optimizer_stepped
+                    trained.torch_optimizers, trained.models.values(), self._optimizer_stepped
                 )
             )
         return False
@@ -585,13 +602,13 @@ class LoopRun(Adapter):
 
         A snapshot may follow.
         """
-        self._saved_updates = self._updates()
-        self._live = live
+        self._updates_at_step_end = self._count_updates()
+        self._live_names = live
         self._allow_updates()
-        self._interval = self._iterations or self._interval
+        self._iterations_per_step = self._iterations_in_step or self._iterations_per_step
         self._has_dropped_no_data = False
-        batches, samples = LOADERS.take()
-        digest = UNKNOWN_UNIT if LOADERS.is_quiet else self._inspect(batches)
+        batches, samples = LOADERS.take_step_batches()
+        digest = UNKNOWN_UNIT if LOADERS.is_quiet else self._step_digest(batches)
         loss = self._loss.take(self._levels[-1].frame)
         self.own_loop.unit(digest, samples, None if self.skips_step else loss)
         self.end_step()
@@ -599,24 +616,24 @@ class LoopRun(Adapter):
             self.log({"learning_rate": self._learning_rate})
 
     @guarded
-    def _inspect(self, batches: str) -> PartedDigest:
+    def _step_digest(self, batches: str) -> PartedDigest:
         """Look at the variables after a step, and return its digest in the order of
         `StateDigests.names`.
         """
         if not self.own_loop.needs_state_digest:
             return PartedDigest.of([text_digest(batches), *3 * [UNKNOWN_PART]])
-        assert self._live is not None
+        assert self._live_names is not None
         loop = self.own_loop
         with loop.checks.budget.spending():
-            variables = Stack(self._levels, self._live).read()
+            variables = Stack(self._levels, self._live_names).read()
             if process_rank() == 0:
-                self._rereading.check(self._cursors_in(variables))
-            of_state = self._digests.take(loop.completed, variables, loop.streams.read())
+                self._reread_warning.check(self._cursors_in(variables))
+            of_state = self._digests.compute(loop.completed, variables, loop.streams.read())
             return PartedDigest.of([text_digest(batches), *of_state])
 
     def _cursors_in(self, variables: list[dict[str, Any]]) -> dict[str, Cursor]:
         """Return the cursors that the innermost level may read from, by a name for the user."""
-        cursors = self._known_cursors | {
+        cursors = self._setup_cursors | {
             name: value for one in variables for name, value in one.items() if type(value) is Cursor
         }
         level = self._levels[-1]
@@ -628,15 +645,15 @@ class LoopRun(Adapter):
         self._allow_updates()
         # The next launch continues at the last boundary, which this rescues if the state is still
         # that.
-        if self._is_pausing:
+        if self._is_paused:
             self.abandon()
             return
-        if self._resuming is not None:
-            raise self._not_reached(self._resuming)
-        self._live = self._levels[0].live_after
+        if self._pending_resume is not None:
+            raise self._not_reached_error(self._pending_resume)
+        self._live_names = self._levels[0].live_after
         self._is_finished = True
-        if self._updates() > self._saved_updates:
-            self._finish_step(self._live)
+        if self._count_updates() > self._updates_at_step_end:
+            self._finish_step(self._live_names)
         self.boundary(last=True)
         self.close()
 
@@ -646,25 +663,27 @@ class LoopRun(Adapter):
         saved = self.own_loop.rank_state
         if "position" not in saved:
             raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
-        self._problem = self._evidence.compare(
+        self._inexact_reason = self._setup_check.compare(
             saved, self.own_loop.completed, is_resplit=LOADERS.is_resplit
         )
-        self._interval = saved.get("update_interval", 1)
+        self._iterations_per_step = saved.get("update_interval", 1)
         self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
-        self._go_back_if_parted()
-        self._resuming = Resume(
-            self._known, saved["position"], saved["tensors"], self.own_loop.streams.device
+        self._roll_back_if_ranks_drifted()
+        self._pending_resume = Resume(
+            self._graph, saved["position"], saved["tensors"], self.own_loop.streams.device
         )
-        self._is_finished = self._resuming.position.is_finished
+        self._is_finished = self._pending_resume.position.is_finished
         REPEATING.set()
         if self.own_loop.completed:
-            for optimizer in self._found.optimizers.values():
+            for optimizer in self._trained.optimizers.values():
                 # Or a scheduler that is stepped first after a restart would warn about the order.
                 vars(optimizer)["_opt_called"] = True
-        if self._resuming.position.levels and not self._resuming.leads_through(0, self._levels[0]):
-            raise self._not_reached(self._resuming)
+        if self._pending_resume.position.levels and not self._pending_resume.is_saved_level(
+            0, self._levels[0]
+        ):
+            raise self._not_reached_error(self._pending_resume)
 
-    def _go_back_if_parted(self) -> None:
+    def _roll_back_if_ranks_drifted(self) -> None:
         loop = self.own_loop
         if loop.session.exchange.world_size == 1 or LOADERS.is_resplit:
             return
@@ -672,22 +691,22 @@ class LoopRun(Adapter):
         if launch is None or not launch.follows_mismatch:
             return
         with as_connection_lost("at the start,"):
-            self._parting = parting = find_parting(loop.session, self._interval)
-        if parting is not None and parting.base is not None:
+            self._drift = drift = find_rank_drift(loop.session, self._iterations_per_step)
+        if drift is not None and drift.common_step is not None:
             with uncatchable(leave=self.leave):
-                reason = f"{parting.text}, so the ranks are at different batches"
-                loop.checks.restart_from(parting.base, reason)
+                reason = f"{drift.description}, so the ranks are at different batches"
+                loop.checks.restart_from(drift.common_step, reason)
 
-    def _catch_up(self, parting: Parting, level: Level) -> None:
+    def _catch_up(self, drift: RankDrift, level: Level) -> None:
         """Leave out as many batches as the foremost rank has, because the job cannot go back.
 
         This rank could not train on all of its epoch anyway.
         """
-        problem = f"{parting.text}, and no recent checkpoint is from before that"
+        problem = f"{drift.description}, and no recent checkpoint is from before that"
         if level.cursor is not None and level.cursor.trackers and can_drop(level):
-            take_batches(level, parting.lag, ())
-            LOADERS.take()
-            self._problem = problem = f"{problem}, so the other ranks leave out as many"
+            take_batches(level, drift.lag, ())
+            LOADERS.take_step_batches()
+            self._inexact_reason = problem = f"{problem}, so the other ranks leave out as many"
         if process_rank() == 0:
             logger.warning(f"WARNING: {problem}. Make all ranks leave out a batch together.")
 
@@ -695,16 +714,16 @@ class LoopRun(Adapter):
         depth = len(self._levels) - 1
         if level.top is not None:  # its saved iteration has ended without the saved loop inside it
             with uncatchable(leave=self.leave):
-                raise self._not_reached(resume)
+                raise self._not_reached_error(resume)
         if level.cursor is not None and (change := convert_new_loader(level.cursor)):
-            self._problem = str(change).removeprefix(f"{INEXACT_RESUME} with ")
+            self._inexact_reason = str(change).removeprefix(f"{INEXACT_RESUME} with ")
             if process_rank() == 0:
                 logger.warning(f"WARNING: {change}")
         resume.skip_iterations(self._levels)
-        if resume.ends_at(depth):
+        if resume.is_innermost_depth(depth):
             self._begin_training(level.live_at_head)
-            if self._parting is not None:
-                self._catch_up(self._parting, level)
+            if self._drift is not None:
+                self._catch_up(self._drift, level)
         else:
             resume.restore_top(depth, Stack(self._levels, level.live_at_head))
 
@@ -713,51 +732,54 @@ class LoopRun(Adapter):
 
         A new run takes its first snapshot.
         """
-        self._live = live
+        self._live_names = live
         REPEATING.clear()
-        LOADERS.take()  # what was fetched before, as for a probe, belongs to no step
+        LOADERS.take_step_batches()  # what was fetched before, as for a probe, belongs to no step
         self.start_epoch()
-        self._saved_updates = self._updates()
+        self._updates_at_step_end = self._count_updates()
         self._has_begun = True
         for level in self._levels:
-            level.updates_before = self._saved_updates
+            level.updates_before = self._updates_at_step_end
 
-    def _after_hooks(self) -> None:
-        resume = self._resuming
-        self._resuming = None
+    def _restore_snapshot_variables(self) -> None:
+        resume = self._pending_resume
+        self._pending_resume = None
         if resume is None:  # a new run with `start_from`
             return
-        assert self._live is not None
-        stack = Stack(self._levels, self._live)
-        resume.arrive(stack)
+        assert self._live_names is not None
+        stack = Stack(self._levels, self._live_names)
+        resume.restore_snapshot(stack)
         if iterators := ", ".join(f"`{text}`" for text in resume.short_cuts):
             logger.info(f"Rank {process_rank()}: {SHORT_CUT.format(iterators=iterators)}")
             self.own_loop.state.assumption = f"that {iterators} has no state beside its arguments"
         saved = self.own_loop.rank_state
-        restore_gradients(self._found.optimizers.values(), saved["gradients"])
-        megatron_core.restore(self._found.megatron, saved, is_resplit=LOADERS.is_resplit)
+        restore_gradients(self._trained.optimizers.values(), saved["gradients"])
+        megatron_core.restore(self._trained.megatron, saved, is_resplit=LOADERS.is_resplit)
         if LOADERS.is_resplit:
-            end_accumulation(self._known)
-        self._referenced = self._capture(self._live).referenced
+            end_accumulation(self._graph)
+        self._referenced = self._capture(self._live_names).referenced
         unrestored = sorted(
             path
             for path in {*resume.position.lost, *resume.missing}
-            if not self._known.selected.leaves(path)
+            if not self._graph.selected.leaves(path)
         )
-        self._evidence.report_lost(unrestored, is_silent=True)
+        self._setup_check.report_lost(unrestored, is_silent=True)
         problems = [
-            f"{listed(unrestored)} could not be restored" if unrestored else "",
+            f"{join_names(unrestored)} could not be restored" if unrestored else "",
             LOADERS.mismatch,
         ]
         if problem := next(filter(None, problems), ""):
             logger.warning(f"WARNING: inexact resume on rank {process_rank()}: {problem}")
-        self._problem = self._problem or problem
+        self._inexact_reason = self._inexact_reason or problem
 
-    def _not_reached(self, resume: Resume) -> Refused:
+    def _not_reached_error(self, resume: Resume) -> Refused:
         key = resume.position.levels[-1].key
         return Refused(
             NOT_REACHED.format(
-                step=self.own_loop.completed, key=key, directory=self.directory, way_out=way_out()
+                step=self.own_loop.completed,
+                key=key,
+                directory=self.directory,
+                way_out=fallback_advice(),
             )
         )
 
@@ -779,6 +801,6 @@ class _Iterations:
         return next(self._cursor)
 
 
-def _is_below(frame: FrameType, outer: FrameType) -> bool:
+def _is_called_from(frame: FrameType, outer: FrameType) -> bool:
     """Return False if the outer frame is that of a generator which has yielded."""
     return frame is outer or any(caller is outer for caller, _ in traceback.walk_stack(frame))

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.dropped import DroppedPart
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.iterator_stubs import DroppedPart
 from unbroken.integrations.loops.new_loaders import COLLATORS, constructed_attributes, is_data_class
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.entries import are_identical, is_same, items_of
@@ -30,6 +30,24 @@ MAX_CURSORS = 256
 
 MAX_LOADER_ITEMS = 20_000
 """A new loader with more items of its own is not saved, because each step would encode them."""
+
+
+_ITEMS_PER_OBJECT = 10
+"""What each mutable object counts towards `MAX_LOADER_ITEMS`, besides its own items."""
+
+
+class UnsavedPart(NamedTuple):
+    """An attribute of an iterator that cannot be saved, such as a queue, with its encoded node."""
+
+    node: list[Any]
+    path: str
+
+
+class EncodedIterator(NamedTuple):
+    """An instance of one of the script's own iterator classes, which is saved by its attributes."""
+
+    iterator: Any
+    unsaved_parts: list[UnsavedPart]
 
 
 @dataclass
@@ -53,50 +71,49 @@ class Capture:
     referenced: set[str] = field(default_factory=set)
     tensor_paths: list[str] = field(default_factory=list)
     cursor_paths: list[str] = field(default_factory=list)
-    needs_live: dict[str, int] = field(default_factory=dict)
-    iterators: dict[int, tuple[Any, list[tuple[list[Any], str]]]] = field(default_factory=dict)
+    unrestorable: dict[str, int] = field(default_factory=dict)
+    iterators: dict[int, EncodedIterator] = field(default_factory=dict)
 
-    def parts_of(self, identities: Set[int]) -> set[int]:
+    def unsaved_part_ids(self, identities: Set[int]) -> set[int]:
         """Return the ids of the unsaved parts of the iterators with these ids."""
-        parts = (self.iterators[identity][1] for identity in self.iterators.keys() & identities)
+        parts = (
+            self.iterators[identity].unsaved_parts
+            for identity in self.iterators.keys() & identities
+        )
         return {id(self.unsaved[path]) for _, path in chain(*parts) if path in self.unsaved}
 
-    def drop_iterators(self, later: Capture) -> None:
+    def drop_replaced_iterators(self, later: Capture) -> None:
         """Let a restart rebuild the iterators that `later` lacks without their unsaved parts.
 
         The start of an epoch may ask the last epoch's iterator for its count, and then replace it.
         Its queue or thread is of no more use.
         """
         for identity in self.iterators.keys() - later.iterators.keys():
-            for node, path in self.iterators.pop(identity)[1]:
+            for node, path in self.iterators.pop(identity).unsaved_parts:
                 node[:] = ["dropped", path]
                 self.unsaved.pop(path, None)
 
 
 def capture(
-    known: LoopGraph, frames: list[dict[str, Any]], remade: Container[int] | None = None
+    graph: LoopGraph, frames: list[dict[str, Any]], remade_ids: Container[int] | None = None
 ) -> Capture:
-    """Describe the variables of each frame, from the outermost.
-
-    Tensors are referenced, not copied. With `remade`, the ids of the objects that a restart makes
-    again, all other new loaders are saved too.
-    """
-    encoder = LoopEncoder(known, remade)
+    """Describe the variables of each frame."""
+    encoder = LoopEncoder(graph, remade_ids)
     data = {
         "frames": [
-            encoder.variables(variables, {} if depth else known.variables)
+            encoder.variables(variables, {} if depth else graph.variables)
             for depth, variables in enumerate(frames)
         ],
         "changes": {
             path: change
-            for path in known.written()
-            if not known.selected.leaves(path)
-            and (change := encoder.changes(path, known.holders[path]))
+            for path in graph.written()
+            if not graph.selected.leaves(path)
+            and (change := encoder.changes(path, graph.holders[path]))
         },
-        "states": {path: encoder.state(path, value) for path, value in known.with_state.items()},
+        "states": {path: encoder.state(path, value) for path, value in graph.with_state.items()},
         "has_container_attributes": True,
     }
-    known.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
+    graph.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
     return Capture(
         data,
         encoder.tensors,
@@ -105,17 +122,17 @@ def capture(
         encoder.referenced,
         encoder.tensor_paths,
         encoder.cursor_paths,
-        encoder.needs_live,
+        encoder.unrestorable,
         encoder.iterators,
     )
 
 
-def lost_of(found: Capture, remade: Container[int]) -> list[str]:
+def lost_paths(captured: Capture, remade_ids: Container[int]) -> list[str]:
     """Return the paths of the unsaved objects that a restart does not make again.
 
-    `remade` has the ids of those that it does.
+    `remade_ids` has the ids of those that it does.
     """
-    return [path for path, value in found.unsaved.items() if id(value) not in remade]
+    return [path for path, value in captured.unsaved.items() if id(value) not in remade_ids]
 
 
 class LoopEncoder(InitialEntriesEncoder):
@@ -123,16 +140,16 @@ class LoopEncoder(InitialEntriesEncoder):
 
     graph: LoopGraph
 
-    def __init__(self, known: LoopGraph, remade: Container[int] | None) -> None:
-        super().__init__(known)
-        self._remade = remade
+    def __init__(self, graph: LoopGraph, remade: Container[int] | None) -> None:
+        super().__init__(graph)
+        self._remade_ids = remade
         self._is_in_loader = False
         self._num_unsavable = 0
-        self.needs_live: dict[str, int] = {}
-        self.iterators: dict[int, tuple[Any, list[tuple[list[Any], str]]]] = {}
-        self._unsaved_parts: list[tuple[list[Any], str]] | None = None
+        self.unrestorable: dict[str, int] = {}
+        self.iterators: dict[int, EncodedIterator] = {}
+        self._unsaved_parts: list[UnsavedPart] | None = None
         """Of the innermost iterator that is being encoded."""
-        self.initial_entries = known.initial_entries
+        self.initial_entries = graph.initial_entries
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []
 
@@ -146,7 +163,7 @@ class LoopEncoder(InitialEntriesEncoder):
             num_before = self._num_unsavable
             found[name] = self.variable(name, value)
             if self._num_unsavable > num_before:
-                self.needs_live[name] = id(value)
+                self.unrestorable[name] = id(value)
         return found
 
     def changes(self, path: str, holder: Holder) -> list[Any] | None:
@@ -184,17 +201,17 @@ class LoopEncoder(InitialEntriesEncoder):
             return ["keep", name_of(type(value)), True]
         if type(value) is not Cursor:
             return super().value(path, value, depth)
-        known = self.graph.path_of(value)
+        setup_path = self.graph.path_of(value)
         origin = None if value.origin is None else self.graph.path_of(value.origin)
-        if known is None and origin is None:
-            if self._is_missing_later(value) and self._saves_loader(value.origin):
+        if setup_path is None and origin is None:
+            if self._is_missing_at_restart(value) and self._saves_loader(value.origin):
                 origin = self.value(f"{path}.origin", value.origin, depth)
             else:
                 self._num_unsavable += 1
                 self.unsaved[path] = value
         self.cursors.append(value)
         self.cursor_paths.append(path)
-        return ["cursor", len(self.cursors) - 1, value.count, known, origin]
+        return ["cursor", len(self.cursors) - 1, value.count, setup_path, origin]
 
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
         cls: Any = type(value)
@@ -218,21 +235,21 @@ class LoopEncoder(InitialEntriesEncoder):
         self._num_unsavable += 1
         node = super().unsavable(path, value)
         if self._unsaved_parts is not None:
-            self._unsaved_parts.append((node, path))
+            self._unsaved_parts.append(UnsavedPart(node, path))
         return node
 
     def _iterator(self, path: str, value: Any, depth: int) -> list[Any] | None:
         outer, self._unsaved_parts = self._unsaved_parts, []
-        self.iterators[id(value)] = value, self._unsaved_parts
+        self.iterators[id(value)] = EncodedIterator(value, self._unsaved_parts)
         node = super().mutable(path, value, depth)
         self._unsaved_parts = outer
         return node
 
-    def _is_missing_later(self, value: Any) -> bool:
-        return self._remade is not None and id(value) not in self._remade
+    def _is_missing_at_restart(self, value: Any) -> bool:
+        return self._remade_ids is not None and id(value) not in self._remade_ids
 
     def _saves_loader(self, value: Any) -> bool:
-        if not issubclass(type(value), DataLoader) or not self._is_missing_later(value):
+        if not issubclass(type(value), DataLoader) or not self._is_missing_at_restart(value):
             return False
         verdicts = self.graph.savable_loaders
         if value not in verdicts:
@@ -271,7 +288,9 @@ class _LoaderProbe(LoopEncoder):
         return not self._num_unsavable and num_bytes < LARGE_BYTES
 
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
-        self._num_items += 10 + (len(value) if isinstance(value, list | tuple | dict | set) else 0)
+        self._num_items += _ITEMS_PER_OBJECT + (
+            len(value) if isinstance(value, list | tuple | dict | set) else 0
+        )
         is_nameless = "<locals>" in type(value).__qualname__ and not self.graph.path_of(type(value))
         if is_nameless or self._num_items > MAX_LOADER_ITEMS:
             return None

@@ -21,13 +21,13 @@ from typing import NamedTuple
 
 from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope, assigned_names
 
-_BOTH = frozenset({"backward", "step"})
-_OPTIMIZER = re.compile(r"optim|(^|_)opts?($|_)", re.IGNORECASE)
+_TRAINING_ACTIONS = frozenset({"backward", "step"})
+_OPTIMIZER_NAME = re.compile(r"optim|(^|_)opts?($|_)", re.IGNORECASE)
 _NOT_AN_OPTIMIZER = re.compile(r"sched|(^|_)lr($|_)|env|prof|ema($|_)", re.IGNORECASE)
-_TRAINER = re.compile(r"train|runner|solver|agent|learner|engine|^self$", re.IGNORECASE)
-_TRAINS = re.compile(r"train|epoch|(^|_)fit($|_)", re.IGNORECASE)
-_DRIVER = re.compile(r"main|train|(^|_)(fit|run|loop|learn)($|_)", re.IGNORECASE)
-_COMPILER = re.compile(r"jit|compile|script|vectorize")
+_TRAINER_NAME = re.compile(r"train|runner|solver|agent|learner|engine|^self$", re.IGNORECASE)
+_TRAINING_FUNCTION_NAME = re.compile(r"train|epoch|(^|_)fit($|_)", re.IGNORECASE)
+_DRIVER_NAME = re.compile(r"main|train|(^|_)(fit|run|loop|learn)($|_)", re.IGNORECASE)
+_COMPILER_DECORATOR = re.compile(r"jit|compile|script|vectorize")
 _ADDS_HOOK = ("register_post_accumulate_grad_hook", "register_hook")
 _MAY_ADD_HOOK = re.compile("|".join([*_ADDS_HOOK, "apply_optimizer_in_backward"]).encode())
 _MAY_CALL_ITER = re.compile(rb"\biter\s*\(")
@@ -43,7 +43,7 @@ _ENGINE_FOLDERS = tuple(f"/{package.replace('.', '/')}" for package in ENGINES)
 
 
 @dataclass
-class Summary:
+class CodeSummary:
     """What a function or a loop does itself.
 
     Attributes:
@@ -51,18 +51,18 @@ class Summary:
         names: The functions that it refers to. A method begins with a dot.
     """
 
-    marks: set[str] = field(default_factory=set)
+    actions: set[str] = field(default_factory=set)
     names: set[str] = field(default_factory=set)
     sites: list[Site] = field(default_factory=list)
 
 
-Bindings = Mapping[str, Sequence[Summary]]
+Bindings = Mapping[str, Sequence[CodeSummary]]
 """What names stand for apart from the functions that are called so. See `indirect`."""
 
 _NO_BINDINGS: Bindings = MappingProxyType({})
 
 
-class Exit(NamedTuple):
+class ExitCondition(NamedTuple):
     """One condition under which a loop is left.
 
     Attributes:
@@ -87,7 +87,7 @@ class Site:
     scope: Scope
     node: Loop
     key: str
-    summary: Summary
+    summary: CodeSummary
     is_in_generator: bool = False
     num_misses: int = 0
 
@@ -100,7 +100,10 @@ class Site:
         """Like `is_training`, but judged by the modules that have been imported so far."""
         reaching = _names_that_reach(tuple(SOURCES.values()))
         own = self.summary
-        return all(mark in own.marks or not own.names.isdisjoint(reaching[mark]) for mark in _BOTH)
+        return all(
+            action in own.actions or not own.names.isdisjoint(reaching[action])
+            for action in _TRAINING_ACTIONS
+        )
 
     def trains_with(self, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS) -> bool:
         """Return True if the loop reaches a backward pass and a step through the functions of these
@@ -122,17 +125,19 @@ class Site:
         )
 
     @functools.cached_property
-    def exits(self) -> list[Exit]:
+    def exits(self) -> list[ExitCondition]:
         """Each operand of `if a or b: break` and of `while a and b` is an exit of its own."""
         loop = self.node
         found = (
-            [Exit(test, False, False) for test in _operands(loop.test, ast.And)]
+            [ExitCondition(test, False, False) for test in _operands(loop.test, ast.And)]
             if isinstance(loop, ast.While)
             else []
         )
         for statement in _exit_statements(loop):
             is_at_end = statement is loop.body[-1] and not statement.orelse
-            found += [Exit(test, True, is_at_end) for test in _operands(statement.test, ast.Or)]
+            found += [
+                ExitCondition(test, True, is_at_end) for test in _operands(statement.test, ast.Or)
+            ]
         return [one for one in found if not isinstance(one.condition, ast.Constant)]
 
     @functools.cached_property
@@ -168,11 +173,11 @@ class Source:
     def __init__(self, path: str, text: bytes) -> None:
         self.path = path
         self.text = text
-        self.functions: dict[str, list[Summary]] = defaultdict(list)
+        self.functions: dict[str, list[CodeSummary]] = defaultdict(list)
         self.sites: dict[int, Site] = {}
         self.is_engine = os.path.dirname(path).endswith(_ENGINE_FOLDERS)
-        self._by_line: dict[int, Summary] = {}
-        self._summaries: dict[ast.AST, Summary] = {}
+        self._by_line: dict[int, CodeSummary] = {}
+        self._summaries: dict[ast.AST, CodeSummary] = {}
         self._liveness: dict[Scope, Liveness] = {}
         calls = ast.walk(self._tree) if _MAY_ADD_HOOK.search(text) else ()
         self.backward_hooks = list(filter(None, map(_hook_of, calls)))
@@ -185,13 +190,13 @@ class Source:
         self._find_sites()
         self.iterators = {
             (call.lineno, call.col_offset): call is not value
-            for scope in (self.ordinary if _MAY_CALL_ITER.search(text) else ())
+            for scope in (self.interpreted_scopes if _MAY_CALL_ITER.search(text) else ())
             for value in _kept_values(scope)
-            for call in filter(_is_iter_call, _alternatives(value))
+            for call in filter(_is_iter_call, _possible_values(value))
         }
         self._summaries = {}
         if not self.sites:
-            for name in ("_tree", "_scopes", "ordinary"):
+            for name in ("_tree", "_scopes", "interpreted_scopes"):
                 vars(self).pop(name, None)
 
     @functools.cached_property
@@ -203,7 +208,7 @@ class Source:
         return list(_scopes(self._tree, None))
 
     @functools.cached_property
-    def ordinary(self) -> list[Scope]:
+    def interpreted_scopes(self) -> list[Scope]:
         """The module and those of its functions that the interpreter runs as they are.
 
         Of the generators, only those with a site.
@@ -250,13 +255,13 @@ class Source:
     def _functions_by_line(self) -> dict[int, Function]:
         return {_first_line(one): one for one, _ in self._scopes if isinstance(one, Function)}
 
-    def summary_of(self, code: CodeType) -> Summary | None:
+    def summary_of(self, code: CodeType) -> CodeSummary | None:
         return None if code.co_name == "<module>" else self._by_line.get(code.co_firstlineno)
 
     def _find_sites(self) -> None:
         for scope, owner in self._scopes:
             if isinstance(scope, Function):
-                summary = self._by_line[_first_line(scope)] = self._summary(scope)
+                summary = self._by_line[_first_line(scope)] = self._summarise(scope)
                 self.functions[f".{scope.name}" if owner else scope.name].append(summary)
         keys: Counter[str] = Counter()
         with_loops = [
@@ -283,12 +288,12 @@ class Source:
         is_in_model = owner is not None and any(
             getattr(member, "name", "") == "forward" for member in owner.body
         )
-        is_driver = not name or (bool(_DRIVER.search(name)) and "step" not in name)
+        is_driver = not name or (bool(_DRIVER_NAME.search(name)) and "step" not in name)
         for node in _loops(scope):
-            summary = self._summary(node)
+            summary = self._summarise(node)
             reached = list(reached_by(summary, [self]))
             may_train = is_driver or any(
-                _TRAINS.search(called) for one in reached for called in one.names
+                _TRAINING_FUNCTION_NAME.search(called) for one in reached for called in one.names
             )
             if _trains(reached) or (may_train and not is_in_model):
                 self._add_site(scope, node, keys)
@@ -299,7 +304,7 @@ class Source:
         for node in _loops(scope):
             if node.lineno in self.sites:
                 continue
-            summary = self._summary(node)
+            summary = self._summarise(node)
             if self.is_engine or _trains(reached_by(summary, [self], hooks)):
                 self._add_site(scope, node, keys).is_in_generator = is_generator
 
@@ -313,23 +318,23 @@ class Source:
                 around.sites.append(site)
         return site
 
-    def _summary(self, node: Function | Loop) -> Summary:
-        summary = self._summaries[node] = Summary()
+    def _summarise(self, node: Function | Loop) -> CodeSummary:
+        summary = self._summaries[node] = CodeSummary()
         for inner in ast.walk(node):
             if isinstance(inner, ast.Name) and isinstance(inner.ctx, ast.Load):
                 summary.names.add(inner.id)
             elif isinstance(inner, ast.Call):
-                summary.marks |= _marks(inner)
-                summary.names |= self._methods(inner)
+                summary.actions |= _actions_of(inner)
+                summary.names |= self._called_methods(inner)
         return summary
 
-    def _methods(self, call: ast.Call) -> set[str]:
+    def _called_methods(self, call: ast.Call) -> set[str]:
         if not isinstance(call.func, ast.Attribute):
             return set()
         name, receiver = call.func.attr, last_name(call.func.value)
         if receiver in self._imported:
             return {name, f".{name}"}
-        sets_mode = name == "train" and not _TRAINER.search(receiver)
+        sets_mode = name == "train" and not _TRAINER_NAME.search(receiver)
         is_other_step = name == "step" and bool(_NOT_AN_OPTIMIZER.search(receiver))
         return set() if sets_mode or is_other_step else {f".{name}"}
 
@@ -412,7 +417,7 @@ def _is_exit(statement: ast.stmt) -> bool:
     )
 
 
-def _marks(call: ast.Call) -> frozenset[str]:
+def _actions_of(call: ast.Call) -> frozenset[str]:
     name = last_name(call.func)
     # The second is what programs call the schedule that Megatron-Core returns.
     if name in ("backward", "forward_backward_func"):
@@ -428,37 +433,37 @@ def _marks(call: ast.Call) -> frozenset[str]:
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
     is_helper = name.endswith("scaler") or name.startswith("train")
     if name == "train_batch" or (
-        is_helper and any(_OPTIMIZER.search(last_name(argument)) for argument in arguments)
+        is_helper and any(_OPTIMIZER_NAME.search(last_name(argument)) for argument in arguments)
     ):
-        return _BOTH
+        return _TRAINING_ACTIONS
     return frozenset()
 
 
-def _hook_of(node: ast.AST) -> Summary | None:
+def _hook_of(node: ast.AST) -> CodeSummary | None:
     """Return what the hook does, if this is a call that adds one to the backward pass."""
     if not isinstance(node, ast.Call):
         return None
     name = last_name(node.func)
     if name.endswith("apply_optimizer_in_backward"):
-        return Summary(marks={"step"})
+        return CodeSummary(actions={"step"})
     if name not in _ADDS_HOOK:
         return None
-    summary = Summary()
+    summary = CodeSummary()
     for part in (part for argument in node.args for part in ast.walk(argument)):
         if isinstance(part, ast.Call):
-            summary.marks |= _marks(part)
+            summary.actions |= _actions_of(part)
         elif isinstance(part, ast.Name | ast.Attribute):
             summary.names |= {last_name(part), f".{last_name(part)}"}
     return summary
 
 
-def _trains(summaries: Iterable[Summary]) -> bool:
-    return _BOTH.issubset(mark for summary in summaries for mark in summary.marks)
+def _trains(summaries: Iterable[CodeSummary]) -> bool:
+    return _TRAINING_ACTIONS.issubset(action for summary in summaries for action in summary.actions)
 
 
 def reached_by(
-    start: Summary, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS
-) -> Iterator[Summary]:
+    start: CodeSummary, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS
+) -> Iterator[CodeSummary]:
     """Yield a summary, and those of all functions that it may call."""
     functions = _functions_of(tuple(sources))
     todo = [start]
@@ -472,9 +477,9 @@ def reached_by(
 
 
 @functools.lru_cache(maxsize=2)
-def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[Summary]]:
+def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[CodeSummary]]:
     """A large package has hundreds of files, and each of its loops reaches thousands of names."""
-    functions: dict[str, list[Summary]] = defaultdict(list)
+    functions: dict[str, list[CodeSummary]] = defaultdict(list)
     for source in sources:
         for name, summaries in source.functions.items():
             functions[name] += summaries
@@ -485,13 +490,13 @@ def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[Summary]]:
 def _names_that_reach(sources: tuple[Source, ...]) -> dict[str, set[str]]:
     """Return, for each mark, the functions that have it or may call one that has."""
     callers: dict[str, list[str]] = defaultdict(list)
-    found: dict[str, set[str]] = {mark: set() for mark in _BOTH}
+    found: dict[str, set[str]] = {action: set() for action in _TRAINING_ACTIONS}
     for name, summaries in _functions_of(sources).items():
         for summary in summaries:
             for called in summary.names:
                 callers[called].append(name)
-            for mark in summary.marks:
-                found[mark].add(name)
+            for action in summary.actions:
+                found[action].add(name)
     for names in found.values():
         todo = list(names)
         for name in todo:
@@ -516,7 +521,7 @@ def _is_compiled(scope: Scope) -> bool:
     if isinstance(scope, ast.Module):
         return False
     return scope.name == "forward" or any(
-        _COMPILER.search(ast.unparse(decorator)) for decorator in scope.decorator_list
+        _COMPILER_DECORATOR.search(ast.unparse(decorator)) for decorator in scope.decorator_list
     )
 
 
@@ -538,13 +543,13 @@ def _targets(statement: ast.Assign | ast.AugAssign | ast.AnnAssign) -> list[ast.
     return statement.targets if isinstance(statement, ast.Assign) else [statement.target]
 
 
-def _alternatives(node: ast.expr) -> list[ast.expr]:
+def _possible_values(node: ast.expr) -> list[ast.expr]:
     """Return the expressions that may become the value of `a if b else c`, `a or b` or `a, b`."""
     match node:
         case ast.IfExp(body=body, orelse=orelse):
-            return _alternatives(body) + _alternatives(orelse)
+            return _possible_values(body) + _possible_values(orelse)
         case ast.BoolOp(values=parts) | ast.Tuple(elts=parts):
-            return [found for part in parts for found in _alternatives(part)]
+            return [found for part in parts for found in _possible_values(part)]
     return [node]
 
 

@@ -11,7 +11,7 @@ from tests.rigs.scripts_in_process import Script
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options, decide
 from unbroken.integrations.loops import run
-from unbroken.integrations.loops.way_out import newest_checkpoint, without_loops
+from unbroken.integrations.loops.restore_errors import newest_checkpoint, without_loops
 from unbroken.state.discovery.selected import parse_variables
 from unbroken.worker.link import Doubted
 

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from unbroken.integrations.loops import frames
-from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, Summary, reached_by
+from unbroken.integrations.loops.sites import SOURCES, Bindings, CodeSummary, Site, reached_by
 
 MAX_WRAPPERS = 8
 
@@ -53,10 +53,10 @@ def steps_in_backward() -> bool:
     """Return True if the project adds a hook to the backward pass that steps an optimizer."""
     sources = SOURCES.values()
     hooks = (hook for source in sources for hook in source.backward_hooks)
-    return any("step" in one.marks for hook in hooks for one in reached_by(hook, sources))
+    return any("step" in one.actions for hook in hooks for one in reached_by(hook, sources))
 
 
-def has_hooks(modules: Iterable[nn.Module]) -> bool:
+def has_optimizer_hooks(modules: Iterable[nn.Module]) -> bool:
     """Return True if the script has turned such hooks on, as it may only under a flag."""
     for parameter in (parameter for module in modules for parameter in module.parameters()):
         hooks = getattr(parameter, "_post_accumulate_grad_hooks", None) or {}
@@ -81,13 +81,13 @@ def optimizers_in_hooks(modules: Iterable[tuple[str, nn.Module]]) -> dict[str, A
         if issubclass(type(value), Optimizer | LRScheduler):
             optimizer = vars(value).get("optimizer", value)
             groups = getattr(optimizer, "param_groups", ())
-            known = (paths.get(id(one)) for group in groups for one in group["params"])
-            if path := next(filter(None, known), ""):
+            parameter_paths = (paths.get(id(one)) for group in groups for one in group["params"])
+            if path := next(filter(None, parameter_paths), ""):
                 found[f"{path}.{type(value).__name__}"] = value
     return dict(sorted(found.items()))
 
 
-def _summary_of(value: Any) -> Summary | None:
+def _summary_of(value: Any) -> CodeSummary | None:
     """Return what a function of the project does, or None for any other value."""
     for _ in range(MAX_WRAPPERS):
         if type(value) is functools.partial:
@@ -102,4 +102,4 @@ def _summary_of(value: Any) -> Summary | None:
     if code.co_name != "<lambda>":
         return SOURCES[code.co_filename].summary_of(code)
     names = {*code.co_names, *code.co_freevars}
-    return Summary(names=names | {f".{name}" for name in names})
+    return CodeSummary(names=names | {f".{name}" for name in names})

@@ -22,28 +22,28 @@ from unbroken.worker.attach.wrapping import process_rank
 
 MAX_NAMED = 50
 
-LOST = (
+CANNOT_BE_SAVED = (
     "{} cannot be saved, so a restart may change the result. UNBROKEN_VARIABLES=NAME saves all "
     "attributes of an object from before the loop, and UNBROKEN_VARIABLES=-NAME leaves a variable "
     "to the script. Otherwise create it at the start of each epoch"
 )
 
-_OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
+_PER_PROCESS_NAME = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
 
 
-class _Stored(msgspec.Struct):
+class _SetupRecord(msgspec.Struct):
     sources: dict[str, str]
     numbers: dict[str, int]
     loaders: dict[str, dict[str, int]] = {}
 
 
-class Evidence:
+class SetupCheck:
     """Digests of the loop's source, the set-up's integers, and the sizes of its loaders.
 
     A resume compares them to detect edits. Create it when the loop begins.
     """
 
-    def __init__(self, known: LoopGraph) -> None:
+    def __init__(self, graph: LoopGraph) -> None:
         with_loops = (
             source
             for source in SOURCES.values()
@@ -52,18 +52,18 @@ class Evidence:
         sources = {os.path.basename(source.path): source.digest for source in with_loops}
         numbers = {
             name: value
-            for name, value in known.variables.items()
+            for name, value in graph.variables.items()
             if type(value) is int and abs(value) < 1 << 63
         }
-        self._own = _Stored(
+        self._record = _SetupRecord(
             sources,
-            {name: value for name, value in numbers.items() if not _OF_THE_PROCESS.search(name)},
+            {name: value for name, value in numbers.items() if not _PER_PROCESS_NAME.search(name)},
         )
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
 
-    def measure(self, loaders: Mapping[str, Any]) -> None:
+    def measure_loaders(self, loaders: Mapping[str, Any]) -> None:
         """Note the loaders' sizes. Call before the restore. It runs the program's `__len__`."""
-        self._own.loaders = {path: _sizes_of(loader) for path, loader in loaders.items()}
+        self._record.loaders = {path: _sizes_of(loader) for path, loader in loaders.items()}
 
     def state(self, now: Capture) -> dict[str, Any]:
         """A restart takes the numbers that have not changed in training from its own set-up, so
@@ -71,19 +71,21 @@ class Evidence:
         """
         numbers = {
             name: value
-            for name, value in self._own.numbers.items()
+            for name, value in self._record.numbers.items()
             if now.data["frames"][0].get(name) == ["same"]
         }
         return {
-            "evidence": msgspec.msgpack.encode(msgspec.structs.replace(self._own, numbers=numbers))
+            "evidence": msgspec.msgpack.encode(
+                msgspec.structs.replace(self._record, numbers=numbers)
+            )
         }
 
     def loader_change(
         self, rank_state: Mapping[str, Any], paths: Iterable[str]
     ) -> SplitChange | None:
         """Compare these loaders with those that the snapshot's set-up had built."""
-        before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored).loaders
-        now = self._own.loaders
+        before = msgspec.msgpack.decode(rank_state["evidence"], type=_SetupRecord).loaders
+        now = self._record.loaders
         common = (path for path in paths if path in before and path in now)
         return next(
             (SplitChange(before[path], now[path]) for path in common if before[path] != now[path]),
@@ -92,7 +94,7 @@ class Evidence:
 
     def compare(self, rank_state: Mapping[str, Any], step: int, *, is_resplit: bool) -> str:
         """Return why the resume may be inexact, or ""."""
-        before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored)
+        before = msgspec.msgpack.decode(rank_state["evidence"], type=_SetupRecord)
         # Another release may have found training loops in other files.
         named = ((os.path.basename(path), source) for path, source in SOURCES.items())
         present = {(name, source.digest) for name, source in named if name in before.sources}
@@ -100,12 +102,12 @@ class Evidence:
         changed = [
             name
             for name, value in before.numbers.items()
-            if self._own.numbers.get(name, value) != value
+            if self._record.numbers.get(name, value) != value
         ]
         if is_resplit:  # they follow from the batch split
             changed = []
         problem = (
-            f"{listed([*edited, *changed])} has changed since step {step}"
+            f"{join_names([*edited, *changed])} has changed since step {step}"
             if edited or changed
             else ""
         )
@@ -115,13 +117,13 @@ class Evidence:
 
     def report_lost(self, paths: Sequence[str], *, is_silent: bool = False) -> None:
         """Name, once, what cannot be saved."""
-        new = [path for path in paths if path not in self._told]
-        self._told.update(new)
+        new = [path for path in paths if path not in self._reported]
+        self._reported.update(new)
         if new and (trial := trial_in_force()) is not None:
             with open(trial.unsaved_file, "a", encoding="utf-8") as file:
                 file.write("".join(f"{path}\n" for path in new))
         if new and not is_silent and process_rank() == 0:
-            logger.warning(f"WARNING: {LOST.format(listed(new, limit=MAX_NAMED))}")
+            logger.warning(f"WARNING: {CANNOT_BE_SAVED.format(join_names(new, limit=MAX_NAMED))}")
 
 
 def _sizes_of(loader: Any) -> dict[str, int]:
@@ -133,6 +135,6 @@ def _sizes_of(loader: Any) -> dict[str, int]:
     }
 
 
-def listed(names: Sequence[str], limit: int = 4) -> str:
+def join_names(names: Sequence[str], limit: int = 4) -> str:
     more = f" and {len(names) - limit} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more

@@ -23,17 +23,25 @@ from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.sites import last_name, own_nodes
 from unbroken.state import packing
 
-STRIDE = 4
+ITEMS_PER_BOOKMARK = 4
 """Items from one mark to the next."""
 
 MAX_BYTES = 1 << 16
 """A larger argument is data, and no position."""
 
-_TRIAL_ITEMS = 4 * STRIDE
+_TRIAL_ITEMS = 4 * ITEMS_PER_BOOKMARK
 """A container that has not changed after so many items is a setting, and is not read again."""
 
 
-class Mark(NamedTuple):
+ChangedArguments = dict[str, tuple[bool, bytes]]
+"""Maps an argument's source text, such as "self.state", to `(is_same_object, packed_value)`.
+
+`is_same_object` is True if the original object was modified in place, and False if the variable was
+assigned another object. The pairs are plain tuples because snapshots store them.
+"""
+
+
+class Bookmark(NamedTuple):
     """The moment before one item.
 
     Attributes:
@@ -44,10 +52,10 @@ class Mark(NamedTuple):
 
     taken: int
     digests: tuple[str, ...]
-    arguments: dict[str, tuple[bool, bytes]]
+    arguments: ChangedArguments
 
 
-class Maker:
+class IteratorFactory:
     """The expression that has made an iterator, and its marks.
 
     Attributes:
@@ -58,69 +66,77 @@ class Maker:
 
     def __init__(self, node: ast.expr, frame: FrameType, arguments: Mapping[str, Any]) -> None:
         self.text = ast.unparse(node)
-        self.marks: list[Mark] = []
-        self.held: list[Mark] = []
+        self.bookmarks: list[Bookmark] = []
+        self.outer_bookmarks: list[Bookmark] = []
         self._node = node
         self._frame = frame
-        self._first = {text: (value, packing.encode(value)) for text, value in arguments.items()}
+        self._initial_arguments = {
+            text: (value, packing.encode(value)) for text, value in arguments.items()
+        }
         self._watched = list(arguments)
 
-    def read_arguments(self, taken: int) -> dict[str, tuple[bool, bytes]]:
+    def read_arguments(self, taken: int) -> ChangedArguments:
         """Return those that differ from what the call was given."""
         found = {}
         for text in list(self._watched):
-            value, (first, first_data) = _value_of(text, self._frame), self._first[text]
+            value, (first, initial_data) = (
+                _value_of(text, self._frame),
+                self._initial_arguments[text],
+            )
             data = packing.encode(value) if size_bytes(value) <= MAX_BYTES else None
-            if data is not None and data != first_data:
+            if data is not None and data != initial_data:
                 found[text] = value is first, data
             elif taken >= _TRIAL_ITEMS and type(value) not in packing.SCALARS:
                 self._watched.remove(text)
         return found
 
-    def record(self, taken: int, digest: str, arguments: dict[str, tuple[bool, bytes]]) -> None:
+    def record(self, taken: int, digest: str, arguments: ChangedArguments) -> None:
         """Note an item, and the result of `read_arguments` before it, if any.
 
         Equal items would confirm any position, so a mark needs one that differs.
         """
-        last = self.marks[-1] if self.marks else Mark(-1, ("",), {})
+        last = self.bookmarks[-1] if self.bookmarks else Bookmark(-1, ("",), {})
         if arguments and arguments != last.arguments and digest != last.digests[0]:
-            self.marks = [*self.marks[-1:], Mark(taken, (digest,), arguments)]
-        elif self.marks and taken == last.taken + len(last.digests) < last.taken + STRIDE:
-            self.marks = [*self.marks[:-1], last._replace(digests=(*last.digests, digest))]
+            self.bookmarks = [*self.bookmarks[-1:], Bookmark(taken, (digest,), arguments)]
+        elif (
+            self.bookmarks
+            and taken == last.taken + len(last.digests) < last.taken + ITEMS_PER_BOOKMARK
+        ):
+            self.bookmarks = [*self.bookmarks[:-1], last._replace(digests=(*last.digests, digest))]
 
     def state(self) -> dict[str, Any]:
-        marks = {"marks": self.marks, "held_marks": self.held}
-        return {name: [tuple(one) for one in found] for name, found in marks.items() if found}
+        bookmarks = {"marks": self.bookmarks, "held_marks": self.outer_bookmarks}
+        return {name: [tuple(one) for one in found] for name, found in bookmarks.items() if found}
 
     def load(self, saved: Mapping[str, Any]) -> None:
-        self.marks = [Mark(*one) for one in saved.get("marks", ())]
-        self.held = [Mark(*one) for one in saved.get("held_marks", ())]
+        self.bookmarks = [Bookmark(*one) for one in saved.get("marks", ())]
+        self.outer_bookmarks = [Bookmark(*one) for one in saved.get("held_marks", ())]
 
-    def marks_between(self, first: int, last: int) -> list[Mark]:
+    def bookmarks_between(self, first: int, last: int) -> list[Bookmark]:
         """Return the marks of these items. The first is the one to go on from."""
-        for marks in (self.marks, self.held):
-            if found := [mark for mark in marks if first < mark.taken < last]:
+        for bookmarks in (self.bookmarks, self.outer_bookmarks):
+            if found := [bookmark for bookmark in bookmarks if first < bookmark.taken < last]:
                 return found
         return []
 
-    def make(self, mark: Mark) -> Iterator[Any]:
+    def make(self, bookmark: Bookmark) -> Iterator[Any]:
         """Repeat the call as of a mark."""
-        values = {text: value for text, (value, _) in self._first.items()}
-        for text, (is_first, data) in mark.arguments.items():
+        values = {text: value for text, (value, _) in self._initial_arguments.items()}
+        for text, (is_same_object, data) in bookmark.arguments.items():
             value = packing.decode(data)
-            values[text] = _fill(values[text], value) if is_first else value
+            values[text] = _fill_in_place(values[text], value) if is_same_object else value
         return new_iterator(self._node, self._frame, values)
 
 
 def new_iterator(node: ast.expr, frame: FrameType, values: Mapping[str, Any]) -> Iterator[Any]:
     """Evaluate an expression of a frame again, with other `values` for some of its arguments."""
-    node = _Substitution(values).visit(copy.deepcopy(node))
+    node = _ArgumentSubstitution(values).visit(copy.deepcopy(node))
     names = {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
     variables = frame.f_globals | frames.read(frame, frozenset(names))
     code = compile(
         ast.fix_missing_locations(ast.Expression(node)), frame.f_code.co_filename, "eval"
     )
-    iterator: Iterator[Any] = iter(eval(code, variables | {_GIVEN: values}))  # noqa: S307
+    iterator: Iterator[Any] = iter(eval(code, variables | {_ARGUMENTS_VARIABLE: values}))  # noqa: S307
     return iterator
 
 
@@ -134,7 +150,7 @@ def last_assigned(name: str, frame: FrameType) -> ast.expr | None:
     return found
 
 
-def maker_of(node: ast.expr, frame: FrameType) -> Maker | None:
+def factory_of(node: ast.expr, frame: FrameType) -> IteratorFactory | None:
     """Return the maker of an iterator, given its expression or the variable that holds it.
 
     There is none if the call has no small argument, or reads from another iterator. The limit of an
@@ -157,14 +173,14 @@ def maker_of(node: ast.expr, frame: FrameType) -> Maker | None:
         and size_bytes(value) <= MAX_BYTES
         and packing.encode(value) is not None
     }
-    return Maker(node, frame, small) if small else None
+    return IteratorFactory(node, frame, small) if small else None
 
 
-_GIVEN = "__unbroken_arguments__"
+_ARGUMENTS_VARIABLE = "__unbroken_arguments__"
 _UNKNOWN = object()
 
 
-class _Substitution(ast.NodeTransformer):
+class _ArgumentSubstitution(ast.NodeTransformer):
     """Takes the arguments from a dict."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
@@ -172,7 +188,9 @@ class _Substitution(ast.NodeTransformer):
 
     def visit(self, node: ast.AST) -> Any:
         if _is_dotted_name(node) and (text := ast.unparse(node)) in self._values:
-            return ast.Subscript(ast.Name(_GIVEN, ast.Load()), ast.Constant(text), ast.Load())
+            return ast.Subscript(
+                ast.Name(_ARGUMENTS_VARIABLE, ast.Load()), ast.Constant(text), ast.Load()
+            )
         return self.generic_visit(node)
 
 
@@ -197,8 +215,8 @@ def _value_of(text: str, frame: FrameType) -> Any:
     return value
 
 
-def _fill(live: Any, value: Any) -> Any:
+def _fill_in_place(live: Any, value: Any) -> Any:
     """Keep the inner dicts too, because the generator may write into them."""
     if type(live) is dict and type(value) is dict:
-        value = {key: _fill(live.get(key), one) for key, one in value.items()}
+        value = {key: _fill_in_place(live.get(key), one) for key, one in value.items()}
     return packing.fill(live, value) if type(live) is type(value) else value

@@ -17,7 +17,7 @@ CANNOT_RESUME = (
 )
 
 
-class UnboundNotice:
+class UnrestorableVariableWarning:
     """Reports each variable once."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class UnboundNotice:
     ) -> None:
         """Call with each capture between two steps."""
         bound = set(from_set_up).union(*(level.assigned for level in levels))
-        for name, identity in now.needs_live.items():
+        for name, identity in now.unrestorable.items():
             if self._first_seen.get(name, (0, 0))[0] != identity:
                 self._first_seen[name] = identity, step
             # A timer or a thread that each iteration makes under a condition only seems to be read.

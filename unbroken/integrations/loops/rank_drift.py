@@ -28,12 +28,12 @@ from unbroken.training.session.session import Session
 MAX_LEAD = 8
 """A rank that is more batches ahead leaves them out by habit, and would do so again."""
 
-NUM_RECENT = 3
+NUM_RECENT_CHECKPOINTS = 3
 """The job may go back to so many of the newest checkpoints, or else by up to `MAX_EPOCHS`."""
 
 MAX_EPOCHS = 2
 
-_POINTER = "/loader/position"
+_POSITION_POINTER = "/loader/position"
 
 
 class LoaderPosition(NamedTuple):
@@ -43,7 +43,7 @@ class LoaderPosition(NamedTuple):
     length: int
 
 
-class Parting(NamedTuple):
+class RankDrift(NamedTuple):
     """How the ranks of a restored snapshot differ.
 
     Attributes:
@@ -51,43 +51,43 @@ class Parting(NamedTuple):
         base: The step of the newest checkpoint from before they parted, if one is near enough.
     """
 
-    text: str
+    description: str
     lag: int
-    base: int | None
+    common_step: int | None
 
 
-def find_parting(session: Session, batches_per_step: int) -> Parting | None:
+def find_rank_drift(session: Session, batches_per_step: int) -> RankDrift | None:
     """Return how the restored positions differ, if that explains a mismatch. Call on all ranks."""
     exchange, plan = session.exchange, session.generation.plan
-    own = place_of(session.generation.loader_state["position"])
-    places = exchange.share(own, LoaderPosition | None)
+    own = progress_of(session.generation.loader_state["position"])
+    progress = exchange.share(own, LoaderPosition | None)
     # The journal lacks the quiet steps since the last meeting.
     num_lost = plan.last_step - plan.step + MAX_QUIET_STEPS + 1
-    if own is None or not explains_mismatch(places, num_lost * batches_per_step):
+    if own is None or not explains_mismatch(progress, num_lost * batches_per_step):
         return None
-    batches = [place.batches for place in places]
+    batches = [one.batches for one in progress]
     foremost, lead = max(batches), max(batches) - min(batches)
     ahead = [rank for rank, count in enumerate(batches) if count == foremost]
-    text = f"{subject(ahead, 'has', 'have')} left out {lead} batch{'es' * (lead > 1)}"
-    base = _last_common_step(session, earliest=foremost - MAX_EPOCHS * own.length)
-    return Parting(text[0].lower() + text[1:], foremost - own.batches, base)
+    description = f"{subject(ahead, 'has', 'have')} left out {lead} batch{'es' * (lead > 1)}"
+    common_step = _last_common_step(session, earliest=foremost - MAX_EPOCHS * own.length)
+    return RankDrift(description[0].lower() + description[1:], foremost - own.batches, common_step)
 
 
-def explains_mismatch(places: list[LoaderPosition | None], reach: int) -> bool:
+def explains_mismatch(progress: list[LoaderPosition | None], reach: int) -> bool:
     """Return True if a small lead has made equally long loaders end at different steps.
 
     `reach` is the most batches that a rank may have fetched between the snapshot and the failure.
     """
-    known = [place for place in places if place is not None]
-    if len(known) < len(places) or len({place.length for place in known}) > 1:
+    measured = [rank for rank in progress if rank is not None]
+    if len(measured) < len(progress) or len({rank.length for rank in measured}) > 1:
         return False
-    behind, ahead = min(known), max(known)
+    behind, ahead = min(measured), max(measured)
     until_end = -behind.batches % behind.length
     lead = ahead.batches - behind.batches
     return 0 < lead <= MAX_LEAD and until_end <= lead + reach
 
 
-def place_of(position: bytes) -> LoaderPosition | None:
+def progress_of(position: bytes) -> LoaderPosition | None:
     """Return the place in the first loader that a saved loop reads, if that has a length."""
     for cursor in packing.decode(decode_position(position).cursors):
         for loader in cursor["loaders"]:
@@ -104,37 +104,37 @@ def _last_common_step(session: Session, earliest: int) -> int | None:
     )
     commits = {commit.step: commit for commit in repository.visible()}
     # A commit may arrive while the ranks read the log.
-    listed = on_rank_0(exchange, lambda: [(one.step, one.milestone) for one in commits.values()])
+    own_view = on_rank_0(exchange, lambda: [(one.step, one.milestone) for one in commits.values()])
     older = [
         (step, is_milestone)
-        for step, is_milestone in exchange.share(listed, list[tuple[int, bool]] | None)[0]
+        for step, is_milestone in exchange.share(own_view, list[tuple[int, bool]] | None)[0]
         if step < session.generation.plan.step
     ]
     for age, (step, is_milestone) in enumerate(sorted(older, reverse=True)):
         own = (
-            _place_in(repository, commits.get(step), exchange.rank)
+            _progress_in(repository, commits.get(step), exchange.rank)
             if step
             else LoaderPosition(0, 0)
         )
-        places = set(exchange.share(own, LoaderPosition | None))
-        is_recent = age < NUM_RECENT and not is_milestone
-        if None in places or not (is_recent or min(places).batches >= earliest):
+        progress = set(exchange.share(own, LoaderPosition | None))
+        is_recent = age < NUM_RECENT_CHECKPOINTS and not is_milestone
+        if None in progress or not (is_recent or min(progress).batches >= earliest):
             return None
-        if len(places) == 1:
+        if len(progress) == 1:
             return int(step)
     return None
 
 
-def _place_in(
+def _progress_in(
     repository: Repository, commit: CommitEntry | None, rank: int
 ) -> LoaderPosition | None:
     if commit is None:
         return None
     try:
         found = open_checked(repository, commit).read_rank(
-            rank, lambda piece: piece.pointer == _POINTER
+            rank, lambda piece: piece.pointer == _POSITION_POINTER
         )
         pieces = {stored.piece.pointer: (stored.piece, data) for stored, data in found}
-        return place_of(rebuild(pieces, _POINTER)) if pieces else None
+        return progress_of(rebuild(pieces, _POSITION_POINTER)) if pieces else None
     except Damaged:  # retention may just have removed it
         return None

@@ -21,7 +21,7 @@ from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.sites import SOURCES, last_name
 
 
-class Items:
+class GeneratorItems:
     """Stands in for the iterable of such a statement. `level.first` counts its items.
 
     Args:
@@ -41,7 +41,7 @@ class Items:
         self._start = start
         self._is_resuming = is_resuming
 
-    def __iter__(self) -> Items:
+    def __iter__(self) -> GeneratorItems:
         return self
 
     def __next__(self) -> Any:
@@ -53,7 +53,9 @@ class Items:
         return item if self._start is None else (self._start + count, item)
 
 
-def follow_generator(level: Level, iterable: Any, is_resuming: Callable[[], bool]) -> Items | None:
+def follow_generator(
+    level: Level, iterable: Any, is_resuming: Callable[[], bool]
+) -> GeneratorItems | None:
     """Return the stand-in and set `level.generator`, if this is a new generator that trains.
 
     It may be inside `tqdm`, and that inside `enumerate`. Other wrappers have state of their own.
@@ -65,10 +67,12 @@ def follow_generator(level: Level, iterable: Any, is_resuming: Callable[[], bool
     if type(iterable) is enumerate:
         iterable, start = cast(Any, iterable).__reduce__()[1]
     generator = _inside_progress_bar(iterable)
-    if not _trains(generator) or any(is_pause(site, one.condition) for one in site.exits):
+    if not _is_unstarted_training_generator(generator) or any(
+        is_pause(site, one.condition) for one in site.exits
+    ):
         return None
     level.generator = generator
-    return Items(level, iter(iterable), start, is_resuming)
+    return GeneratorItems(level, iter(iterable), start, is_resuming)
 
 
 def runs_in(generator: Any, frame: FrameType) -> bool:
@@ -104,7 +108,7 @@ def _inside_progress_bar(value: Any) -> Any:
     return value.iterable if type(value).__module__.startswith("tqdm.") else value
 
 
-def _trains(value: Any) -> bool:
+def _is_unstarted_training_generator(value: Any) -> bool:
     """Return True for a generator that has not begun, and has a training loop."""
     if type(value) is not GeneratorType or inspect.getgeneratorstate(value) != inspect.GEN_CREATED:
         return False

@@ -2,7 +2,7 @@
 
 import pytest
 
-from unbroken.integrations.loops.parted import LoaderPosition, explains_mismatch
+from unbroken.integrations.loops.rank_drift import LoaderPosition, explains_mismatch
 
 
 @pytest.mark.parametrize(

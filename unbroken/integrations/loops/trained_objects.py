@@ -1,5 +1,5 @@
 """Choose the models, optimizers and schedulers among the known objects, and the tensors that
-`training.own_loops.held` watches.
+`training.own_loops.untrained_state` watches.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MAX_SAMPLED = 256
 """About so many tensors are sampled in one step, which takes 1 ms."""
 
 
-class FoundParts:
+class TrainedObjects:
     """What the loop trains. All dicts are by a key for `Parts`.
 
     Attributes:
@@ -43,13 +43,17 @@ class FoundParts:
     """
 
     def __init__(
-        self, known: LoopGraph, *, is_wide: bool = False, megatron: CoreTraining | None = None
+        self,
+        graph: LoopGraph,
+        *,
+        is_wide_search: bool = False,
+        megatron: CoreTraining | None = None,
     ) -> None:
-        self._known = known
+        self._graph = graph
         self.megatron = megatron
-        self.is_wide = is_wide
-        modules = _distinct(
-            (path, _without_fabric(module)) for path, module in known.of_type(nn.Module)
+        self.is_wide_search = is_wide_search
+        modules = _first_path_of_each(
+            (path, _without_fabric(module)) for path, module in graph.of_type(nn.Module)
         )
         sharded.reshard(modules)
         engines = {
@@ -58,49 +62,55 @@ class FoundParts:
             if is_engine(module) and module.optimizer is not None
         }
         self.engines = list(engines.values())
-        optimizers = {} if megatron else self._optimizers()
-        self.optimizers = _keyed(optimizers)
+        optimizers = {} if megatron else self._find_optimizers()
+        self.optimizers = _with_stored_keys(optimizers)
         self.parameters = [
             parameter
             for one in optimizers.values()
             for group in one.param_groups
             for parameter in group["params"]
         ]
-        self.models = _keyed(engines | _covering(modules, set(map(id, self.parameters))))
+        self.models = _with_stored_keys(
+            engines | _covering_modules(modules, set(map(id, self.parameters)))
+        )
         if megatron is not None:
             self.models = {str(number): chunk for number, chunk in enumerate(megatron.chunks)}
-        if is_wide and self.parameters and not self.models:
+        if is_wide_search and self.parameters and not self.models:
             self.models = {"": _module_of(self.parameters)}
-        self.wrappers = list(_distinct(ddp_wrappers(modules).items()).values())
-        self.schedulers = _keyed(self._schedulers(optimizers))
+        self.wrappers = list(_first_path_of_each(ddp_wrappers(modules).items()).values())
+        self.schedulers = _with_stored_keys(self._find_schedulers(optimizers))
         scalers = [
-            scaler for _, scaler in known.of_type(torch.amp.GradScaler) if scaler.is_enabled()
+            scaler for _, scaler in graph.of_type(torch.amp.GradScaler) if scaler.is_enabled()
         ]
         self.scaler = next(iter(scalers), None)
         self.other_scalers = {str(number): one for number, one in enumerate(scalers[1:])}
 
-        self._trained = {
+        self._trained_parameter_ids = {
             id(parameter) for model in self.models.values() for parameter in model.parameters()
         }
-        self._held_modules = {
+        self._untrained_modules = {
             path: module for path, module in modules.items() if not self._is_trained(module)
         }
-        self._members = {
+        self._optimizer_ids = {
             id(member)
             for optimizer in optimizers.values()
             for member in members(optimizer).values()
         }
         # Fabric steps an engine's optimizer itself, so that `global_steps` stays 0.
-        self._members |= {
+        self._optimizer_ids |= {
             id(layer)
             for engine in self.engines
             for layer in layers_of(engine.optimizer, "optimizer")
         }
-        self._free = [path for path in known.places if id(known.objects[path]) not in self._trained]
+        self._loose_tensor_paths = [
+            path
+            for path in graph.tensor_locations
+            if id(graph.objects[path]) not in self._trained_parameter_ids
+        ]
         unopened = (
-            (path, value) for path, value in known.of_type(object) if path not in known.holders
+            (path, value) for path, value in graph.of_type(object) if path not in graph.holders
         )
-        self._of_libraries = {
+        self._library_objects = {
             path: one
             for path, one in unopened
             if kind_of(one) is Kind.OBJECT and origins.is_algorithm_class(cast(Any, type(one)))
@@ -108,14 +118,14 @@ class FoundParts:
 
         self._layers = [_layers_with_state(module) for module in self.models.values()]
         num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters)
-        self.num_turns = max(1, math.ceil(num_tensors / MAX_SAMPLED))
+        self.num_shares = max(1, math.ceil(num_tensors / MAX_SAMPLED))
 
     @functools.cached_property
     def torch_optimizers(self) -> list[Optimizer]:
         """The optimizers, and those inside the engines."""
         if self.megatron is not None:
             return list(self.megatron.engine.optimizers)
-        inner = (_innermost(engine.optimizer) for engine in self.engines)
+        inner = (_innermost_optimizer(engine.optimizer) for engine in self.engines)
         return [*self.optimizers.values(), *inner]
 
     def engine_steps(self) -> int:
@@ -132,32 +142,32 @@ class FoundParts:
         """Return False for an optimizer of something else, such as a probe or an
         adversarial input.
         """
-        if id(optimizer) in self._members:
+        if id(optimizer) in self._optimizer_ids:
             return True
         return not (self.engines or self.megatron) and any(
-            id(parameter) in self._trained
+            id(parameter) in self._trained_parameter_ids
             for group in optimizer.param_groups
             for parameter in group["params"]
         )
 
-    def held(self, referenced: Set[str] | None) -> SimpleNamespace:
+    def untrained_state(self, referenced: Set[str] | None) -> SimpleNamespace:
         """Return the other modules, and the tensors that are still in use.
 
         `referenced` is that of the newest capture.
         """
         free = {
-            path: self._known.objects[path]
-            for path in self._free
+            path: self._graph.objects[path]
+            for path in self._loose_tensor_paths
             if self._is_in_use(path, referenced)
         }
-        return SimpleNamespace(**self._held_modules, **free, **self._of_libraries)
+        return SimpleNamespace(**self._untrained_modules, **free, **self._library_objects)
 
-    def state_tensors(self, turn: int) -> list[Any]:
+    def state_tensors(self, share_index: int) -> list[Any]:
         """Return the tensors of the models and the optimizers.
 
-        Of many, each of `num_turns` gets an even share.
+        Of many, each of `num_shares` gets an even share.
         """
-        share, found = slice(turn, None, self.num_turns), list[Any]()
+        share, found = slice(share_index, None, self.num_shares), list[Any]()
         for layers in self._layers:
             for layer in layers[share]:
                 found += layer._parameters.values()
@@ -174,35 +184,35 @@ class FoundParts:
                 found += [state[name] for name in sorted(state, key=str)]
         return found
 
-    def discarded(self, referenced: Set[str] | None) -> list[Any]:
+    def discarded_tensors(self, referenced: Set[str] | None) -> list[Any]:
         """Return the tensors that are no longer in use."""
         return [
-            self._known.objects[path]
-            for path in self._free
+            self._graph.objects[path]
+            for path in self._loose_tensor_paths
             if not self._is_in_use(path, referenced)
         ]
 
     def _is_in_use(self, path: str, referenced: Set[str] | None) -> bool:
         if referenced is None or path in referenced:
             return True
-        known = self._known
-        is_in_place = _holds(*known.places[path], known.objects[path])
-        return is_in_place and not known.is_container_dropped(path, referenced)
+        graph = self._graph
+        is_in_place = _is_still_at(*graph.tensor_locations[path], graph.objects[path])
+        return is_in_place and not graph.is_container_dropped(path, referenced)
 
     def _is_trained(self, module: nn.Module) -> bool:
         parameters = set(map(id, module.parameters()))
         is_wrapper = any(model in set(module.modules()) for model in self.models.values())
-        return is_wrapper and parameters <= self._trained
+        return is_wrapper and parameters <= self._trained_parameter_ids
 
-    def _optimizers(self) -> dict[str, Optimizer]:
+    def _find_optimizers(self) -> dict[str, Optimizer]:
         of_engines = {
             id(layer)
             for engine in self.engines
             for layer in (*layers_of(engine.optimizer, "optimizer"), engine.basic_optimizer)
         }
         of_engines |= {id(engine.client_optimizer) for engine in self.engines}
-        found = _distinct(
-            (path, unwrapped(optimizer)) for path, optimizer in self._known.of_type(Optimizer)
+        found = _first_path_of_each(
+            (path, unwrapped(optimizer)) for path, optimizer in self._graph.of_type(Optimizer)
         )
         inner = {
             id(member)
@@ -216,7 +226,7 @@ class FoundParts:
             if id(one) not in of_engines | inner and isinstance(one, Optimizer)
         }
 
-    def _schedulers(self, optimizers: dict[str, Optimizer]) -> dict[str, Any]:
+    def _find_schedulers(self, optimizers: dict[str, Optimizer]) -> dict[str, Any]:
         ours = {
             id(member)
             for optimizer in optimizers.values()
@@ -224,7 +234,7 @@ class FoundParts:
         }
         of_engines = {id(engine.lr_scheduler) for engine in self.engines}
         found = {}
-        for path, value in self._known.of_type(object):
+        for path, value in self._graph.of_type(object):
             is_torchs = issubclass(type(value), torch.optim.lr_scheduler.LRScheduler)
             if not (
                 is_torchs
@@ -255,14 +265,14 @@ def _layers_with_state(module: nn.Module) -> list[nn.Module]:
     return [layer for layer in module.modules() if layer._parameters or layer._buffers]
 
 
-def _innermost(optimizer: Any) -> Optimizer:
+def _innermost_optimizer(optimizer: Any) -> Optimizer:
     """Return the torch optimizer inside DeepSpeed's."""
     return [layer for layer in layers_of(optimizer, "optimizer") if isinstance(layer, Optimizer)][
         -1
     ]
 
 
-def _covering(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, nn.Module]:
+def _covering_modules(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, nn.Module]:
     """Choose few and small modules that hold the optimized parameters.
 
     Of two with the same parameters, the outer one is the wrapper.
@@ -289,7 +299,7 @@ def _without_fabric(module: Any) -> Any:
     return module._modules.get("_forward_module", module)
 
 
-def _holds(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) -> bool:
+def _is_still_at(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) -> bool:
     if holder is None:  # a variable has a key, and a function's default has none
         return key is None
     if isinstance(holder, (*entries.SEQUENCES, tuple)):
@@ -298,7 +308,7 @@ def _holds(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) ->
     return found.get(key) is value
 
 
-def _distinct(found: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def _first_path_of_each(found: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Keep the first path of each object."""
     first: dict[int, tuple[str, Any]] = {}
     for path, value in found:
@@ -306,7 +316,7 @@ def _distinct(found: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     return dict(first.values())
 
 
-def _keyed(found: dict[str, Any]) -> dict[str, Any]:
+def _with_stored_keys(found: dict[str, Any]) -> dict[str, Any]:
     if len(found) == 1:
         return {"": next(iter(found.values()))}
     return {path.replace(".", "_"): value for path, value in found.items()}

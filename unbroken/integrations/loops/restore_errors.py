@@ -60,7 +60,7 @@ def may_be_from_restore(
     return kind == "script" and not may_be_batch
 
 
-def way_out() -> str:
+def fallback_advice() -> str:
     """Return the advice with the command. Call during the training."""
     if trial_in_force() is not None:  # the arguments are those of the trial
         return "Otherwise leave out --loops, and use the program's own checkpoints."
@@ -121,7 +121,7 @@ def newest_checkpoint(outputs: Iterable[str]) -> str:
 def _resume_arguments(checkpoint: str) -> list[str]:
     """Find an option such as `--resume PATH` among the project's calls of argparse."""
     sources = sources_with("add_argument")
-    for node in (node for source in sources for node in ast.walk(source.ordinary[0])):
+    for node in (node for source in sources for node in ast.walk(source.interpreted_scopes[0])):
         if not isinstance(node, ast.Call) or last_name(node.func) != "add_argument":
             continue
         flags = (str(one.value) for one in node.args if isinstance(one, ast.Constant))

@@ -22,32 +22,32 @@ READ_AGAIN = (
 )
 
 
-class RereadNotice:
+class RereadWarning:
     """Reports each iterator at most once."""
 
     def __init__(self) -> None:
-        self._judged: set[str] = set()
+        self._checked_names: set[str] = set()
 
     def check(self, cursors: Mapping[str, Cursor]) -> None:
         """Call after each step, with the cursors in use by name."""
         for name, cursor in cursors.items():
-            if name not in self._judged and cursor.count >= MIN_ITEMS:
-                self._judged.add(name)
-                if not any(_has_position(one) and _reads(one, cursor) for one in cursors.values()):
+            if name not in self._checked_names and cursor.count >= MIN_ITEMS:
+                self._checked_names.add(name)
+                if not any(_has_bookmark(one) and _reads(one, cursor) for one in cursors.values()):
                     _report(name, cursor)
 
 
-def _has_position(cursor: Cursor) -> bool:
-    return cursor.maker is not None and bool(cursor.maker.marks)
+def _has_bookmark(cursor: Cursor) -> bool:
+    return cursor.factory is not None and bool(cursor.factory.bookmarks)
 
 
 def _reads(outer: Cursor, cursor: Cursor) -> bool:
-    return outer is cursor or outer.members()[0] is cursor
+    return outer is cursor or outer.inner_iterators()[0] is cursor
 
 
 def _report(name: str, cursor: Cursor) -> None:
     item_s = cursor.reading_s / (cursor.count - 1)
-    streams = [tracker for tracker in cursor.trackers if not tracker.placed.can_skip]
+    streams = [tracker for tracker in cursor.trackers if not tracker.positioner.can_skip]
     if cursor.trackers and not streams:
         return
 
@@ -58,7 +58,7 @@ def _report(name: str, cursor: Cursor) -> None:
     )
     if item_s >= SLOW_ITEM_S:
         logger.warning(f"WARNING: {text}")
-    elif streams or any(map(_computes_items, cursor.members())):
+    elif streams or any(map(_computes_items, cursor.inner_iterators())):
         logger.info(text)
 
 
