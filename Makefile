@@ -176,8 +176,9 @@ bench: bench-$(or $(CHOSEN),short-steps) ## Run the benchmark NAME.
 
 campaign: campaign-$(or $(CHOSEN),all) ## Run the fault campaign NAME.
 
-docs: $(STAMP) ## Build the manual into build/docs. A broken link fails the build.
+docs: $(STAMP) ## Write the reference pages again, and build the manual into build/docs. A broken link or an outdated page fails.
 	$(INSTALL) -c constraints.txt --group docs
+	$(BIN)/python docs/reference.py
 	PATH="$(abspath $(BIN)):$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --strict
 
 include bench/recipes.mk

@@ -6,7 +6,7 @@ use_directory_urls: false
 nav:
   - Overview: README.md
   - Contents: contents.md
-  - Begin: [getting-started.md, faq.md, examples/README.md, support.md, comparison.md]
+  - Begin: [getting-started.md, faq.md, examples/README.md, support.md, comparison.md, adopting.md]
   - Protect a job: [attach.md, frameworks.md, loops.md, porting.md, run.md]
   - Run on a cluster: [clusters.md, resizing.md, schedulers.md, devices.md]
   - Operate: [monitoring.md, alerts.md, health.md, risk.md, storage.md]
@@ -20,6 +20,7 @@ not_in_nav: |
   examples/
 exclude_docs: |
   hooks.py
+  reference.py
   __pycache__/
 
 validation:
@@ -40,17 +41,3 @@ markdown_extensions:
 hooks: [docs/hooks.py]
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            heading_level: 3
-            show_root_heading: true
-            show_source: false
-            show_bases: false
-            separate_signature: true
-            merge_init_into_class: true
-            inherited_members: true
-            members_order: source
-            filters: ["!^_"]

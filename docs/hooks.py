@@ -3,16 +3,11 @@ and in plain Markdown.
 """
 
 import re
-from html import escape
 from pathlib import Path
 
-import typer.main
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
-from typer.core import TyperGroup
-
-from unbroken.cli.app import app
 
 ROOT = Path(__file__).parents[1]
 PAGES = (
@@ -47,33 +42,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Point links at the added files, and fill in the command-line options."""
+    """Point links at the added files."""
     if page.file.src_uri == "bench/README.md":
         return markdown.replace("](../docs/", "](../")
     if page.file.src_uri == "examples/README.md":
         return markdown.replace("](../docs/", "](../").replace(".py)", ".md)")
     markdown = re.sub(r"\]\((\.\./|docs/)", "](", markdown)
-    markdown = re.sub(r"\]\((examples/[\w/-]+)\.py\)", r"](\1.md)", markdown)
-    return (
-        markdown.replace(
-            "<!-- options -->", command_options(typer.main.get_command(app), "unbroken")
-        )
-        if page.file.src_uri == "cli.md"
-        else markdown
-    )
-
-
-def command_options(group: TyperGroup, prefix: str) -> str:
-    """Return a section for each command, with its help text and a table of its options."""
-    lines = []
-    for name, command in group.commands.items():
-        lines += ["", f"## {prefix} {name}", "", escape(command.help, quote=False), ""]
-        if described := [option for option in command.params if option.help and not option.hidden]:
-            lines += ["| Option | Meaning |", "|---|---|"]
-            lines += [
-                f"| `{', '.join(option.opts)}` | {escape(option.help, quote=False)} |"
-                for option in described
-            ]
-        if isinstance(command, TyperGroup):
-            lines.append(command_options(command, f"{prefix} {name}"))
-    return "\n".join(lines)
+    return re.sub(r"\]\((examples/[\w/-]+)\.py\)", r"](\1.md)", markdown)

@@ -42,7 +42,7 @@ from unbroken.web.server import make_app
 from unbroken.web.watcher import Options, Watcher
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTED = re.findall(r"^::: (\S+)", (ROOT / "docs/api.md").read_text(), re.MULTILINE)
+DOCUMENTED = re.findall(r"^<!-- (unbroken[\w.]*)", (ROOT / "docs/api.md").read_text(), re.MULTILINE)
 DOCUMENTED_BEFORE = [
     *(
         f"unbroken.integrations.dcp_memory.{name}"
