@@ -108,9 +108,9 @@ class RecordedJob:
     def train(self, step=0):
         """Open the run at this step. Returns the changes that the certificate would list."""
         record, files = self.record, self.files
-        number = self._ask(Training(record.phase // 2, has_one_node=False, begins=True)).number
+        number = self._ask(Training(record.section // 2, has_one_node=False, begins=True)).number
         run = self.run if number == 1 else self.folder / f"run-{number}"
-        is_new = not any(phase == 2 * number - 1 for phase, _ in self.snapshots)
+        is_new = not any(section == 2 * number - 1 for section, _ in self.snapshots)
         self.step = step
         record.call(files.end_set_up)
         record.call(os.makedirs, run, exist_ok=True)
@@ -125,10 +125,10 @@ class RecordedJob:
         if files.resumes_outputs:
             record.call(
                 files.resume_outputs,
-                [] if is_new else merged([self.snapshots[record.phase, step]]),
-                self.saved_files.get((record.phase, step)) or SavedFiles(),
+                [] if is_new else merged([self.snapshots[record.section, step]]),
+                self.saved_files.get((record.section, step)) or SavedFiles(),
                 is_early=False,
-                last_step=self._last_steps.get(record.phase, step),
+                last_step=self._last_steps.get(record.section, step),
             )
         if not files.is_replaying:
             self.boundary()
@@ -141,6 +141,6 @@ class RecordedJob:
             self.boundary()
 
     def boundary(self):
-        key = phase, step = self.record.phase, self.step
-        self._last_steps[phase] = max(step, self._last_steps.get(phase, 0))
+        key = section, step = self.record.section, self.step
+        self._last_steps[section] = max(step, self._last_steps.get(section, 0))
         self.snapshots[key], self.saved_files[key] = self.record.call(self.files.snapshot)

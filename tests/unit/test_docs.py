@@ -348,7 +348,7 @@ def test_the_launch_record_of_the_page_has_exactly_the_fields_of_the_code() -> N
     notes = (RunNote, LaunchSettings, PreparationNote)
     files = (FileState, Tally, Length, SavedFiles, Kept)
     assert named == {
-        kind.__name__: kind.__struct_fields__ for kind in (*get_args(Entry), *notes, *files)
+        kind.__name__: kind.__struct_encode_fields__ for kind in (*get_args(Entry), *notes, *files)
     }
 
 

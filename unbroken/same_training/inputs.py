@@ -75,7 +75,7 @@ def inputs_by_name(record: LaunchRecord, is_output: Callable[[str], bool]) -> di
     Files that the job itself writes, or that its set-up waits for, are left out. So is the code
     of libraries, which a traceback reads.
     """
-    awaited = {entry.path for entry in record.history.entries(Polled) if not entry.phase}
+    awaited = {entry.path for entry in record.history.entries(Polled) if not entry.section}
 
     def counts(entry: Input) -> bool:
         is_installed = entry.path.startswith(PACKAGE) or is_in_site_packages(entry.path)

@@ -201,7 +201,7 @@ class FileHooks(ExitStack):
             return record.inputs.read_code(path)
         if os.getpid() != record.pid or job_caller() is None:
             return None
-        return record.inputs.read_file(path, record.phase)
+        return record.inputs.read_file(path, record.section)
 
     def _open_descriptor(
         self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any
@@ -248,8 +248,8 @@ class FileHooks(ExitStack):
             files.outputs.show(self.view.path_of(dst))
         if action in (Action.HIDE, Action.SKIP):
             return
+        self.view.before_change(src, if_exists=True)  # also a hidden path, which the job uses
         if os.path.lexists(src):
-            self.view.before_change(src)
             self.view.before_change(dst)
             if action is Action.KEEP:
                 record.call(self.writes.before_removal, src, new_name=dst)

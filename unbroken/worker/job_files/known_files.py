@@ -72,7 +72,7 @@ class KnownFiles:
         """Return True if the job has written this file after its first set-up."""
         if path in self.streams or path in self.logs:
             return True
-        if any(output.phase for output in self._outputs.get(path, ())):
+        if any(output.section for output in self._outputs.get(path, ())):
             return True
         return any(self.is_from_steps(parent) for parent in parents(path))
 
@@ -80,7 +80,7 @@ class KnownFiles:
         """Return True if only training has created this path, so no set-up overwrites it."""
         outputs = self._outputs.get(path, ())
         is_created = any(not output.existed for output in outputs)
-        return is_created and all(is_training(output.phase) for output in outputs)
+        return is_created and all(is_training(output.section) for output in outputs)
 
     def find(self, skipped: set[str], since_s: float = 0.0) -> dict[str, os.stat_result]:
         """Return the recorded files, and the newer ones in the output folders.

@@ -50,7 +50,7 @@ class Length(Struct, frozen=True, array_like=True):
 @dataclass
 class _Log:
     files: weakref.WeakSet[IO[Any]] = field(default_factory=weakref.WeakSet)
-    recorded_phase: int = -1
+    recorded_section: int = -1
     """-1 until the file is known to be a log."""
 
     def add(self, file: IO[Any]) -> None:
@@ -130,7 +130,7 @@ class Logs:
 
     def was_log(self, path: str) -> bool:
         """Return True if an earlier start has used this file as a log while it trained."""
-        return any(is_training(entry.phase) for entry in self._earlier.get(path, ()))
+        return any(is_training(entry.section) for entry in self._earlier.get(path, ()))
 
     @property
     def has_any_to_resume(self) -> bool:
@@ -142,7 +142,7 @@ class Logs:
     def is_log(self, path: str) -> bool:
         """Return True if any start has appended to this file, or had it open at a snapshot."""
         return path in self._earlier or (
-            path in self._logs and self._logs[path].recorded_phase >= 0
+            path in self._logs and self._logs[path].recorded_section >= 0
         )
 
     def read_again(self, path: str) -> None:
@@ -154,7 +154,7 @@ class Logs:
         if (
             found
             and path in self._before_set_up
-            and not any(one.phase for one in self._earlier[path])
+            and not any(one.section for one in self._earlier[path])
         ):
             self.flush()
             size = os.path.getsize(path)
@@ -173,13 +173,20 @@ class Logs:
         return is_replaying and self.was_log(path)
 
     def opened(
-        self, path: str, file: IO[Any], phase: int, step: int, *, appends: bool, is_replaying: bool
+        self,
+        path: str,
+        file: IO[Any],
+        section: int,
+        step: int,
+        *,
+        appends: bool,
+        is_replaying: bool,
     ) -> None:
         """Follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
         is_rewritten = not appends or self.tallies.has_shrunk(path, size)
-        if log is not None and log.recorded_phase >= 0 and is_rewritten and is_training(phase):
+        if log is not None and log.recorded_section >= 0 and is_rewritten and is_training(section):
             self._storage.add(Rewritten(path, step))
         if log is None or not appends:
             log = _Log()
@@ -190,14 +197,14 @@ class Logs:
             self._forget_one()
         if is_replaying and path in self._earlier:
             self._before_set_up.setdefault(path, (size, self.tallies.num_bytes(path)))
-            log.recorded_phase = 0
+            log.recorded_section = 0
         elif appends:
             # A background thread may write a step's row after its boundary, where the length was
             # taken.
             in_background = threading.current_thread() is not threading.main_thread()
-            if in_background or log.recorded_phase != phase:
-                log.recorded_phase = phase
-                self._storage.add(Appended(path, phase, step, size, in_background))
+            if in_background or log.recorded_section != section:
+                log.recorded_section = section
+                self._storage.add(Appended(path, section, step, size, in_background))
 
     def write_anew(self, path: str, file: IO[Any], *, now: bool) -> None:
         """Continue a log that cannot be written in place. Until then, `file` discards its text."""
@@ -220,7 +227,7 @@ class Logs:
             file.flush()
             os.dup2(new.fileno(), file.fileno(), inheritable=False)
         # Only now, because closing any descriptor of a written file ends its upload.
-        self._logs.setdefault(path, _Log(recorded_phase=0)).add(file)
+        self._logs.setdefault(path, _Log(recorded_section=0)).add(file)
         self.tallies.count(path, file, 0, appends=True)
         cast(TextIO, file).buffer.write(text[:size])
         file.flush()
@@ -229,14 +236,14 @@ class Logs:
         closed = [
             path for path, log in list(self._logs.items()) if all(file.closed for file in log.files)
         ]
-        written_whole = [path for path in closed if self._logs[path].recorded_phase < 0]
+        written_whole = [path for path in closed if self._logs[path].recorded_section < 0]
         self._forget(next(iter(written_whole or closed or self._logs)))
 
     def _forget(self, path: str) -> None:
         self._logs.pop(path, None)
         self.tallies.forget(path)
 
-    def lengths(self, phase: int, step: int) -> list[Length]:
+    def lengths(self, section: int, step: int) -> list[Length]:
         """Measure the logs at a boundary."""
         self.unfollowed.flush()
         with contextlib.suppress(Exception):  # a shell may have sent it to a file
@@ -244,20 +251,20 @@ class Logs:
         lengths = []
         for path, log in list(self._logs.items()):
             positions = log.flush()
-            found = _status(path) if positions or log.recorded_phase >= 0 else None
+            found = _status(path) if positions or log.recorded_section >= 0 else None
             if found is None:  # written whole, or removed
                 self._forget(path)
                 continue
-            if positions and log.recorded_phase != phase:
-                log.recorded_phase = phase
-                self._storage.add(Appended(path, phase, step, found.st_size))
+            if positions and log.recorded_section != section:
+                log.recorded_section = section
+                self._storage.add(Appended(path, section, step, found.st_size))
             lengths.append(
                 Length(path, found.st_ino, found.st_size, bool(positions), has_other_writer=False)
             )
         return lengths
 
     def resume(
-        self, saved: list[Length], phase: int, step: int, *, is_early: bool, repeats_steps: bool
+        self, saved: list[Length], section: int, step: int, *, is_early: bool, repeats_steps: bool
     ) -> None:
         """Cut the logs to where they were at the restored step.
 
@@ -268,7 +275,7 @@ class Logs:
         """
         lengths = {length.path: length for length in saved if length.inode or length.size}
         for path in {*self._own_earlier, *self._before_set_up, *self._to_write_anew}:
-            log = self._logs.get(path) or _Log(recorded_phase=0)
+            log = self._logs.get(path) or _Log(recorded_section=0)
             is_open = bool(log.flush())
             if (found := _status(path)) is None:
                 if self.tallies.num_bytes(path):  # another rank has cut all of it
@@ -278,10 +285,10 @@ class Logs:
             is_exclusive = log.is_exclusive or path in self._to_write_anew
             floor = 0 if is_exclusive else self.tallies.own_from(path, found.st_size)
             size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
-            later = [entry.offset for entry in self._earlier[path] if entry.phase > phase]
+            later = [entry.offset for entry in self._earlier[path] if entry.section > section]
             offsets = list(later)
             if repeats_steps:
-                offsets += self._repeated_from(path, length, phase, step, is_early=is_early)
+                offsets += self._repeated_from(path, length, section, step, is_early=is_early)
             start = min([size, *offsets]) if self._is_appended_again(path, step) else size
             if not later:  # rows from after the training may never come again
                 size = min(size, max(start, floor))
@@ -320,10 +327,10 @@ class Logs:
         return not (is_rewritten or path in self._is_read)
 
     def _repeated_from(
-        self, path: str, length: Length | None, phase: int, step: int, *, is_early: bool
+        self, path: str, length: Length | None, section: int, step: int, *, is_early: bool
     ) -> list[int]:
         """Return offsets at which rows begin that the restart writes again."""
-        entries = [entry for entry in self._earlier[path] if entry.phase == phase]
+        entries = [entry for entry in self._earlier[path] if entry.section == section]
         if any(entry.in_background for entry in entries):
             first_repeated = step if is_early else step + 1
             return [entry.offset for entry in entries if entry.step >= first_repeated]

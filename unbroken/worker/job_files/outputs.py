@@ -52,7 +52,7 @@ class Outputs:
         self, storage: Storage, history: History, *, is_changed: bool, named: set[str]
     ) -> None:
         self._storage = storage
-        self._has_trained = bool(history.last_phase)
+        self._has_trained = bool(history.last_section)
         # It may have refused an output folder that looked like a cache.
         self._hides_caches = self._has_trained and history.has_failed_set_up
         self._named = named
@@ -63,7 +63,7 @@ class Outputs:
         self.earlier: dict[str, Output] = {}
         self.hidden: set[str] = set()
         self.listed_folders: set[str] = set()
-        self._last_phase: dict[str, int] = {}
+        self._last_section: dict[str, int] = {}
         self._inherited: set[str] = set()
         """What the trainings of a different command have written."""
         self._of_other_launches: set[str] = set()
@@ -74,45 +74,47 @@ class Outputs:
         self._read(history, is_changed=is_changed)
 
     def _read(self, history: History, *, is_changed: bool) -> None:
-        cleared = {(entry.path, entry.phase) for entry in history.entries(Removed)}
+        cleared = {(entry.path, entry.section) for entry in history.entries(Removed)}
         for line in history.lines:
             entry = line.entry
             if isinstance(entry, Output):
-                if entry.is_folder and (entry.path, entry.phase) in cleared:
+                if entry.is_folder and (entry.path, entry.section) in cleared:
                     entry = structs.replace(entry, existed=True)
                 self.earlier.setdefault(entry.path, entry)
                 if history.launch_of(line) != history.launch:
                     self._of_other_launches.add(entry.path)
             if isinstance(entry, Output | Appended):
-                self._last_phase[entry.path] = max(entry.phase, self._last_phase.get(entry.path, 0))
+                self._last_section[entry.path] = max(
+                    entry.section, self._last_section.get(entry.path, 0)
+                )
             if isinstance(entry, Opened) and entry.is_changed:
                 self._inherit()
         if is_changed:
             self._inherit()
 
     def _inherit(self) -> None:
-        self._inherited = {path for path, output in self.earlier.items() if output.phase}
+        self._inherited = {path for path, output in self.earlier.items() if output.section}
 
     # Recording
 
     def written(
-        self, path: str, phase: int, step: int, *, existed: bool, is_folder: bool = False
+        self, path: str, section: int, step: int, *, existed: bool, is_folder: bool = False
     ) -> None:
         """Record that the job creates or replaces a path."""
         self.hidden.discard(path)
-        if (path, phase) in self._recorded or len(self._recorded) >= MAX_OUTPUTS:
+        if (path, section) in self._recorded or len(self._recorded) >= MAX_OUTPUTS:
             return
-        if is_training(phase) and any(
-            (parent, phase) in self._recorded for parent in parents(path)
+        if is_training(section) and any(
+            (parent, section) in self._recorded for parent in parents(path)
         ):
             return
-        if not is_training(phase):
+        if not is_training(section):
             kind = os.path.dirname(path) if is_folder else os.path.splitext(path)[1]
             self._num_alike[kind] += 1
             if self._num_alike[kind] > MAX_ALIKE and not is_of_kind(path, Kind.DESCRIPTION):
                 return
-        self._recorded.add((path, phase))
-        self._own[path] = Output(path, phase, is_folder, existed, step, is_loading_data())
+        self._recorded.add((path, section))
+        self._own[path] = Output(path, section, is_folder, existed, step, is_loading_data())
         self._storage.add(self._own[path])
         if len(self._recorded) == MAX_OUTPUTS:
             logger.warning(
@@ -125,7 +127,7 @@ class Outputs:
         if path in self._own or path in self.earlier:
             return True
         folders = (self._own.get(parent) or self.earlier.get(parent) for parent in parents(path))
-        return any(folder is not None and is_training(folder.phase) for folder in folders)
+        return any(folder is not None and is_training(folder.section) for folder in folders)
 
     def is_created(self, path: str) -> bool:
         """Like `is_own`, but False for a file that was there before the job replaced it."""
@@ -156,35 +158,35 @@ class Outputs:
         """Return True if only earlier starts have written this path."""
         return path in self.earlier and path not in self._own
 
-    def is_from_later(self, path: str, phase: int) -> bool:
-        """Return True if an earlier start has written this path after `phase`.
+    def is_from_later(self, path: str, section: int) -> bool:
+        """Return True if an earlier start has written this path after `section`.
 
         The restart may skip that, so the content must stay.
         """
-        if self._last_phase.get(path, 0) > phase:
+        if self._last_section.get(path, 0) > section:
             return True
         return any(
-            parent in self.earlier and self.earlier[parent].phase > phase
+            parent in self.earlier and self.earlier[parent].section > section
             for parent in parents(path)
         )
 
-    def holds_later(self, folder: str, phase: int) -> bool:
+    def holds_later(self, folder: str, section: int) -> bool:
         """Like `is_from_later`, for a path and all below it."""
         inside = folder + os.sep
-        return self.is_from_later(folder, phase) or any(
-            last > phase and path.startswith(inside) for path, last in self._last_phase.items()
+        return self.is_from_later(folder, section) or any(
+            last > section and path.startswith(inside) for path, last in self._last_section.items()
         )
 
     # Hiding
 
-    def hide(self, phase: int) -> None:
+    def hide(self, section: int) -> None:
         """Hide what did not exist yet when the first start began this set-up."""
         created = {
             path: output
             for path, output in self.earlier.items()
-            if not output.existed and not output.is_cache and output.phase >= phase
+            if not output.existed and not output.is_cache and output.section >= section
         }
-        self.hidden = {path for path in created if self._last_phase[path] > phase}
+        self.hidden = {path for path in created if self._last_section[path] > section}
         self._of_step_0 = {path for path in created if is_of_kind(path, Kind.STEP_0)}
         self.hidden |= {
             path for path in created if not self._of_step_0.isdisjoint((path, *parents(path)))
@@ -211,7 +213,7 @@ class Outputs:
         for path in self._named:
             if not is_of_kind(path, Kind.CHECKPOINT):
                 self.hidden.discard(path)
-            elif self.is_from_later(path, phase):  # an output folder may be called `step1` too
+            elif self.is_from_later(path, section):  # an output folder may be called `step1` too
                 self.show(path)
         self.listed_folders = {os.path.dirname(path) for path in self.hidden} | self._of_step_0
         self.listed_folders |= self._above_shown
@@ -247,7 +249,7 @@ class Outputs:
             )
         return False
 
-    def is_hidden(self, path: str, phase: int) -> bool:
+    def is_hidden(self, path: str, section: int) -> bool:
         """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
         if path in self._above_shown:
             return False
@@ -255,28 +257,28 @@ class Outputs:
             return True
         if self.is_shown(path):
             return False
-        return any(self._hides_contents(parent, phase) for parent in parents(path))
+        return any(self._hides_contents(parent, section) for parent in parents(path))
 
-    def _hides_contents(self, folder: str, phase: int) -> bool:
+    def _hides_contents(self, folder: str, section: int) -> bool:
         """Return True for a hidden folder that cannot hold a cache, such as a checkpoint."""
         return folder in self.hidden and (
-            self.earlier[folder].phase > phase or folder in self._of_step_0
+            self.earlier[folder].section > section or folder in self._of_step_0
         )
 
-    def looked_for(self, path: str, phase: int) -> None:
+    def looked_for(self, path: str, section: int) -> None:
         """Show what a set-up must find if it asks by name."""
-        self._show_cache(path, phase)
+        self._show_cache(path, section)
         if self._of_other_launches:
-            self._show_checkpoint(path, phase)
+            self._show_checkpoint(path, section)
 
-    def _show_checkpoint(self, path: str, phase: int) -> None:
+    def _show_checkpoint(self, path: str, section: int) -> None:
         """A script that knows the step of an earlier launch's checkpoint was told to go there."""
         for checkpoint in (one for one in (path, *parents(path)) if is_of_kind(one, Kind.ONE_STEP)):
             recorded = [one for one in (checkpoint, *parents(checkpoint)) if one in self.earlier]
-            if self.is_from_later(checkpoint, phase) and self._of_other_launches >= set(recorded):
+            if self.is_from_later(checkpoint, section) and self._of_other_launches >= set(recorded):
                 self.show(checkpoint)
 
-    def _show_cache(self, path: str, phase: int) -> None:
+    def _show_cache(self, path: str, section: int) -> None:
         """A set-up that finds its cache does not build it.
 
         Show what building would have created: its folders, and the files beside it.
@@ -284,7 +286,7 @@ class Outputs:
         output = self.earlier.get(path)
         if (
             output is None
-            or output.phase != phase
+            or output.section != section
             or output.existed
             or path in self.hidden
             or path in self._own
@@ -298,15 +300,15 @@ class Outputs:
             for other in self.hidden - self._of_step_0
             if os.path.dirname(other) == folder and not self.earlier[other].is_folder
         }
-        self.hidden -= {other for other in beside if self._last_phase[other] == phase} | set(
+        self.hidden -= {other for other in beside if self._last_section[other] == section} | set(
             parents(path)
         )
 
-    def is_left_out_of_listing(self, path: str, phase: int) -> bool:
+    def is_left_out_of_listing(self, path: str, section: int) -> bool:
         """Higher numbers than a hidden one are newer too: another job's `version_3`, or the
         checkpoint of a rank that is not read.
         """
-        if self.is_hidden(path, phase):
+        if self.is_hidden(path, section):
             return True
         if path in self.earlier or path in self._own:
             return False
@@ -323,7 +325,7 @@ class Outputs:
         beside = [
             old
             for old in self.hidden
-            if os.path.dirname(old) == folder and not is_training(self.earlier[old].phase)
+            if os.path.dirname(old) == folder and not is_training(self.earlier[old].section)
         ]
         alike = [
             old

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 
+from unbroken.core.interpreter.phase import ProcessPhase
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.attached_link import Repeating
@@ -16,6 +17,7 @@ from unbroken.worker.job_files.decide import Start
 from unbroken.worker.job_files.logs import Length, Logs
 from unbroken.worker.job_files.outputs import Outputs
 from unbroken.worker.job_files.own_saves import OwnSaves
+from unbroken.worker.job_files.phase import ProcessFacts, phase_of
 from unbroken.worker.job_files.repeats import Repeats
 from unbroken.worker.job_files.side_effects import SideEffects
 from unbroken.worker.job_files.undo import SavedFiles, Undo
@@ -37,7 +39,7 @@ class JobFiles:
             last training's state is restored.
         has_stepped_without_run: It trains unprotected, so it is in no set-up any more.
         is_finished: The training has reached its end.
-        on_phase: Called after the hidden paths have changed.
+        on_view_change: Called after the hidden paths have changed.
         after_replay: Is closed when the replay ends.
         effects: Holds back a hot standby.
         versions: The copies that repeated code reads in place of files that have changed since.
@@ -48,8 +50,10 @@ class JobFiles:
     def __init__(self, record: LaunchRecord) -> None:
         self.record = record
         self.has_stepped_without_run = False
+        self._unprotected_section: int | None = None
+        self._last_lost_step = 0
         self.is_finished = False
-        self.on_phase: Callable[[], None] = lambda: None
+        self.on_view_change: Callable[[], None] = lambda: None
         self.after_replay = ExitStack()
         self.effects = SideEffects()
         self.own_saves = OwnSaves()
@@ -67,7 +71,8 @@ class JobFiles:
     def _load(self) -> None:
         record = self.record
         storage, history = record.storage, record.history
-        self.is_replaying = record.has_outputs and bool(history.last_phase)
+        self._last_section = history.last_section
+        self.is_replaying = record.has_outputs and bool(self._last_section)
         self.outputs = Outputs(
             storage, history, is_changed=record.differs, named=self._named_paths()
         )
@@ -75,7 +80,7 @@ class JobFiles:
         self.logs = Logs(storage, history)
         self.undo = Undo(storage, history, self.outputs.is_created, self._is_exempt_from_undo)
         if record.has_outputs:
-            self.outputs.hide(record.phase)
+            self.outputs.hide(record.section)
 
     def _is_exempt_from_undo(self, path: str) -> bool:
         return self.logs.is_log(path) or self.outputs.is_shown(path)
@@ -104,6 +109,22 @@ class JobFiles:
         return {os.path.abspath(word) for word in words if word}
 
     @property
+    def phase(self) -> ProcessPhase:
+        """The phase that this process is in now."""
+        record = self.record
+        has_lost_steps = bool(self._last_lost_step) and record.completed() < self._last_lost_step
+        facts = ProcessFacts(
+            record.section,
+            is_standby=record.process.is_standby,
+            # A script that uses `Run` looks after its own outputs, and so never replays them.
+            is_catching_up=self.is_replaying or record.section < self._last_section,
+            # The step that the failure has interrupted may have removed a file too.
+            has_lost_steps=has_lost_steps or bool(self.undo.unavailable),
+            has_stepped_without_run=self._unprotected_section == record.section,
+        )
+        return phase_of(facts)
+
+    @property
     def start(self) -> Start:
         return Start.RESTART if self.is_replaying else Start.FIRST
 
@@ -112,7 +133,7 @@ class JobFiles:
         """An unknown framework trains without a run, and resumes from the files that it writes."""
         record = self.record
         is_known = record.process.is_training_program() and not self.has_stepped_without_run
-        return is_known and not record.phase
+        return is_known and not record.section
 
     # The set-up
 
@@ -130,7 +151,7 @@ class JobFiles:
 
     def show_versions(self, versions: dict[str, str]) -> None:
         self.versions = versions
-        self.on_phase()
+        self.on_view_change()
 
     def promoted(self, round_: str, rank: int) -> None:
         """Call when a hot standby has become a worker. The job has written more since it began."""
@@ -140,7 +161,7 @@ class JobFiles:
         self.record.promoted(round_, rank)
         self._load()
         self.outputs.hidden -= shown
-        self.on_phase()
+        self.on_view_change()
 
     def before_collective(self) -> list[str]:
         """Call in the set-up of a present or former standby.
@@ -161,6 +182,7 @@ class JobFiles:
 
     def stepped_without_run(self) -> None:
         self.has_stepped_without_run = True
+        self._unprotected_section = self.record.section
         self.unfinished.end_all()
         self.unfinished.put_back()
 
@@ -181,12 +203,13 @@ class JobFiles:
     def opened(self) -> None:
         """Call after `LaunchRecord.opened`."""
         self.is_finished = False
+        self._last_lost_step = 0
         self.own_saves.forget()
         self.undo.reads.clear()
         self.unfinished.end_all()
-        if self.record.phase > self.record.history.last_phase:
+        if self.record.section > self.record.history.last_section:
             self.unfinished.put_back()
-        self.on_phase()
+        self.on_view_change()
 
     @property
     def resumes_outputs(self) -> bool:
@@ -194,23 +217,23 @@ class JobFiles:
 
         The earlier ones of a script are only restored.
         """
-        return self.is_replaying and self.record.phase >= self.record.history.last_phase
+        return self.is_replaying and self.record.section >= self.record.history.last_section
 
     @property
     def has_any_to_resume(self) -> bool:
         """If so, no rank may write before all have called `resume_outputs`."""
-        has_results = any(output.phase for output in self.outputs.earlier.values())
+        has_results = any(output.section for output in self.outputs.earlier.values())
         return self.logs.has_any_to_resume or self.undo.has_earlier or has_results
 
     def snapshot(self) -> tuple[list[Length], SavedFiles | None]:
         """Return what a snapshot holds of the job's logs, and of its other files."""
-        phase, step = self.record.moment
+        section, step = self.record.moment
         self.unfinished.end_all()
         was_undone = bool(self.undo.unavailable)
         saved = self.undo.saved(step, lambda: int(unix_time(SystemClock()) * 1e9))
         if was_undone:
-            self.on_phase()
-        return self.logs.lengths(phase, step), saved
+            self.on_view_change()
+        return self.logs.lengths(section, step), saved
 
     def resume_outputs(
         self, lengths: list[Length], saved: SavedFiles, *, is_early: bool, last_step: int
@@ -222,14 +245,15 @@ class JobFiles:
         """
         record = self.record
         history = record.history
-        phase, step = record.moment
+        section, step = record.moment
         self.is_replaying = False
+        self._last_lost_step = last_step
         self.after_replay.close()
         was_stopped = history.is_new_launch and history.closing is not None
         repeats_steps = last_step > step or is_early or not was_stopped
         self.logs.resume(
             lengths,
-            phase,
+            section,
             step,
             is_early=is_early,
             repeats_steps=repeats_steps and not record.is_other_training,
@@ -243,20 +267,20 @@ class JobFiles:
         is_other = record.is_other_training or record.differs
         is_finished = history.closing is not None and history.closing.is_finished
         if not is_other and (last_step > step or not is_finished):
-            lost = self.undo.lost_changes(saved, phase, step)
+            lost = self.undo.lost_changes(saved, section, step)
             lost = lost if self.undo.has_earlier else self._lost_saves(lengths)
             store = os.path.join(record.storage.kept_folder(), self._lost_name)
             self.undo.undo(saved, lost, last_step, store)
-        self.on_phase()
+        self.on_view_change()
 
     def _lost_saves(self, lengths: list[Length]) -> list[Before]:
         """Version 0.3.0 has recorded only new paths, and named a step's saves among the lengths."""
-        phase, step = self.record.moment
+        section, step = self.record.moment
         in_snapshot = {length.path for length in lengths}
         return [
-            Before(path, phase, output.step, 0, None)
+            Before(path, section, output.step, 0, None)
             for path, output in self.outputs.earlier.items()
-            if output.phase == phase and output.step >= step and not output.existed
+            if output.section == section and output.step >= step and not output.existed
             if is_of_kind(path, Kind.CHECKPOINT) and os.path.isdir(path)
             if path not in in_snapshot and not self.record.storage.rank
         ]
@@ -264,7 +288,7 @@ class JobFiles:
     def closed(self) -> None:
         """End a training. What follows is the set-up of the next one."""
         record = self.record
-        if not is_training(record.phase):
+        if not is_training(record.section):
             return
         record.closed(is_finished=self.is_finished)
         self.undo.finish()
@@ -273,5 +297,5 @@ class JobFiles:
         self.logs.flush()
         self.logs.tallies.share_final()
         if record.has_outputs:
-            self.outputs.hide(record.phase)
-        self.on_phase()
+            self.outputs.hide(record.section)
+        self.on_view_change()

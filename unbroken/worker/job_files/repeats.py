@@ -23,12 +23,12 @@ class Repeats:
     def __init__(self, storage: Storage, history: History, outputs: Outputs) -> None:
         self._storage = storage
         self._outputs = outputs
-        self._created = {(one.path, (one.phase, one.step)) for one in history.entries(Output)}
+        self._created = {(one.path, (one.section, one.step)) for one in history.entries(Output)}
         # In a later launch, a stop file that the job has consumed must not count again.
         self._removed = set(history.entries(Removed, launch=history.launch))
         self._has_removed: set[str] = set()
         self._has_created: set[str] = set()
-        of_set_up = {entry for entry in history.entries(Removed) if not entry.phase}
+        of_set_up = {entry for entry in history.entries(Removed) if not entry.section}
         self._removed |= of_set_up
         self._thinned = {os.path.dirname(entry.path) for entry in of_set_up}
         self._began_s = min((entry.time_s for entry in history.entries(Started)), default=0.0)
@@ -58,7 +58,7 @@ class Repeats:
             return False
         written = [outputs.earlier[one] for one in (path, *parents(path)) if one in outputs.earlier]
         is_older = any(
-            (output.phase, output.step) <= moment and (output.path == path or output.phase % 2)
+            (output.section, output.step) <= moment and (output.path == path or output.section % 2)
             for output in written
         )
         return (is_older and moment[0] > 0) or Removed(path, *moment) in self._removed

@@ -120,7 +120,7 @@ class Undo:
 
     # Recording
 
-    def before_change(self, path: str, phase: int, step: int, *, new_name: str = "") -> None:
+    def before_change(self, path: str, section: int, step: int, *, new_name: str = "") -> None:
         """Call before training creates, overwrites, removes or renames a file or a folder."""
         tree = [path, *itertools.islice(below(path), MAX_TREE + 1)]
         if len(tree) > MAX_TREE or any(map(self._is_exempt, tree if new_name else ())):
@@ -130,7 +130,7 @@ class Undo:
             new = new_name and new_name + old[len(path) :]
             was_rewritten, unavailable = old in self._rewritten, self.unavailable.get(old)
             for one in filter(None, (old, new)):
-                entries += self._note(one, phase, step)
+                entries += self._note(one, section, step)
             if new and not was_rewritten:
                 self._rewritten.discard(new)
             if new and unavailable is not None and self._displaced is not None:
@@ -139,7 +139,7 @@ class Undo:
         if entries:
             self._storage.add(*entries)
 
-    def _note(self, path: str, phase: int, step: int) -> list[Before]:
+    def _note(self, path: str, section: int, step: int) -> list[Before]:
         if self._displaced is not None:
             self._displaced.before_change(path)
             self._pending.pop(path, None)
@@ -156,7 +156,7 @@ class Undo:
         if state is not None and content is not None:
             self._storage.add_content(state.digest, content)
         self._num_entries += 1
-        return [Before(path, phase, step, self._num_entries - 1, state)]
+        return [Before(path, section, step, self._num_entries - 1, state)]
 
     def _is_read(self, path: str) -> bool:
         """A file that the job has not created may be another job's too, and never goes back."""
@@ -200,7 +200,7 @@ class Undo:
 
     # Undoing
 
-    def lost_changes(self, saved: SavedFiles, phase: int, step: int) -> list[Before]:
+    def lost_changes(self, saved: SavedFiles, section: int, step: int) -> list[Before]:
         """Return this rank's entries that are newer than a snapshot, oldest first."""
         history, rank = self._history, self._storage.rank
         rounds = list(dict.fromkeys(line.round for line in history.lines))
@@ -211,7 +211,7 @@ class Undo:
             line.entry
             for line in history.lines
             if isinstance(line.entry, Before) and line.rank == rank
-            if line.entry.phase == phase and line.entry.step >= step
+            if line.entry.section == section and line.entry.step >= step
             if (numbers[line.round], line.entry.number) >= first
         ]
         flags = self._flags(entries)

@@ -75,12 +75,12 @@ class View(ExitStack):
         self._has_announced = False
         self.aliases: dict[str, str] = {}
         self.replaced: set[str] = set()
-        files.on_phase = self._update_hooks
+        files.on_view_change = self._update_hooks
         self._update_hooks()
 
     def _update_hooks(self) -> None:
         record, files = self._record, self._files
-        replays_inputs = record.inputs.is_restart and not record.phase
+        replays_inputs = record.inputs.is_restart and not record.section
         is_needed = (
             bool(files.outputs.hidden or self.aliases or files.versions)
             or files.is_replaying
@@ -129,7 +129,7 @@ class View(ExitStack):
         path = self.path_of(file)
         if for_reading and path in files.undo.unavailable and job_caller() is not None:
             self._refuse_to_read(path)
-        if files.outputs.is_cache(path) and files.outputs.is_from_later(path, record.phase):
+        if files.outputs.is_cache(path) and files.outputs.is_from_later(path, record.section):
             wait_for_promotion(f"before it reads {path}, which the job still writes")
         if files.is_replaying and files.outputs.is_cache(path) and not exists(path):
             record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
@@ -140,7 +140,7 @@ class View(ExitStack):
         # A cache that is visible may need a file beside it that looks like a description of the
         # run.
         is_read_file = for_reading and not files.outputs.is_folder(path)
-        may_be_cache = is_read_file and not files.outputs.is_from_later(path, record.phase)
+        may_be_cache = is_read_file and not files.outputs.is_from_later(path, record.section)
         if not may_be_cache and record.call(self.is_hidden, path):
             record.call(self._announce, path)
             files.unseen.add(path)
@@ -155,7 +155,7 @@ class View(ExitStack):
     def _version_of(self, path: str) -> str:
         record, files = self._record, self._files
         version = files.versions.get(os.path.realpath(path), "") if job_caller() else ""
-        if version and not record.phase:
+        if version and not record.section:
             files.unseen.add(path)
         return version
 
@@ -166,7 +166,7 @@ class View(ExitStack):
             return
         variables = (os.path.abspath(os.fsdecode(value)) for value in os.environb.values())
         may_be_checkpoint = is_of_kind(path, Kind.CHECKPOINT) or path in variables
-        if may_be_checkpoint and files.outputs.is_from_later(path, record.phase):
+        if may_be_checkpoint and files.outputs.is_from_later(path, record.section):
             self._has_announced = True
             logger.warning(HIDDEN.format(path=path))
 
@@ -186,15 +186,15 @@ class View(ExitStack):
 
     def is_hidden(self, path: str) -> bool:
         record, files = self._record, self._files
-        files.outputs.looked_for(path, record.phase)
+        files.outputs.looked_for(path, record.section)
         if (
-            not files.outputs.is_hidden(path, record.phase)
+            not files.outputs.is_hidden(path, record.section)
             or not record.is_set_up()
             or job_caller() is None
         ):
             return False
         self._catch_up()
-        return files.outputs.is_hidden(path, record.phase)
+        return files.outputs.is_hidden(path, record.section)
 
     def _catch_up(self) -> None:
         """Show what other ranks have created again in this round.
@@ -224,7 +224,7 @@ class View(ExitStack):
         is_set_up = files.is_replaying and record.is_set_up()
         # A replaced one may be a temporary name that training has used too.
         is_replaced = path in self.replaced
-        return is_set_up and not is_replaced and files.outputs.holds_later(path, record.phase)
+        return is_set_up and not is_replaced and files.outputs.holds_later(path, record.section)
 
     def hide_instead(self, path: str) -> None:
         self._files.outputs.hide_tree(path)
@@ -296,7 +296,7 @@ class View(ExitStack):
             return {
                 name
                 for name in os.listdir(folder)
-                if files.outputs.is_left_out_of_listing(os.path.join(folder, name), record.phase)
+                if files.outputs.is_left_out_of_listing(os.path.join(folder, name), record.section)
             }
         return set()
 

@@ -119,13 +119,17 @@ class Writes:
         target = self.prepare(file, replaces=True)
         if target is not None:
             self._before_save(target.path)
-        if target is None or is_training(record.phase) or not record.call(self._begin, target.path):
+        if (
+            target is None
+            or is_training(record.section)
+            or not record.call(self._begin, target.path)
+        ):
             return do_nothing
         return partial(record.call, files.unfinished.end, target.path)
 
     def _before_save(self, path: str) -> None:
         files = self._files
-        if is_training(self._record.phase) and not files.is_replaying and not is_loading_data():
+        if is_training(self._record.section) and not files.is_replaying and not is_loading_data():
             files.own_saves.writing(path)
 
     def _begin(self, path: str) -> bool:
@@ -133,7 +137,7 @@ class Writes:
         record, files = self._record, self._files
         if record.storage.is_paused or path in self._kept or files.has_stepped_without_run:
             return False
-        if is_training(record.phase):  # a new file is undone with its step
+        if is_training(record.section):  # a new file is undone with its step
             return os.path.exists(path) and files.unfinished.begin(path)
         may_be_cache = files.is_surely_in_set_up and not files.is_replaying
         new = list(filter(files.outputs.is_new_folder, parents(path))) if may_be_cache else []
@@ -145,7 +149,7 @@ class Writes:
     def _before_step_change(self, path: str, new_name: str = "") -> None:
         """A dataset's cache is in no snapshot, and a thread's write may belong to an older step."""
         record, files = self._record, self._files
-        is_step = is_training(record.phase) and not files.is_replaying
+        is_step = is_training(record.section) and not files.is_replaying
         is_main = threading.current_thread() is threading.main_thread()
         if is_step and is_main and record.has_outputs and not is_loading_data():
             files.undo.before_change(path, *record.moment, new_name=new_name)
@@ -166,9 +170,9 @@ class Writes:
     def _decide_removal(self, path: str, *, is_rename: bool) -> Action:
         record, files = self._record, self._files
         exists = os.path.lexists(path)
-        is_visible = exists and not files.outputs.is_hidden(path, record.phase)
+        is_visible = exists and not files.outputs.is_hidden(path, record.section)
         is_wanted = record.is_changed or Permission.MOVES in record.process.allowed
-        is_checked = files.is_replaying and not (record.phase or is_wanted)
+        is_checked = files.is_replaying and not (record.section or is_wanted)
         facts = PathFacts(
             exists,
             is_result=(is_visible or not is_rename) and self._view.holds_result(path),
@@ -190,7 +194,9 @@ class Writes:
         # The set-up could not make its files again from what it removes, or it publishes a folder.
         if not new_name or os.path.isdir(path) or not files.outputs.is_own(path):
             files.unfinished.end_folders(files.unfinished.in_new_folders)
-        is_used = record.phase and record.is_set_up() and os.path.basename(path) in files.undo.reads
+        is_used = (
+            record.section and record.is_set_up() and os.path.basename(path) in files.undo.reads
+        )
         if is_used and not new_name:  # the code after a training will read it again in a restart
             record.process.ask(Overwriting(os.path.realpath(path), False, is_removal=True))
 
@@ -213,7 +219,7 @@ class Writes:
                 files.logs.opened,
                 target.path,
                 opened,
-                record.phase,
+                record.section,
                 step,
                 appends=appends,
                 is_replaying=files.is_replaying,
@@ -351,7 +357,7 @@ class Writes:
         exists = os.path.lexists(path)
         if exists and not (os.path.isfile(path) or os.path.islink(path)):
             return None
-        was_hidden = exists and files.outputs.is_hidden(path, record.phase)
+        was_hidden = exists and files.outputs.is_hidden(path, record.section)
         if exists and is_exclusive and not was_hidden:
             was_hidden = files.repeats.was_created(path, record.moment)
         continues = (
@@ -383,10 +389,10 @@ class Writes:
             self._kept.add(path)
             lend_name(path)
             atexit.register(record.call, files.abandon_replay)
-        elif action is Action.KEEP and (path, record.phase) not in self._announced:
-            self._announced.add((path, record.phase))
+        elif action is Action.KEEP and (path, record.section) not in self._announced:
+            self._announced.add((path, record.section))
             is_input = record.inputs.was_read(path) and not files.outputs.is_own(path)
-            is_input = is_input and bool(record.phase or files.is_surely_in_set_up)
+            is_input = is_input and bool(record.section or files.is_surely_in_set_up)
             if is_input:
                 files.unfinished.end_folders(files.unfinished.in_new_folders)
             was_read = os.path.basename(path) in files.undo.reads and not was_shown_first
@@ -395,7 +401,7 @@ class Writes:
                 os.path.realpath(path),
                 in_place,
                 input_of=record.process.private.name if is_input else "",
-                is_converted=was_read and is_users and files.is_replaying and not record.phase,
+                is_converted=was_read and is_users and files.is_replaying and not record.section,
                 # The restored state takes the place of the script's own checkpoint.
                 is_unseen=path in files.unseen and not is_of_kind(path, Kind.CHECKPOINT),
             )
@@ -413,19 +419,22 @@ class Writes:
         if not os.path.isdir(path):
             return False
         is_repeated = (
-            record.phase
+            record.section
             and files.outputs.is_new_to_process(path)
-            and files.outputs.earlier[path].phase == record.phase
+            and files.outputs.earlier[path].section == record.section
         )
         is_left_over = (is_repeated and bool(os.listdir(path))) or bool(
-            (record.phase or files.is_replaying) and files.repeats.was_created(path, record.moment)
+            (record.section or files.is_replaying)
+            and files.repeats.was_created(path, record.moment)
         )
-        if not (files.outputs.is_hidden(path, record.phase) or is_left_over):
+        if not (files.outputs.is_hidden(path, record.section) or is_left_over):
             return False
         if path != named:  # native code and other processes use the new name too
             with contextlib.suppress(FileExistsError):
                 os.symlink(os.path.basename(path), named)
-        self._written(path, existed=False, was_hidden=not is_training(record.phase), is_folder=True)
+        self._written(
+            path, existed=False, was_hidden=not is_training(record.section), is_folder=True
+        )
         return True
 
     def made_folder(self, file: Any) -> None:
@@ -463,8 +472,8 @@ class Writes:
 
     def _is_result(self, path: str) -> bool:
         record, files = self._record, self._files
-        set_up_phase = record.phase - record.phase % 2
-        return files.is_replaying and files.outputs.is_from_later(path, set_up_phase)
+        set_up_section = record.section - record.section % 2
+        return files.is_replaying and files.outputs.is_from_later(path, set_up_section)
 
     def _put_results_back(self) -> None:
         """A set-up that was killed may have left some too."""
@@ -472,7 +481,7 @@ class Writes:
         of_set_up = {
             path
             for path, output in outputs.earlier.items()
-            if not output.phase and outputs.is_from_later(path, 0)
+            if not output.section and outputs.is_from_later(path, 0)
         }
         for path in self._kept | of_set_up:
             return_name(path)

@@ -1,14 +1,14 @@
 """The entries of a launch record. They are stored: see docs/format.md.
 
-A *phase* counts where a process is: 0 in its first set-up, 1 in its first training, 2 after that, 3
-in its second training, and so on.
+A *section* counts where a program is: 0 in its first set-up, 1 in its first training, 2 after that,
+3 in its second training, and so on. The stored key of that number is "phase".
 """
 
 from __future__ import annotations
 
 import stat
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 
 class _Entry(Struct, frozen=True, tag=True, omit_defaults=True):
@@ -40,7 +40,7 @@ class Opened(_Entry, frozen=True):
     """
 
     directory: str
-    phase: int
+    section: int = field(name="phase")
     seed: str
     is_new: bool = False
     is_branch: bool = False
@@ -84,7 +84,7 @@ class Polled(_Entry, frozen=True):
     """
 
     path: str
-    phase: int
+    section: int = field(name="phase")
 
 
 class Output(_Entry, frozen=True):
@@ -97,7 +97,7 @@ class Output(_Entry, frozen=True):
     """
 
     path: str
-    phase: int
+    section: int = field(name="phase")
     is_folder: bool = False
     existed: bool = False
     step: int = 0
@@ -108,7 +108,7 @@ class Removed(_Entry, frozen=True):
     """The job has removed or renamed a path that is not among its outputs."""
 
     path: str
-    phase: int
+    section: int = field(name="phase")
     step: int
 
 
@@ -145,7 +145,7 @@ class Before(_Entry, frozen=True):
     """
 
     path: str
-    phase: int
+    section: int = field(name="phase")
     step: int
     number: int
     state: FileState | None
@@ -154,11 +154,11 @@ class Before(_Entry, frozen=True):
 class Appended(_Entry, frozen=True):
     """The job has added text to one of its outputs at `offset`, after `step` finished steps.
 
-    This is recorded once in each phase, but at each write of a background thread.
+    This is recorded once in each section, but at each write of a background thread.
     """
 
     path: str
-    phase: int
+    section: int = field(name="phase")
     step: int
     offset: int
     in_background: bool = False
@@ -205,5 +205,6 @@ class Line(Struct, frozen=True, array_like=True):
     entry: Entry
 
 
-def is_training(phase: int) -> bool:
-    return phase % 2 == 1
+def is_training(section: int) -> bool:
+    """Return True if this section is a training, and not the code before or after one."""
+    return section % 2 == 1

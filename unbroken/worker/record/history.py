@@ -66,9 +66,9 @@ class History:
         return self.last_launch not in ("", self.launch)
 
     @property
-    def last_phase(self) -> int:
-        """The phase of the last training that has begun, or 0."""
-        return max((opened.phase for opened in self.entries(Opened)), default=0)
+    def last_section(self) -> int:
+        """The section of the last training that has begun, or 0."""
+        return max((opened.section for opened in self.entries(Opened)), default=0)
 
     @property
     def has_failed_set_up(self) -> bool:
@@ -87,4 +87,4 @@ class History:
 
 
 def _creates_run(opened: Opened) -> bool:
-    return opened.is_new and opened.phase == 1 and not opened.is_branch
+    return opened.is_new and opened.section == 1 and not opened.is_branch

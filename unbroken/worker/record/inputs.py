@@ -117,21 +117,21 @@ class Inputs:
             self._record(path, module, may_hold=True)
         return None
 
-    def read_file(self, path: str, phase: int) -> bytes | None:
+    def read_file(self, path: str, section: int) -> bytes | None:
         """Like `read_code`, for any file that the job opens.
 
         Its loop gets the disk's content, because a person may steer it that way.
         """
         seen = self._seen.get(path)
-        if is_training(phase):
+        if is_training(section):
             if seen is not None:
-                self._note_polled(path, phase)
+                self._note_polled(path, section)
             return None
         if self.is_held(path):
             return self.read_code(path)
         if seen is not None:
             if seen.is_held and has_changed(seen):
-                self._note_polled(path, phase)
+                self._note_polled(path, section)
         elif self.has_room_for(path) and not is_credential_file(path):
             is_settings = path.endswith(SETTINGS) and self._num_settings < MAX_SETTINGS_FILES
             is_older = _modified_s(path) < self._started_s
@@ -218,10 +218,10 @@ class Inputs:
             self._seen[path] = entry
             self._storage.add(entry)
 
-    def _note_polled(self, path: str, phase: int) -> None:
+    def _note_polled(self, path: str, section: int) -> None:
         if path not in self._polled:
             self._polled.add(path)
-            self._storage.add(Polled(path, phase))
+            self._storage.add(Polled(path, section))
 
     def changes(self, history: History) -> list[str]:
         """Describe how what this process has read differs from what the run was last
@@ -258,7 +258,7 @@ def recorded_inputs(history: History, launch: str, rank: int) -> dict[str, Input
         for entry in history.entries(Input, launch=launch, rank=source)
     }
     excluded = {output.path for output in history.entries(Output)}
-    excluded |= {polled.path for polled in history.entries(Polled) if polled.phase == 0}
+    excluded |= {polled.path for polled in history.entries(Polled) if polled.section == 0}
     return {path: entry for path, entry in inputs.items() if path not in excluded}
 
 

@@ -35,7 +35,7 @@ from unbroken.worker.record.variables import VariableReads
 T = TypeVar("T")
 
 Moment = tuple[int, int]
-"""A phase, and the number of finished steps."""
+"""A section, and the number of finished steps."""
 
 
 @dataclass(kw_only=True)
@@ -98,7 +98,7 @@ class LaunchRecord:
     All of them go through `call`.
 
     Attributes:
-        phase: See `entries`.
+        section: See `entries`.
         completed: Returns the number of finished steps.
         on_rank: Called when a hot standby learns its rank.
         differs: This launch has other arguments or files than the one before.
@@ -110,7 +110,7 @@ class LaunchRecord:
     def __init__(self, process: Process) -> None:
         self.process = process
         self.pid = os.getpid()
-        self.phase = 0
+        self.section = 0
         self.has_compared = False
         self.completed: Callable[[], int] = int
         self.on_rank: Callable[[int], None] = lambda rank: None
@@ -161,11 +161,11 @@ class LaunchRecord:
 
     def is_set_up(self) -> bool:
         """Return False during a training, and in a forked child."""
-        return not is_training(self.phase) and os.getpid() == self.pid
+        return not is_training(self.section) and os.getpid() == self.pid
 
     @property
     def moment(self) -> Moment:
-        return self.phase, self.completed()
+        return self.section, self.completed()
 
     def reads(self) -> Reads:
         """Include the parent's, which passes its settings to a rank as arguments."""
@@ -288,14 +288,14 @@ class LaunchRecord:
             self.variables.close()  # the steps do not pay for it
         if directory not in self._opened:
             self._opened.append(directory)
-        self.phase = 2 * len(self._opened) - 1
+        self.section = 2 * len(self._opened) - 1
         self.has_outputs &= has_outputs
         is_first_rank = self.storage.rank == 0
         packages = installed_packages() if is_first_rank else []
         self.storage.add(
             Opened(
                 directory,
-                self.phase,
+                self.section,
                 self.seed,
                 is_new,
                 is_branch,
@@ -314,7 +314,7 @@ class LaunchRecord:
         """End a training. What follows is the set-up of the next one."""
         last_step = self.completed()
         self.completed = lambda: last_step  # lets go of the run
-        self.phase += 1
+        self.section += 1
         self.storage.add(Closed(is_finished))
 
 
