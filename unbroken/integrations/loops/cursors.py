@@ -1,5 +1,20 @@
-"""Count what the script takes from an iterator, so that a restart can take as much from a
-new one.
+"""`Cursor`: counts the items that a script takes from an iterator, so that a restart can skip them.
+
+A generator or an `enumerate` cannot be saved. But the restarted script creates an equal one, and
+taking the same number of items from it leads to the same position. That is called a *replay*:
+
+    first start    start(iterable), then next() 40 times; state() is saved, with "count": 40
+    restart        set_goal(saved state), start(iterable), skip_to(40), finish_replay()
+
+A DataLoader below the iterator does not load the replayed batches (see `passes`). Any other
+iterator computes its items again. Three cases need more than counting:
+
+- The iterator draws from the global random generators. Their states are saved for its first item
+  and its latest ones, and are put back during the replay.
+- A generator fails because the loop's body does not run between its items. See `BodyStandIn`.
+- The replay would take minutes. See `Cursor.skip_to` and `iterator_factory`.
+
+A snapshot may name the class `Cursor` with its module, so neither can be renamed.
 """
 
 from __future__ import annotations
@@ -37,29 +52,33 @@ from unbroken.integrations.loops.passes import (
 from unbroken.state.packing import fingerprint_of
 
 MAX_DRAWS = 8
-"""For an iterator that uses the global generators, their state is saved for its first item and for
-this many of the latest (10 KB each).
+"""For how many of an iterator's latest items the global random generators are saved (10 KB each).
+
+They are also saved for the first item. Items that draw no random numbers do not count.
 """
 
 MAX_READING_S = 120.0
-"""If a restart would read an iterator for longer, it tries the position that the program holds."""
+"""If a replay would take longer, the restart tries to rebuild the iterator at a later position."""
 
 TRIAL_S = 2.0
-"""That time is estimated after so much reading."""
+"""How long a replay runs before its total duration is estimated."""
 
 MAX_COUNTER = 10**9
-"""A larger integer may be the time."""
+"""A generator's larger integers are not compared after a replay, because they may be timestamps."""
 
 _MAX_MEMBERS = 200
 _END = object()
 
 
 class BodyStandIn(NamedTuple):
-    """How a restart reads a generator that expects the loop's body to run between its items.
+    """Lets a restart replay a generator that relies on the loop's body running between its items.
+
+    For example, the generator may assert that the body has advanced a counter. If the plain replay
+    raises an error, it starts over, and restores the snapshot's variables before each item.
 
     Attributes:
-        make: Returns a new iterator, because a generator ends with its error.
-        restore: Gives the program's objects the state in which the body has left them.
+        make: Returns a new iterator. A generator that has raised an error cannot continue.
+        restore: Gives the script's variables and objects their saved values.
     """
 
     make: Callable[[], Iterator[Any]]
@@ -67,17 +86,21 @@ class BodyStandIn(NamedTuple):
 
 
 class Cursor:
-    """Stands in for an iterator. Create it before the iterator, and then call `start`.
+    """Wraps an iterator of the script, counts its items, and can replay them after a restart.
+
+    Create the cursor before the iterator, because it records the random generators from which the
+    iterator is made. Then call `start`. Unknown attributes are forwarded to the iterator.
 
     Attributes:
-        origin: What `iter()` was called on, if a restart may do so again.
-        maker: How the iterator is made again at a later position, if the program may hold one.
-        is_left: The loop that has read from it has ended.
-        goal: During a restart, the result of `state` at the snapshot.
-        reading_s: The time that its items have taken, apart from the first, which may start workers
+        origin: The object that `iter()` was called on, if a restart may call it again.
+        count: The number of items taken so far.
+        goal: During a restart, the saved `state` that the replay has to reach. Otherwise None.
+        factory: Rebuilds the iterator at a later position, if its arguments may hold a position.
+        is_abandoned: The loop that was reading this cursor has ended.
+        reading_s: The time spent on the items. The first is left out, because it may start workers
             or fill a buffer.
-        turns: During a restart, what to do if the iterator raises an error.
-        took_short_cut: A restart has made the iterator from the position that the program holds.
+        body_stand_in: During a replay, what to do if the iterator raises an error.
+        took_short_cut: A restart has rebuilt the iterator with `factory`, instead of replaying it.
     """
 
     def __init__(self, origin: Any = None) -> None:
@@ -90,21 +113,24 @@ class Cursor:
         self.body_stand_in: BodyStandIn | None = None
         self.took_short_cut = self._uses_stand_in = False
         self._taken_in_step = (0, 0)
+        """The last step in which the script took items, and how many it took. Stored as a pair."""
         self._iterator: Any = None
         self._replaced_iterators: list[Any] = []
-        """Earlier iterators. A generator that is freed may close what the new one uses."""
+        """Earlier iterators. If freed, a generator may close a file that the new one uses."""
         self._streams_at_start = LOADERS.streams.read()
         self._is_builtin_sequence = False
         self._streams_before_item: dict[int, dict[str, Any]] = {}
+        """The global random generators before the items that drew from them, by item number."""
         self._last_digest = ""
         self._fetches: dict[LoaderTracker, int] = {}
+        """How many batches this cursor has fetched from each loader, in the order of first use."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_iterator"), name)
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """For `isinstance`."""
+        """The class of a wrapped DataLoader iterator, so that `isinstance` checks still hold."""
         iterator = vars(self).get("_iterator")
         return iterator.__class__ if isinstance(iterator, _BaseDataLoaderIter) else Cursor
 
@@ -115,16 +141,17 @@ class Cursor:
         return len(self._iterator)
 
     def __bool__(self) -> bool:
+        """True, as for any iterator. Without this method, Python would call `__len__`."""
         return True
 
     @metered
     def __next__(self) -> Any:
         if self._is_builtin_sequence:
             item = next(self._iterator)
-        elif LOADERS.is_fetching:
+        elif LOADERS.is_fetching:  # this iterator is inside a loader's dataset
             item = unmetered_next(self._iterator)
         else:
-            # Like `consuming`, in fewer calls.
+            # The same as `with self.consuming()`, but cheaper. This runs for every batch.
             LOADERS.active_cursors.append(self)
             self.is_abandoned = False
             try:
@@ -136,6 +163,7 @@ class Cursor:
             finally:
                 LOADERS.active_cursors.pop()
         self.count += 1
+        # The rest is only for items that go to the script itself, and not to an outer cursor.
         if LOADERS.active_cursors or LOADERS.is_replaying:
             return item
         self._taken_in_step = LOADERS.step, self.taken_in(LOADERS.step) + 1
@@ -144,10 +172,11 @@ class Cursor:
         return item
 
     def taken_in(self, step: int) -> int:
-        """Return how many items the script has taken in this step, if none since."""
+        """Return how many items the script took in this step, or 0 if it has taken more since."""
         return self._taken_in_step[1] if self._taken_in_step[0] == step else 0
 
     def start(self, iterable: Any) -> Cursor:
+        """Create the wrapped iterator with `iter(iterable)`, and return this cursor."""
         self._is_builtin_sequence = type(iterable) in (range, list, tuple, itertools.count)
         with self.consuming():
             self._iterator = iter(iterable)
@@ -155,7 +184,7 @@ class Cursor:
 
     @contextmanager
     def consuming(self) -> Iterator[None]:
-        """Take the passes that the block begins or fetches from for this cursor's."""
+        """Attribute all DataLoader passes and fetches in the `with` block to this cursor."""
         active_cursors = LOADERS.active_cursors
         active_cursors.append(self)
         self.is_abandoned = False
@@ -165,7 +194,7 @@ class Cursor:
             active_cursors.pop()
 
     def _next_during_replay(self, stand_in: BodyStandIn) -> Any:
-        """Read without the loop's body. After an error, begin again with a stand-in for it."""
+        """Return the next item of a replay. If the iterator fails, start over with `stand_in`."""
         if self._uses_stand_in:
             stand_in.restore()
             return self._next_recorded()
@@ -174,7 +203,8 @@ class Cursor:
         except StopIteration:
             raise
         except Exception as error:
-            # Before the first item, no body was left out. A fault of the storage may pass.
+            # The missing body explains neither an error at the first item, nor one of the storage,
+            # which may pass by itself.
             if not self.count or kind_of_exception(error) != "script":
                 raise
         self._uses_stand_in, count = True, self.count
@@ -186,6 +216,7 @@ class Cursor:
         return self._next_during_replay(stand_in)
 
     def _start_again(self, make: Callable[[], Iterator[Any]]) -> None:
+        """Replace the iterator with a new one from `make`, and forget the fetches so far."""
         for tracker, number in list(self._fetches.items()):
             tracker.replay = None
             for cursor in LOADERS.active_cursors:
@@ -195,6 +226,7 @@ class Cursor:
         self._iterator = make()
 
     def _next_recorded(self) -> Any:
+        """Return the next item, and record what a replay needs to reproduce and to verify it."""
         streams, fetches = LOADERS.streams, LOADERS.num_fetches
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
@@ -206,11 +238,11 @@ class Cursor:
             else {}
         )
         began_s = COST_CLOCK.monotonic()
-        # A pass leaves out the loader's time itself.
+        # The script's own time must not count as unbroken's overhead. A `Pass` sees to that itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
         if self.count:
             self.reading_s += COST_CLOCK.monotonic() - began_s
-        # Else the loader's tracker records all this.
+        # If a DataLoader is below this cursor, its tracker records digests and generators instead.
         if LOADERS.num_fetches == fetches and not self._fetches:
             self._last_digest = batch_digest(item)
             if factory:
@@ -223,20 +255,29 @@ class Cursor:
     # -- saving ------------------------------------------------------------------------------------
 
     def count_fetches(self, tracker: LoaderTracker, number: int) -> None:
+        """Add `number` to the batches that this cursor has fetched from a loader."""
         self._fetches[tracker] = self._fetches.get(tracker, 0) + number
 
     @property
     def trackers(self) -> list[LoaderTracker]:
-        """The loaders that this cursor has read from."""
+        """The trackers of the loaders that this cursor has read from."""
         return list(self._fetches)
 
     def owned_trackers(self) -> list[LoaderTracker]:
-        """Return the trackers whose newest pass is this cursor's."""
+        """Return the trackers of the loaders whose newest pass is being read by this cursor."""
         trackers = (tracker for tracker in self._fetches if tracker in LOADERS.trackers.values())
         return [tracker for tracker in trackers if any(owner() is self for owner in tracker.owners)]
 
     def state(self) -> dict[str, Any]:
+        """Return the cursor's position for a snapshot. A restart passes it to `set_goal`.
+
+        The keys are stored. "start" and "draws" are states of the global random generators,
+        "digest" identifies the last item, and "loaders" has an entry for each loader below the
+        cursor.
+        """
         owned = self.owned_trackers()
+        # Placeholders are safe only if the wrappers hold at most one batch. `itertools.cycle` keeps
+        # all of its items, and would later hand the placeholders out as data.
         keeps_items = bool(owned) and any(
             type(member) is itertools.cycle for member in self.inner_iterators()
         )
@@ -261,9 +302,10 @@ class Cursor:
         } | (self.factory.state() if self.factory else {})
 
     def counters(self) -> dict[str, int]:
-        """Return the integers that the program's generator reads later. A restart compares them.
+        """Return the live integer variables of the script's generator below this cursor.
 
-        Below any other iterator of the program, a thread may be reading ahead.
+        A restart compares them after the replay. The search stops at any iterator that is neither
+        built in nor a generator, because a thread may be reading ahead below it.
         """
         is_comparable = not (self._is_builtin_sequence or self.took_short_cut or LOADERS.is_resplit)
         for member in self.inner_iterators() if is_comparable else ():
@@ -279,7 +321,11 @@ class Cursor:
         return {}
 
     def inner_iterators(self) -> list[Any]:
-        """Return the iterators that this one reads from, as far as they can be found."""
+        """Return the wrapped iterator, and the iterators that it reads from, from the outermost.
+
+        They are found through the garbage collector's references. The result also has the tuples,
+        frames and attribute dicts that lead to them.
+        """
         found, seen = [self._iterator], set()
         for member in found:
             if (
@@ -301,9 +347,10 @@ class Cursor:
     # -- resuming ----------------------------------------------------------------------------------
 
     def set_goal(self, goal: Mapping[str, Any]) -> None:
-        """Begin to repeat the saved cursor.
+        """Begin a replay towards `goal`, the `state` of the saved cursor.
 
-        Call before `start`, if the iterator is still to be made.
+        If the iterator is still to be made, call this before `start`, so that it is made from the
+        same random state as before.
         """
         self.goal = goal
         self._streams_at_start = goal["start"]
@@ -314,15 +361,15 @@ class Cursor:
             LOADERS.streams.write(goal["start"])
 
     def advance(self, count: int) -> None:
-        """Take items until `count` are taken, or the iterator ends."""
+        """Take and discard items until `self.count` is `count`, or the iterator ends."""
         while self.count < count and next(self, _END) is not _END:
             pass
 
     def skip_to(self, count: int, make_undo: Callable[[], Callable[[], None]]) -> None:
-        """Like `advance`. If that would take minutes, go on from the newest position that the
-        program has held.
+        """Like `advance`, but if that would take minutes, try to continue from a saved bookmark.
 
-        `make_undo` returns a function that undoes all later changes to the program's objects.
+        `make_undo` returns a function that undoes all later changes to the script's objects. That
+        function is called if the attempt fails.
         """
         factory, goal = self.factory, self.goal
         if factory is not None and goal is not None and not LOADERS.is_resplit:
@@ -340,7 +387,7 @@ class Cursor:
         self.advance(count)
 
     def _reaches_soon(self, count: int) -> bool:
-        """Take items until `count` are taken, or the rest turns out to need `MAX_READING_S`."""
+        """Advance to `count`, or return False once the rest would exceed `MAX_READING_S`."""
         num_timed, before_s = 0, self.reading_s
         while self.count < count and next(self, _END) is not _END:
             num_timed += self.count > 1
@@ -356,9 +403,14 @@ class Cursor:
         digests: Mapping[int, str],
         undo: Callable[[], None],
     ) -> None:
-        """Go on with a new iterator if it has these `digests`, by the number of items."""
+        """Switch to an iterator that is rebuilt at `bookmark`, if it yields the expected items.
+
+        `digests` maps a count of items to the digest of the last of them. After a difference or an
+        error, the old iterator is put back, and `undo` is called.
+        """
         first, taken, streams = self._iterator, self.count, LOADERS.streams.read()
-        with suppress(Exception):  # the program's code, in a use that it may not be meant for
+        # Any error is possible, because the script's code may not be meant to be called like this.
+        with suppress(Exception):
             self._iterator, self.count = factory.make(bookmark), bookmark.taken
             for count, digest in digests.items():
                 self.advance(count)
@@ -378,7 +430,10 @@ class Cursor:
         )
 
     def goal_for(self, tracker: LoaderTracker) -> FetchGoal | None:
-        """Loaders are told apart by the order in which this cursor first uses them."""
+        """Return what the replay still has to fetch from a loader, or None if it has no such goal.
+
+        Loaders are matched with the saved ones by the order in which this cursor first uses them.
+        """
         self.count_fetches(tracker, 0)
         number = list(self._fetches).index(tracker)
         if self.goal is None or number >= len(self.goal["loaders"]):
@@ -389,14 +444,14 @@ class Cursor:
         )
 
     def finish_replay(self) -> bool:
-        """End the repetition. Returns False if it has led elsewhere."""
+        """End the replay. Returns False if a count or the last item differs from the goal."""
         goal = self.goal
         assert goal is not None
         for tracker, saved in zip(self._fetches, goal["loaders"], strict=False):
             if saved["saved"] is None:
                 continue
-            # The pass may have begun without a fetch, or the script has made its fetches before the
-            # loop.
+            # There is no replay yet if the saved pass had no fetch, or if the script has made all
+            # of its fetches before the loop.
             tracker.replay = replay = tracker.replay or PassReplay(
                 tracker, saved["saved"], is_direct=True
             )
@@ -417,7 +472,7 @@ class Cursor:
 
 
 def iterate(iterable: Any) -> Any:
-    """Return `iter(iterable)`, as a cursor if it reads training data."""
+    """Return `iter(iterable)`, wrapped in a cursor if the iterable is a data loader."""
     if LOADERS.is_fetching or not _is_loader(iterable):
         return iter(iterable)
     LOADERS.install()
@@ -425,8 +480,10 @@ def iterate(iterable: Any) -> Any:
 
 
 def is_raw_iterator(value: Any) -> bool:
-    """Return True for an iterator whose position is not in its attributes, so that only a cursor
-    can restore it.
+    """Return True for an iterator that only a cursor can restore, such as a generator or a `zip`.
+
+    An iterator whose position is in its attributes is saved like any other object. A file is saved
+    by its offset.
     """
     kind = type(value)
     if issubclass(kind, Pass | _BaseDataLoaderIter):
@@ -440,14 +497,17 @@ def is_raw_iterator(value: Any) -> bool:
 
 
 def _raise_if_failed(item: Any) -> None:
-    """`enumerate` and `zip` deliver the batch in a tuple."""
+    """Raise the error of a batch that failed to load, even in a tuple from `enumerate` or `zip`."""
     if type(loaded(item)) is tuple:
         for member in item:
             _raise_if_failed(member)
 
 
 def _is_loader(value: Any) -> bool:
-    """Accelerate, Fabric and prefetchers hold the DataLoader in an attribute."""
+    """Return True for a DataLoader, an iterable dataset, or an object that holds a DataLoader.
+
+    Accelerate's and Fabric's loaders, and prefetchers, hold the DataLoader in an attribute.
+    """
     if issubclass(type(value), Iterator):
         return False
     candidates = [value, *getattr(value, "__dict__", {}).values()]

@@ -1,6 +1,8 @@
-"""Short digests of the state after a step.
+"""Hash the state after a step, so that a restart can verify that it has resumed exactly.
 
-A restart compares them when it computes the step again.
+The digests go into the journal. When a restart computes a step again, it compares the new digests
+with the first attempt's. There is one digest for each part of the state, so that a warning can say
+which part differs.
 """
 
 from __future__ import annotations
@@ -21,10 +23,11 @@ from unbroken.snapshot.capture import sampling
 from unbroken.state import packing, sharded, tensors, zero3
 
 MAX_MEMBERS = 16
+"""How many items of a list, tuple or dict in a variable are searched for tensors."""
 
 
 class StateDigests:
-    """The digests of the state after each step of one loop."""
+    """Computes the digests of the state after each step of one training."""
 
     def __init__(self, graph: LoopGraph, trained: TrainedObjects) -> None:
         self._graph = graph
@@ -34,7 +37,10 @@ class StateDigests:
 
     @property
     def names(self) -> str:
-        """What a message calls the batches' digest and each of ours, on a line each."""
+        """The names of a step's digests for messages, one on each line.
+
+        The first is for the digest of the batches, and the others are for the results of `compute`.
+        """
         variables = " or ".join(self._carried) or "a tensor variable"
         state = "state of the random generators\nstate of the model or optimizer"
         return f"batch\n{state}\nvalue of {variables}"
@@ -42,10 +48,17 @@ class StateDigests:
     def compute(
         self, step: int, frames: list[dict[str, Any]], streams: dict[str, Any]
     ) -> tuple[str, str, str]:
+        """Return the digests of the random generators, the trained state and the tensor variables.
+
+        Args:
+            step: The step's number, which selects the share of the models' tensors that is sampled.
+            frames: The live variables of each frame.
+            streams: The states of the global random generators.
+        """
         carried = carried_tensors(frames, self._graph.path_of)
         self._carried = list(carried)
         share_index = step % self._trained.num_shares
-        # Libraries draw from Python's generator in their threads.
+        # Python's generator is left out, because libraries draw from it in their own threads.
         generators = packing.fingerprint_of(streams | {"python": None})
         return (
             text_digest(generators or b""),
@@ -55,9 +68,9 @@ class StateDigests:
 
 
 class TensorHasher:
-    """Hashes a sample of each tensor, with one wait for the device.
+    """Hashes a sample of the elements of each tensor, with a single wait for the device.
 
-    It keeps its plan while it is given the same tensors.
+    It reuses its choice of elements as long as it is given the same tensors.
     """
 
     def __init__(self) -> None:
@@ -66,7 +79,7 @@ class TensorHasher:
         self._samples = sampling.Sampler([])
 
     def digest(self, found: Iterable[Any]) -> str:
-        """Values that are no tensors are ignored."""
+        """Return one digest for all the tensors in `found`. Other values are ignored."""
         given = [
             value if type(value) is torch.Tensor else _local(value)
             for value in found
@@ -81,6 +94,7 @@ class TensorHasher:
 
 
 def _has_elements(tensor: torch.Tensor) -> bool:
+    """Return True for a dense tensor whose elements are in memory, and so can be sampled."""
     is_dense = tensors.refusal(tensor) is None and not tensor.is_nested
     return is_dense and tensor.numel() > 0 and tensor.untyped_storage().nbytes() > 0
 
@@ -88,11 +102,10 @@ def _has_elements(tensor: torch.Tensor) -> bool:
 def carried_tensors(
     frames: Iterable[Mapping[str, Any]], is_from_setup: Callable[[Any], Any]
 ) -> dict[str, list[torch.Tensor]]:
-    """Return, by variable, the tensors that one step leaves for the next, such as a prefetched
-    batch.
+    """Return, by variable, the tensors that a step leaves for the next, like a prefetched batch.
 
-    Numbers, scalar tensors and what the set-up has made are left out. They hold timings, or a
-    checkpoint that only a restart has loaded, so they differ after an exact resume too.
+    Numbers, scalar tensors and the set-up's objects are left out, because they may differ after an
+    exact resume too. They may hold timings, or a checkpoint that only the restart has loaded.
     """
     found = {}
     for variables in frames:
@@ -112,4 +125,5 @@ def carried_tensors(
 
 
 def _local(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard of a tensor of FSDP or ZeRO 3."""
     return sharded.local(zero3.shard_of(tensor))

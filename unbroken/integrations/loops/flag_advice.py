@@ -1,5 +1,7 @@
-"""Work out, from the stack of a backward pass that nothing protects, which flags would protect its
-loop.
+"""Work out which flags would protect a job that trains without snapshots.
+
+When such a job makes its first step, `without_trainer` prints a warning. This module inspects the
+call stack at that moment, so that the warning can suggest `--loops` and `--loops-in PACKAGE`.
 """
 
 from __future__ import annotations
@@ -17,8 +19,10 @@ from unbroken.integrations.loops.sites import SOURCES
 
 
 def packages_to_name(frame: FrameType) -> list[str] | None:
-    """Return the packages that `--loops-in` must name for the loop around a frame, or None if
-    `--loops` cannot protect that loop.
+    """Return the installed packages that `--loops-in` must name to protect the loop around `frame`.
+
+    Returns an empty list if `--loops` alone is enough, and None if `--loops` cannot protect the
+    loop.
     """
     if not any(issubclass(type(value), Optimizer) for value in gc.get_objects()):
         return None
@@ -51,8 +55,9 @@ def packages_to_name(frame: FrameType) -> list[str] | None:
 
 
 def _files_with_steps(packages: set[str]) -> set[str]:
-    """Return the loaded files that may hold the other half of the step, which is not on
-    the stack.
+    """Return the imported files of the project and of `packages` that call `step` or `backward`.
+
+    The stack shows only one of the two calls. The other may be in a file that is not on the stack.
     """
     found = set()
     for name, module in list(sys.modules.items()):

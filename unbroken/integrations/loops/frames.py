@@ -1,4 +1,8 @@
-"""Read and assign the variables of a running frame."""
+"""Read and assign the local variables of a running function, from outside of it.
+
+Before Python 3.13, `frame.f_locals` of a function is only a copy of its variables. Writing then
+needs a call of the C API, and the copy must be emptied after each use. This module hides that.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +16,23 @@ from typing import Any
 from unbroken.integrations.loops.liveness import ALL_VARIABLES, Names, Scope
 from unbroken.integrations.loops.sites import SOURCES
 
-_HAS_COPY = sys.version_info < (3, 13)
-"""Until then, `f_locals` of a function is a copy of its variables."""
+_F_LOCALS_IS_COPY = sys.version_info < (3, 13)
+"""Whether `f_locals` of a function is a copy. PEP 667 has made it a view."""
 
 
 def read(frame: FrameType, names: Names) -> dict[str, Any]:
-    """Return those of the variables that are bound, sorted by name."""
+    """Return the values of these variables, sorted by name.
+
+    Variables that are unbound, or whose name begins with two underscores, are left out. If `names`
+    contains `ALL_VARIABLES`, all of the frame's variables are read.
+    """
     variables = frame.f_locals
     found = {
         name: variables[name]
         for name in sorted(variables if ALL_VARIABLES in names else names)
         if name in variables
     }
-    _drop_copy(frame, variables)
+    _clear_locals_copy(frame, variables)
     return {name: value for name, value in found.items() if not name.startswith("__")}
 
 
@@ -32,45 +40,60 @@ def read_one(frame: FrameType, name: str) -> Any:
     """Return the value of a variable, or None if it is unbound."""
     variables = frame.f_locals
     value = variables.get(name)
-    _drop_copy(frame, variables)
+    _clear_locals_copy(frame, variables)
     return value
 
 
 def write(frame: FrameType, values: Mapping[str, Any]) -> None:
+    """Assign variables in a running frame, as if its own code had assigned them."""
     variables = frame.f_locals
     for name, value in values.items():
         variables[name] = value
-    if _HAS_COPY and _is_function(frame):
+    if _F_LOCALS_IS_COPY and _is_function(frame):
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-    _drop_copy(frame, variables)
+    _clear_locals_copy(frame, variables)
 
 
 def scope_of(frame: FrameType) -> Scope | None:
-    """Return the function or module that a frame runs, or None for that of a library."""
+    """Return the syntax of the function or module that a frame runs.
+
+    Returns None if the frame does not run code of the user's project.
+    """
     source = SOURCES.get(frame.f_code.co_filename)
     return None if source is None else source.scope_of(frame.f_code)
 
 
 def live_in(frame: FrameType) -> Names | None:
-    """Return what is live around a frame's present statement, or None for a frame of a library."""
+    """Return the variables that a frame may still read, judged at its current line.
+
+    Returns None if the frame does not run code of the user's project.
+    """
     scope = scope_of(frame)
     source = SOURCES.get(frame.f_code.co_filename)
     return source.liveness(scope).at_line(frame.f_lineno) if source and scope else None
 
 
 def is_constructor_of(value: Any, frame: FrameType) -> bool:
+    """Return True if the frame runs an `__init__` method of `value`."""
     return frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is value
 
 
-def _drop_copy(frame: FrameType, variables: Any) -> None:
-    """The copy would keep a step's tensors alive during the next step.
+def _clear_locals_copy(frame: FrameType, variables: Any) -> None:
+    """Empty the `f_locals` copy, which would keep one step's tensors alive during the next step.
 
-    A debugger writes it back, so it must stay complete then.
+    Under a debugger or a profiler, Python writes the copy back to the variables, so it must then
+    stay complete.
     """
-    if _HAS_COPY and _is_function(frame) and sys.gettrace() is None and sys.getprofile() is None:
+    if (
+        _F_LOCALS_IS_COPY
+        and _is_function(frame)
+        and sys.gettrace() is None
+        and sys.getprofile() is None
+    ):
         for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars):
             variables.pop(name, None)
 
 
 def _is_function(frame: FrameType) -> bool:
+    """Return True for a function's frame, and False for that of a module or a class body."""
     return bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)

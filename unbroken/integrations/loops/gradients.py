@@ -1,4 +1,8 @@
-"""The gradients that exist between two steps, which no other part of a snapshot holds."""
+"""Save and restore the gradients that exist between two steps.
+
+Usually there are none that matter. But a loop with two optimizers may step one of them less often,
+and that optimizer's gradients are then still accumulating when a snapshot is taken.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,14 @@ from unbroken.state import sharded
 
 
 def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> dict[str, Any]:
-    """Return the gradients of the optimizers that have not stepped, because they may be
-    accumulating.
+    """Return the gradients for a snapshot. `stepped` has the ids of this step's optimizers.
 
-    Those of the others have been used. The script has cleared them or will, so it only matters that
-    they exist: a parameter that gets no new gradient is updated with zeros, but not with None.
+    Parameters are identified by their index over all optimizers. The result has two entries:
+
+    - "pending" has the gradients of the optimizers that have not stepped.
+    - "used" lists the other parameters that have a gradient. The script has zeroed those gradients
+      or will, so their values are not saved. But their existence matters: an optimizer updates a
+      parameter whose gradient is zero, and skips one whose gradient is None.
     """
     used, pending = [], {}
     for number, (optimizer, parameter) in enumerate(_parameters(optimizers)):
@@ -30,6 +37,7 @@ def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> 
 
 
 def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any]) -> None:
+    """Restore what `gradient_state` returned. The "used" gradients become zeros."""
     used = set(saved["used"].tolist())
     for number, (_, parameter) in enumerate(_parameters(optimizers)):
         if number not in used and number not in saved["pending"]:

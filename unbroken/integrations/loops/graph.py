@@ -1,5 +1,12 @@
-"""The objects that exist when the training loop begins, from its live variables and from the
-globals of the project's modules.
+"""`LoopGraph`: the objects that the script's set-up has made, each with a stable name.
+
+When the outermost training loop is entered, this walks everything that the loop's live variables
+and the globals of the project's modules lead to. Each object gets a *path*, such as
+"trainer.meters". A restart runs the same set-up, and so gets the same paths. A snapshot can
+therefore refer to these objects by path, and store only how they have changed.
+
+A *holder* is a mutable object among them, such as a dict or an instance. The graph keeps a shallow
+copy of each holder's initial contents.
 """
 
 from __future__ import annotations
@@ -33,6 +40,7 @@ from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
 
 _SAVED_BY_OTHERS = (nn.Module, Optimizer, torch.amp.GradScaler, lr_scheduler.LRScheduler)
+"""The walk names objects of these classes but does not enter them. Other code saves their state."""
 
 _LIBRARY_ATTRIBUTES = {
     "Accelerator": (
@@ -60,10 +68,10 @@ _LIBRARY_ATTRIBUTES = {
     "DistributedSampler": ("epoch",),
     "tqdm": ("n", "last_print_n", "iterable"),
 }
-"""The way through a library's objects to the parts of a training and to the data's position, by the
-name of a base class. Stored runs refer to these attributes.
+"""The attributes that the walk follows in libraries' objects, by the name of a base class.
 
-Other state in a library needs no entry: see `held.counters`.
+They lead to models, optimizers and loaders, or hold a position in the data. Stored runs refer to
+these attributes. Other state in a library needs no entry: see `training.own_loops.held`.
 """
 
 _LOADER_ATTRIBUTES = ("dataset", "collate_fn")
@@ -80,19 +88,25 @@ class Location(NamedTuple):
 
 
 class LoopGraph(ObjectGraph):
-    """Walks a loop's objects.
+    """The objects that exist when a training loop begins, by path.
 
-    An iterator among them is replaced by a cursor, in its holder or in `variables`.
+    The walk replaces each plain iterator that it finds with a `Cursor`, which counts its items. In
+    a holder, it does so in place. For a variable, the cursor is in `variables`, and the caller must
+    assign it in the frame.
 
     Args:
         variables: The live variables of the loop's frame.
-        namespace: That frame's globals if it is a module's, whose other variables are dead.
-        selected: The user's choice of variables.
-        of_engine: Further classes whose objects are not looked into, because an engine saves them.
+        namespace: The frame's globals, if the loop is at the top level of a module. That module is
+            not walked, because its other variables are never read again.
+        selected: The variables that the user has added or excluded with `UNBROKEN_VARIABLES`.
+        engine_classes: More classes that the walk does not enter, because Megatron-Core's support
+            saves them.
 
     Attributes:
-        places: The holder and the key of each tensor and array. The holder of a variable is None.
-        savable_loaders: For each loader that the loop has built, whether snapshots can hold it.
+        variables: The variables' values at the start of the loop.
+        tensor_locations: Where each tensor and array was found, by path.
+        savable_loaders: A cache of whether a snapshot can hold each loader that the loop has built.
+        large: Warns of variables that make snapshots large.
     """
 
     def __init__(
@@ -124,8 +138,10 @@ class LoopGraph(ObjectGraph):
         self._finish_walk()
 
     def find_enclosed(self) -> dict[str, Any]:
-        """Return, by path, the parts of a training inside the objects that were not looked into,
-        such as the optimizer in an attribute of a module.
+        """Search inside the objects that the walk did not enter, and return the finds by path.
+
+        It looks for modules, optimizers, schedulers, scalers and loaders, such as an optimizer that
+        is an attribute of the model. The graph is not changed.
         """
         found = {}
         seen = set(map(id, self.objects.values()))
@@ -142,7 +158,11 @@ class LoopGraph(ObjectGraph):
         return found
 
     def add_enclosed(self, found: Mapping[str, Any]) -> None:
-        """Add the result of `find_enclosed`, and the iterators of a module that is the trainer."""
+        """Add objects that the walk has not reached, such as the result of `find_enclosed`.
+
+        A module may itself be the trainer, so the iterators in the modules' attributes are added
+        too.
+        """
         for path, value in found.items():
             self.add(path, value)
         for path, module in list(self.of_type(nn.Module)):
@@ -154,8 +174,9 @@ class LoopGraph(ObjectGraph):
         self._finish_walk()
 
     def _finish_walk(self) -> None:
+        """Visit all pending objects, and begin to watch the holders for changes."""
         self.walk()
-        # A variable may come to refer to a layer or a parameter.
+        # Name each layer and parameter, because a variable may come to refer to one.
         for path, module in list(self.of_type(nn.Module)):
             for name, member in chain(
                 module.named_modules(), module.named_parameters(), module.named_buffers()
@@ -166,7 +187,7 @@ class LoopGraph(ObjectGraph):
         self.watch(excluded=self._cursor_holders)  # a cursor moves without a write to its holder
 
     def make_undo(self) -> Callable[[], None]:
-        """Return a function that gives all holders, generators and files their present state."""
+        """Return a function that undoes all later changes to holders, generators and files."""
         contents: list[tuple[Any, Any]] = [
             (value, entries.items_of(value) if isinstance(before, list) else self.entries_of(value))
             for value, before in self.holders.values()
@@ -191,35 +212,39 @@ class LoopGraph(ObjectGraph):
 
     @property
     def loaders(self) -> dict[str, DataLoader[Any]]:
+        """The set-up's DataLoaders, by path."""
         return dict(self.of_type(DataLoader))
 
     def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
+        """Register a value that `parent` holds under `key`. Returns it, or its new cursor."""
         holder = self._holder_of(parent, key)
         if (
             issubclass(type(holder), Dataset)
             and kind_of(value) is not Kind.GENERATOR
             and not issubclass(type(value), Dataset)
         ):
-            return value  # data or a cache
+            return value  # a dataset's other attributes are data or caches
         if is_raw_iterator(value):
             value = self._as_cursor(path, value, holder, key)
         if type(value) is Cursor:
             self._cursor_holders.add(parent)
-        # A restart may have chosen another output folder.
+        # A file name is stored as a reference to the set-up's value, because a restart may have
+        # chosen another output folder.
         if type(value) is str and os.sep in value:
             self.register(path, value)
         return super().add(path, value, parent, key)
 
     def schedule(self, path: str, parent: str, key: Any) -> None:
+        """Queue a new object for the walk, and record where it was found."""
         if kind_of(self.objects[path]) in (Kind.TENSOR, Kind.ARRAY):
             self.tensor_locations[path] = Location(self._holder_of(parent, key), key)
         self._parents[path] = parent, key
         super().schedule(path, parent, key)
 
     def is_container_dropped(self, path: str, referenced: Set[str]) -> bool:
-        """Return True if the only way to an object led through a dict's entry that is gone.
+        """Return True if the only way to this object led through a dict entry that is now gone.
 
-        `referenced` has the objects that have moved to another place.
+        `referenced` has the paths of the objects that the variables still refer to in another way.
         """
         while path in self._parents and path not in referenced and self._num_parents[path] == 1:
             parent, key = self._parents[path]
@@ -230,14 +255,18 @@ class LoopGraph(ObjectGraph):
         return False
 
     def visit(self, path: str, value: Any) -> None:
+        """Add the objects that `value` holds."""
         if type(value) is Cursor:
             self.add(f"{path}.origin", value.origin, path)
         elif not issubclass(type(value), self._saved_by_others):
             super().visit(path, value)
+            # A logger's file or queue cannot be saved, but it only receives output, so nothing is
+            # lost.
             if self.lost[-1:] == [path] and _is_logger(self._holder_of(*self._parents[path])):
                 self.lost.pop()
 
     def entries_of(self, value: Any) -> dict[Any, Any] | None:
+        """Return an object's entries that may be state, or None if the walk does not enter it."""
         cls: Any = type(value)
         if issubclass(cls, dict | CellType):
             return entries.read(value)
@@ -253,6 +282,7 @@ class LoopGraph(ObjectGraph):
             return None
         if names is not None:
             return {name: attributes[name] for name in names if name in attributes}
+        # A library's object with a thread or a socket, such as a client, belongs to this process.
         is_connected = any(
             issubclass(type(child), threading.Thread | socket.socket)
             for child in attributes.values()
@@ -260,7 +290,7 @@ class LoopGraph(ObjectGraph):
         return None if is_connected and not self.is_from_project(cls) else attributes
 
     def is_from_project(self, code: Any) -> bool:
-        """The project is what has been compiled with hooks."""
+        """Return True if a function, class or module is from a file that was analysed for hooks."""
         if type(code) is FunctionType:
             return code.__code__.co_filename in SOURCES
         module = (
@@ -269,7 +299,7 @@ class LoopGraph(ObjectGraph):
         return module is not None and vars(module).get("__file__") in SOURCES
 
     def _attribute_names(self, cls: Any) -> tuple[str, ...] | None:
-        """Return the attributes that are looked at, or None for all."""
+        """Return the attributes that the walk follows in instances of a class, or None for all."""
         if issubclass(cls, DataLoader):
             return _LOADER_ATTRIBUTES
         if origins.is_open_class(cls) or self.is_from_project(cls):
@@ -279,9 +309,15 @@ class LoopGraph(ObjectGraph):
         )
 
     def _holder_of(self, parent: str, key: Any) -> Any:
+        """Return the object that holds an entry, or None if there is none, as for a variable."""
         return None if key is None else self.objects.get(parent)
 
     def _as_cursor(self, path: str, iterator: Any, holder: Any, key: Any) -> Any:
+        """Wrap an iterator in a cursor, put that in the iterator's place, and return it.
+
+        An iterator that cannot be replaced, as in a tuple, is recorded in `lost` and returned as
+        is.
+        """
         if key is None or issubclass(type(holder), tuple | set):
             self.lost.append(path)
             return iterator
@@ -294,11 +330,12 @@ class LoopGraph(ObjectGraph):
 
 
 def _is_logger(holder: Any) -> bool:
-    """Its file and its queue only take what the training puts out."""
+    """Return True if the object's class, or a base class, has "Logger" in its name."""
     return any("Logger" in base.__name__ for base in type(holder).__mro__)
 
 
 def _children(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the path and the value of each item or attribute of an object, for `find_enclosed`."""
     kind = kind_of(value)
     if kind in (Kind.SEQUENCE, Kind.TUPLE, Kind.DICT):
         if len(value) <= MAX_ITEMS and not isinstance(value, set | frozenset):

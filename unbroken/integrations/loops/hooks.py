@@ -1,6 +1,11 @@
-"""What rewritten code calls.
+"""The functions that rewritten training loops call. `rewrite` shows where each call is inserted.
 
-A hook does nothing in a loop that does not train, in another thread, and in a loader's worker.
+The hooks forward the events of a training loop to the open `LoopRun`, and `loop` opens that run at
+the outermost training loop. A hook changes nothing in a loop that does not train, in a thread other
+than the main one, and in a DataLoader's worker.
+
+The hooks find the script's frame with `sys._getframe(1)`. They must therefore be called directly by
+the script, without a decorator or a helper in between.
 """
 
 from __future__ import annotations
@@ -28,28 +33,38 @@ if TYPE_CHECKING:
     from unbroken.integrations.loops.run import LoopRun
 
 MAX_MISSES = 100
-"""A loop is no longer suspected of training through its variables after so many entries without.
+"""How many times a loop's variables are searched for a callback that trains, before giving up.
 
-An engine's loop may evaluate first.
+One search is not enough: the same loop of an engine may run an evaluation before the training.
 """
 
 _run: LoopRun | None = None
+"""The run of the training that is under way, or None outside of training loops."""
+
 _owner_pid = 0
+"""The process that has opened `_run`. A forked child inherits the variable, but must not use it."""
+
 _searching = OptionalPart("the search for a loop that trains through a callback")
 
 
 def loop(path: str, line: int) -> AbstractContextManager[None]:
-    """Return the context that encloses a loop."""
+    """Return the context manager for the `with` statement around the loop at this file and line.
+
+    For a loop that does not train, the context manager does nothing.
+    """
     site = SOURCES[path].sites.get(line) if path in SOURCES else None
     if site is None or not _hooks_are_active():
         return contextlib.nullcontext()
+    # The usual case: the source shows that the loop trains.
     if site.is_training and not site.is_in_generator:
         return _LoopContext(site, sys._getframe(1))
     if _run is not None:
+        # Inside a run, a generator's loop or an engine's inner loop may belong to that run.
         may_train = site.is_in_generator or site in _run.indirect_sites
         if may_train and _run.follows(site, sys._getframe(1)):
             return _LoopContext(site, sys._getframe(1))
     elif site.num_misses < MAX_MISSES and (site.source.is_engine or not site.is_in_generator):
+        # Outside a run, the loop may train through a callback, which only its variables show.
         if (bindings := _find_bindings(site, sys._getframe(1))) is not None:
             return _LoopContext(site, sys._getframe(1), bindings)
         site.num_misses += 1
@@ -57,22 +72,26 @@ def loop(path: str, line: int) -> AbstractContextManager[None]:
 
 
 def _find_bindings(site: Site, frame: FrameType) -> Bindings | None:
+    """Return the callbacks through which a loop trains, or None. An error only causes a warning."""
     from unbroken.integrations.loops.indirect_loops import training_bindings
 
     return _searching.call(lambda: training_bindings(site, frame))
 
 
 def over(line: int, iterable: Any) -> Any:
-    """Return what a `for` statement iterates over."""
+    """Return the iterable that a `for` statement uses in place of `iterable`.
+
+    In a training loop, it yields the same items, and tells the run of each iteration.
+    """
     if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return iterable
     return _run.over(iterable)
 
 
 def again(line: int) -> bool:
-    """Called before the condition of a `while` statement.
+    """Tell the run of the next iteration of a `while` loop. Called before the loop's condition.
 
-    Returns False to skip the loop of a run that is finished.
+    Returns False to skip the loop, if an earlier launch has already finished this training.
     """
     if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _hooks_are_active():
         return True
@@ -80,7 +99,10 @@ def again(line: int) -> bool:
 
 
 def leaving(line: int, number: int, condition: Any) -> bool:
-    """Return the truth of the condition of one of a loop's exits."""
+    """Return `bool(condition)`, and tell the run, which may have to treat the exit as a pause.
+
+    `number` is the condition's index in `Site.exits` of the loop at `line`.
+    """
     is_true = bool(condition)
     if _run is not None and _run.is_innermost(sys._getframe(1), line) and _hooks_are_active():
         _run.tested_exit(number, is_true=is_true)
@@ -88,7 +110,10 @@ def leaving(line: int, number: int, condition: Any) -> bool:
 
 
 def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
-    """Return `iter(iterable)`, in a form that a restart can create again if it is a loader's."""
+    """Return `function(iterable)`, where `function` is whatever the script's name `iter` refers to.
+
+    If the iterable is a loader, the result is a `Cursor`, which a restart can create again.
+    """
     if function is not iter or not _hooks_are_active() or (_run is None and not _will_train()):
         return function(iterable)
     from unbroken.integrations.loops.cursors import iterate
@@ -97,23 +122,25 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
 
 
 def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
-    """Like `iterator`, but only during a run.
+    """Like `iterator`, for a call that is only a part of an expression. It acts only during a run.
 
-    One from the set-up is counted without the hook, and stored runs have that form.
+    An iterator that the set-up makes in this way gets its cursor when the run is opened. Stored
+    runs have that form, so it must not change.
     """
     return function(iterable) if _run is None else iterator(function, iterable)
 
 
 def assigned_loss(value: Any) -> None:
-    """Called after each assignment to `loss`, in a loop that has several."""
+    """Report a new value of `loss`. Called only in a loop that assigns it in several places."""
     if _run is not None and _hooks_are_active():
         _run.assigned_loss(sys._getframe(1), value)
 
 
 def patch_data_loader(module: ModuleType) -> None:
-    """Track a loader that begins one endless pass in its constructor, as YOLO's does.
+    """Patch `DataLoader` as torch is imported, to see the iterators that constructors make.
 
-    At the loop, its workers would be running.
+    YOLO's loader begins one endless pass in its constructor. When the training loop is entered,
+    that loader's workers are already running, and it would be too late to track it.
     """
     attachment = attachment_in_force()
     if attachment is None or not attachment.loops:
@@ -137,6 +164,12 @@ def patch_data_loader(module: ModuleType) -> None:
 
 
 class _LoopContext:
+    """The context manager around one execution of a training loop.
+
+    The outermost loop (the root) opens the run, and closes it at the end. A loop inside it only
+    adds a level to that run.
+    """
+
     def __init__(self, site: Site, frame: FrameType, bindings: Bindings | None = None) -> None:
         self._bindings = bindings
         self._site = site
@@ -164,6 +197,7 @@ class _LoopContext:
         traceback: TracebackType | None,
     ) -> None:
         global _run
+        # Do not keep the frame, which holds all of the script's variables.
         run, frame = _run, self._frame
         del self._frame
         if run is None or os.getpid() != _owner_pid:
@@ -181,13 +215,17 @@ class _LoopContext:
 
 
 def _will_train() -> bool:
+    """Return True if a training loop has been compiled, and it can be protected."""
     with uncatchable():
         return has_training_site() and _libraries_are_supported()
 
 
 @functools.cache
 def _libraries_are_supported() -> bool:
-    """Loaders are tracked before any run is opened, so this comes before that too."""
+    """Return True if the installed libraries have the private names that we need, or else warn.
+
+    Loaders may be tracked before any run is opened, so this is checked before both.
+    """
     from unbroken.integrations.library_changes import fits_libraries
 
     attachment = attachment_in_force()
@@ -197,11 +235,18 @@ def _libraries_are_supported() -> bool:
 
 
 def _is_engine_termination(error: BaseException) -> bool:
-    """Ignite leaves its loops with an exception after `terminate`, and at `max_iters`."""
+    """Return True for the exception by which Ignite leaves its loops, which is no failure.
+
+    Ignite raises it after `terminate()`, and at `max_iters`.
+    """
     return type(error).__name__.startswith("_EngineTerminate")
 
 
 def _hooks_are_active() -> bool:
+    """Return True in the main thread of a process that runs with `--loops` and has imported torch.
+
+    It is False in a DataLoader's worker, and in any child that was forked during a run.
+    """
     if threading.current_thread() is not threading.main_thread():
         return False
     if _run is not None:

@@ -1,6 +1,13 @@
-"""Compile the script and the project's own modules with hooks, however Python comes to run them.
+"""Intercept Python's compilation of the user's code, so that it is compiled with loop hooks.
 
-No bytecode with hooks is cached.
+Code reaches the compiler in three ways, and each has its own interception:
+
+    import module                       `SourceFileLoader.get_code` is patched
+    python -m module, multiprocessing   two functions of `runpy` are patched
+    python train.py                     an audit hook runs the script in the interpreter's place
+
+`project` decides which modules count as the user's, and `rewrite` adds the hooks. Bytecode with
+hooks is never written to `__pycache__`, so a later run without unbroken does not see it.
 """
 
 from __future__ import annotations
@@ -22,12 +29,14 @@ from unbroken.integrations.loops.rewrite import compile_with_hooks
 from unbroken.integrations.loops.sites import has_training_site
 
 _searching = OptionalPart("the search for an installed training loop")
+"""Turns an error in the search into a warning, because the script can run without the search."""
 
 
 @functools.cache
 def install() -> None:
-    """Hook imports, and `runpy`, which runs `python -m` and through which `multiprocessing` starts
-    the script again.
+    """Patch the import system and `runpy`. Further calls do nothing.
+
+    `runpy` runs `python -m`, and `multiprocessing` uses it to start the script again in a child.
     """
     get_code = SourceFileLoader.get_code
     from_file = vars(runpy)["_get_code_from_file"]
@@ -39,15 +48,19 @@ def install() -> None:
 
     def from_file_with_hooks(*args: Any) -> Any:
         found = from_file(*args)
-        if isinstance(found, tuple):  # before Python 3.12
+        # Before Python 3.12, the result is the code and the file name.
+        if isinstance(found, tuple):
             return script_code(found[1]) or found[0], found[1]
         return script_code(found.co_filename) or found
 
     def module_details_with_hooks(name: str, *args: Any, **kwargs: Any) -> Any:
+        # For `python -m package.train`: an installed package that trains must join the project
+        # before `module_details` imports it.
         package = name.partition(".")[0]
         if not is_added(name) and _searching.call(lambda: project.has_training_loop(package)):
             add_package(name)
         details = module_details(name, *args, **kwargs)
+        # `details` is the module's name, spec and code.
         path = details[2].co_filename
         if project.includes(name, path):
             _add_training_packages(path)
@@ -60,15 +73,17 @@ def install() -> None:
         _get_code_from_file=from_file_with_hooks,
         _get_module_details=module_details_with_hooks,
     )
+    # The packages that the user has named with `--loops-in`.
     if (attachment := attachment_in_force()) is not None:
         for package in attachment.loops_in:
             add_package(package)
 
 
 def patch_interpreter(module: ModuleType) -> None:
-    """Call with `sys` while the interpreter starts.
+    """Install all interceptions. Call with the module `sys`, while the interpreter starts.
 
-    It compiles its main script in C, so an audit hook runs the script in its place.
+    The interpreter compiles its main script in C, where no patch reaches. So if a script file is
+    still to be run, an audit hook is added that runs it instead.
     """
     install()
     if os.path.isfile(module.argv[0]) and not hasattr(module.modules["__main__"], "__file__"):
@@ -76,16 +91,19 @@ def patch_interpreter(module: ModuleType) -> None:
 
 
 def script_code(path: str) -> CodeType | None:
-    """Like `hooked_code`, for the file that a process runs.
+    """Return the main script's code with hooks, or None if it needs none.
 
-    If a package trains for it, that package joins the project.
+    If the script leaves the training to an installed package, that package joins the project first.
     """
     _add_training_packages(path)
     return hooked_code(path)
 
 
 def hooked_code(path: str) -> CodeType | None:
-    """Return the code of a file with hooks, or None if it needs none."""
+    """Return the code of a file with hooks, or None if it needs none.
+
+    Once a training loop has been compiled, this also marks the process as a training program.
+    """
     code = compile_with_hooks(project.read(path), path)
     if code is not None:
         from unbroken.worker.attach.placeholder import expect_training, is_training_program
@@ -96,7 +114,7 @@ def hooked_code(path: str) -> CodeType | None:
 
 
 def add_package(module: str) -> None:
-    """Count the package of this module as part of the project."""
+    """Add the top-level package of `module` to the project, so that its loops get hooks."""
     project.packages.add(module.partition(".")[0])
 
 
@@ -110,6 +128,11 @@ def _add_training_packages(script: str) -> None:
 
 
 def _run_main_script_with_hooks(event: str, args: tuple[Any, ...]) -> None:
+    """An audit hook that runs the main script with loop hooks, just before the interpreter would.
+
+    It ends with `SystemExit`, so that the interpreter does not run the script a second time. For
+    any other event, and for a script that needs no hooks, it returns at once.
+    """
     if event != "cpython.run_file" or (code := script_code(args[0])) is None:
         return
     variables = vars(sys.modules["__main__"])
@@ -119,7 +142,7 @@ def _run_main_script_with_hooks(event: str, args: tuple[Any, ...]) -> None:
     try:
         exec(code, variables)
     except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001
-        # Reported as the interpreter would, without this frame.
+        # Report the error as the interpreter would, and leave this frame out of the traceback.
         frames = error.__traceback__.tb_next if error.__traceback__ else None
         sys.last_type, sys.last_value, sys.last_traceback = (
             type(error),
@@ -133,5 +156,5 @@ def _run_main_script_with_hooks(event: str, args: tuple[Any, ...]) -> None:
     raise SystemExit(0)
 
 
-# Or debuggers would not see the script.
+# Python turns tracing off inside audit hooks, which would hide the whole script from debuggers.
 _run_main_script_with_hooks.__cantrace__ = True  # type: ignore[attr-defined]

@@ -1,10 +1,13 @@
-"""Find the training loops that no name in the source connects with their update.
+"""Find training loops whose optimizer step cannot be seen from the names in the source.
 
-- An engine, such as Ignite's, calls a step function that it was given.
-- An optimizer steps in a hook of the backward pass.
+There are two kinds:
 
-Such a loop is judged by the functions that its variables hold when it is entered. They are the
-same on all ranks, and after a restart.
+- The loop belongs to an engine, such as Ignite's, and calls a step function that it was given.
+- The loop only calls `backward()`, and the optimizers step in hooks of the backward pass.
+
+Such a loop is judged when it is entered, by the functions that its variables hold. The mapping from
+names to those functions is called the loop's *bindings*. It is the same on all ranks, and after a
+restart.
 """
 
 from __future__ import annotations
@@ -23,10 +26,14 @@ from unbroken.integrations.loops import frames
 from unbroken.integrations.loops.sites import SOURCES, Bindings, CodeSummary, Site, reached_by
 
 MAX_WRAPPERS = 8
+"""How many layers of `partial`, bound methods and decorators are removed from a function."""
 
 
 def training_bindings(site: Site, frame: FrameType) -> Bindings | None:
-    """Return what the loop's names stand for in this frame, if that makes it a training loop."""
+    """Return the loop's bindings in this frame if they make it a training loop, or else None.
+
+    The loop's own variables and the attributes of `self` are searched for the project's functions.
+    """
     variables = frames.read(frame, frozenset({"self", *site.summary.names}))
     attributes = getattr(variables.get("self"), "__dict__", {})
     values = variables | {f".{name}": value for name, value in attributes.items()}
@@ -39,12 +46,13 @@ def training_bindings(site: Site, frame: FrameType) -> Bindings | None:
         bindings[".backward"] = hooks
     if not bindings or not site.trains_with(SOURCES.values(), bindings):
         return None
-    # A function with a training loop of its own gets a run for each call.
+    # If a callback has a training loop of its own, that loop gets a run at each call, and this loop
+    # gets none.
     return None if any(one.is_training for one in inner_sites(site, bindings)) else bindings
 
 
 def inner_sites(site: Site, bindings: Bindings) -> list[Site]:
-    """Return the other loops that may run inside this one."""
+    """Return the other candidate loops that may run inside this one, also through `bindings`."""
     reached = reached_by(site.summary, SOURCES.values(), bindings)
     return [one for summary in reached for one in summary.sites if one is not site]
 
@@ -57,7 +65,10 @@ def steps_in_backward() -> bool:
 
 
 def has_optimizer_hooks(modules: Iterable[nn.Module]) -> bool:
-    """Return True if the script has turned such hooks on, as it may only under a flag."""
+    """Return True if a parameter has a backward hook from the project, or torch's optimizer hook.
+
+    The source alone does not tell, because a script may add its hooks only under a flag.
+    """
     for parameter in (parameter for module in modules for parameter in module.parameters()):
         hooks = getattr(parameter, "_post_accumulate_grad_hooks", None) or {}
         if hasattr(parameter, "_in_backward_optimizers") or any(map(_summary_of, hooks.values())):
@@ -66,16 +77,20 @@ def has_optimizer_hooks(modules: Iterable[nn.Module]) -> bool:
 
 
 def optimizers_in_hooks(modules: Iterable[tuple[str, nn.Module]]) -> dict[str, Any]:
-    """Return the optimizers of these modules and their schedulers, each by a path that is made
-    from its first parameter.
+    """Return the optimizers that train these modules, and their schedulers, by path.
 
-    A hook may hold its optimizer in a closure, or in an object of C++, where no search leads.
+    A hook may hold its optimizer in a closure or in a C++ object, where no search from the
+    variables leads. So all objects of the process are scanned. Each path is made from the
+    optimizer's first parameter, as in "model.fc.weight.AdamW", so that it is the same at each
+    start.
     """
     paths: dict[int, str] = {}
     for path, module in modules:
         for name, parameter in module.named_parameters():
             paths.setdefault(id(parameter), f"{path.lstrip(':')}.{name}")
-    gc.collect()  # an optimizer that the set-up has replaced may be there at one start only
+    # An optimizer that the set-up has replaced could otherwise be found at one start and not at the
+    # next.
+    gc.collect()
     found = {}
     for value in gc.get_objects():
         if issubclass(type(value), Optimizer | LRScheduler):
@@ -88,7 +103,7 @@ def optimizers_in_hooks(modules: Iterable[tuple[str, nn.Module]]) -> dict[str, A
 
 
 def _summary_of(value: Any) -> CodeSummary | None:
-    """Return what a function of the project does, or None for any other value."""
+    """Return the summary of a function of the project, or None for any other value."""
     for _ in range(MAX_WRAPPERS):
         if type(value) is functools.partial:
             value = value.func
@@ -101,5 +116,6 @@ def _summary_of(value: Any) -> CodeSummary | None:
     code = value.__code__
     if code.co_name != "<lambda>":
         return SOURCES[code.co_filename].summary_of(code)
+    # A lambda has no summary. Any name that it uses may be a function or a method that it calls.
     names = {*code.co_names, *code.co_freevars}
     return CodeSummary(names=names | {f".{name}" for name in names})

@@ -1,13 +1,19 @@
-"""Make an iterator again from a position that the program holds.
+"""Rebuild an iterator near its saved position, if the script keeps that position itself.
+
+A restart normally reads a generator again from its first item, which may take hours late in a
+pretraining. But many scripts look like this:
 
     loader = batches(state)
     while True:
         batch, state = next(loader)
 
-Every few items, a mark records those arguments of the call that have changed. A restart can repeat
-the call with a mark's arguments, and read on from there. The cursor compares a few items, which
-does not prove that the iterator has no other state. So it takes this short cut only in place of
-minutes of reading, and says so.
+Here `batches(state)` with a recent `state` starts close to the saved position. So every few items,
+a `Bookmark` records those arguments of the call that have changed. A restart can repeat the call
+with a bookmark's arguments, and read on from there.
+
+The restart compares a few items with the first attempt's. That does not prove that the iterator has
+no other state. So `Cursor.skip_to` takes this short cut only in place of minutes of reading, and
+the log and the certificate mention it.
 """
 
 from __future__ import annotations
@@ -24,13 +30,13 @@ from unbroken.integrations.loops.sites import last_name, own_nodes
 from unbroken.state import packing
 
 ITEMS_PER_BOOKMARK = 4
-"""Items from one mark to the next."""
+"""The number of items from one bookmark to the next."""
 
 MAX_BYTES = 1 << 16
-"""A larger argument is data, and no position."""
+"""A larger argument is taken to be data, and not a position."""
 
 _TRIAL_ITEMS = 4 * ITEMS_PER_BOOKMARK
-"""A container that has not changed after so many items is a setting, and is not read again."""
+"""A container that is unchanged after this many items is a setting, and is no longer watched."""
 
 
 ChangedArguments = dict[str, tuple[bool, bytes]]
@@ -42,12 +48,12 @@ assigned another object. The pairs are plain tuples because snapshots store them
 
 
 class Bookmark(NamedTuple):
-    """The moment before one item.
+    """The arguments of the iterator's call, as they were just before one item.
 
     Attributes:
-        taken: The number of earlier items.
-        digests: Of this item, and of the next ones up to the following mark.
-        arguments: By their text: whether the object is still that of the set-up, and its content.
+        taken: The number of items before that one.
+        digests: The digests of that item, and of those that follow it up to the next bookmark.
+        arguments: The arguments that differed from the original call's.
     """
 
     taken: int
@@ -56,12 +62,18 @@ class Bookmark(NamedTuple):
 
 
 class IteratorFactory:
-    """The expression that has made an iterator, and its marks.
+    """The expression that has made an iterator, with bookmarks for evaluating it again.
+
+    Args:
+        node: The expression, such as `batches(state)`.
+        frame: The frame in which it was evaluated.
+        arguments: The current values of the arguments that may be a position, by their source text.
 
     Attributes:
-        marks: The newest two.
-        held: Those from the beginning of the outermost loop's iteration, to which a restart goes
-            first.
+        text: The expression's source, for messages.
+        bookmarks: The two newest bookmarks.
+        outer_bookmarks: The bookmarks at the start of the outermost loop's current iteration, to
+            which a restart goes first.
     """
 
     def __init__(self, node: ast.expr, frame: FrameType, arguments: Mapping[str, Any]) -> None:
@@ -76,7 +88,10 @@ class IteratorFactory:
         self._watched = list(arguments)
 
     def read_arguments(self, taken: int) -> ChangedArguments:
-        """Return those that differ from what the call was given."""
+        """Return the arguments whose value now differs from the original one.
+
+        `taken` is the number of items so far.
+        """
         found = {}
         for text in list(self._watched):
             value, (first, initial_data) = (
@@ -91,9 +106,11 @@ class IteratorFactory:
         return found
 
     def record(self, taken: int, digest: str, arguments: ChangedArguments) -> None:
-        """Note an item, and the result of `read_arguments` before it, if any.
+        """Record the digest of the item that follows `taken` items.
 
-        Equal items would confirm any position, so a mark needs one that differs.
+        `arguments` is the result of `read_arguments` just before that item, or empty. A new
+        bookmark needs new arguments, and also an item that differs from the last bookmark's,
+        because equal items would confirm any position.
         """
         last = self.bookmarks[-1] if self.bookmarks else Bookmark(-1, ("",), {})
         if arguments and arguments != last.arguments and digest != last.digests[0]:
@@ -105,22 +122,27 @@ class IteratorFactory:
             self.bookmarks = [*self.bookmarks[:-1], last._replace(digests=(*last.digests, digest))]
 
     def state(self) -> dict[str, Any]:
+        """Return the bookmarks, as entries for the cursor's saved state."""
         bookmarks = {"marks": self.bookmarks, "held_marks": self.outer_bookmarks}
         return {name: [tuple(one) for one in found] for name, found in bookmarks.items() if found}
 
     def load(self, saved: Mapping[str, Any]) -> None:
+        """Take the bookmarks from a cursor's saved state."""
         self.bookmarks = [Bookmark(*one) for one in saved.get("marks", ())]
         self.outer_bookmarks = [Bookmark(*one) for one in saved.get("held_marks", ())]
 
     def bookmarks_between(self, first: int, last: int) -> list[Bookmark]:
-        """Return the marks of these items. The first is the one to go on from."""
+        """Return the bookmarks strictly between two counts of items, from the oldest."""
         for bookmarks in (self.bookmarks, self.outer_bookmarks):
             if found := [bookmark for bookmark in bookmarks if first < bookmark.taken < last]:
                 return found
         return []
 
     def make(self, bookmark: Bookmark) -> Iterator[Any]:
-        """Repeat the call as of a mark."""
+        """Evaluate the expression with a bookmark's arguments, and return the new iterator.
+
+        An argument that the script had modified in place is modified in place here too.
+        """
         values = {text: value for text, (value, _) in self._initial_arguments.items()}
         for text, (is_same_object, data) in bookmark.arguments.items():
             value = packing.decode(data)
@@ -129,7 +151,10 @@ class IteratorFactory:
 
 
 def new_iterator(node: ast.expr, frame: FrameType, values: Mapping[str, Any]) -> Iterator[Any]:
-    """Evaluate an expression of a frame again, with other `values` for some of its arguments."""
+    """Evaluate an expression with a frame's variables, and return an iterator over the result.
+
+    `values` replaces some names in the expression, by their source text.
+    """
     node = _ArgumentSubstitution(values).visit(copy.deepcopy(node))
     names = {name.id for name in ast.walk(node) if isinstance(name, ast.Name)}
     variables = frame.f_globals | frames.read(frame, frozenset(names))
@@ -141,7 +166,10 @@ def new_iterator(node: ast.expr, frame: FrameType, values: Mapping[str, Any]) ->
 
 
 def last_assigned(name: str, frame: FrameType) -> ast.expr | None:
-    """Return what the source assigns to a variable last before a frame's present line."""
+    """Return the expression of the last assignment to `name` above the frame's current line.
+
+    Returns None if the frame's function has no such assignment.
+    """
     scope, found = frames.scope_of(frame), None
     for node in own_nodes(scope) if scope else ():
         match node:
@@ -151,10 +179,11 @@ def last_assigned(name: str, frame: FrameType) -> ast.expr | None:
 
 
 def factory_of(node: ast.expr, frame: FrameType) -> IteratorFactory | None:
-    """Return the maker of an iterator, given its expression or the variable that holds it.
+    """Return the factory for an iterator, given its expression or the variable that holds it.
 
-    There is none if the call has no small argument, or reads from another iterator. The limit of an
-    `islice` would count anew.
+    Returns None if the call has no small argument of plain data, or if an argument is itself an
+    iterator. An expression with `islice` has none either, because the limit would count from zero
+    again.
     """
     if isinstance(node, ast.Name):
         assigned = last_assigned(node.id, frame)
@@ -181,7 +210,7 @@ _UNKNOWN = object()
 
 
 class _ArgumentSubstitution(ast.NodeTransformer):
-    """Takes the arguments from a dict."""
+    """Rewrites `batches(state)` as `batches(__unbroken_arguments__["state"])`."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = values
@@ -195,6 +224,7 @@ class _ArgumentSubstitution(ast.NodeTransformer):
 
 
 def _arguments_in(node: ast.expr) -> Iterator[ast.expr]:
+    """Yield the arguments of all calls in an expression that are names, such as `a` or `a.b`."""
     for call in ast.walk(node):
         if isinstance(call, ast.Call):
             yield from filter(_is_dotted_name, [*call.args, *(one.value for one in call.keywords)])
@@ -207,7 +237,7 @@ def _is_dotted_name(node: ast.AST) -> bool:
 
 
 def _value_of(text: str, frame: FrameType) -> Any:
-    """No property runs."""
+    """Return the value of a dotted name in a frame, or `_UNKNOWN`. It runs no property."""
     name, *attributes = text.split(".")
     value = frames.read(frame, frozenset([name])).get(name, frame.f_globals.get(name, _UNKNOWN))
     for attribute in attributes:
@@ -216,7 +246,10 @@ def _value_of(text: str, frame: FrameType) -> Any:
 
 
 def _fill_in_place(live: Any, value: Any) -> Any:
-    """Keep the inner dicts too, because the generator may write into them."""
+    """Give `live` the content of `value` if their types match, and return the object to use.
+
+    Nested dicts keep their identity too, because the generator may write into them.
+    """
     if type(live) is dict and type(value) is dict:
         value = {key: _fill_in_place(live.get(key), one) for key, one in value.items()}
     return packing.fill(live, value) if type(live) is type(value) else value

@@ -1,4 +1,10 @@
-"""The stand-in for what `Capture.drop_iterators` leaves out."""
+"""A stub for the unsaved parts of an iterator that a restart needs only for a moment.
+
+At the start of an epoch, fairseq asks the previous epoch's iterator for its count, and then
+replaces it. A restart runs that code again, so it must rebuild the old iterator. The count is
+saved, but parts such as a queue or a thread cannot be. Each of those becomes a `DroppedPart`.
+`saving.Capture.drop_replaced_iterators` chooses them.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +15,11 @@ _MAX_USES = 1000
 
 
 class DroppedPart:
-    """Stands in for a part of an iterator that the repeated code is about to replace.
+    """Stands in for an attribute of an iterator that the script is about to replace.
 
-    If that code uses it after all, as to close it, it does nothing, and adds its path to `missing`.
+    If the script uses it after all, for example to close it, every operation does nothing. The
+    first use adds `path` to the list `missing`, so that the resume is reported as inexact. After
+    very many uses it raises `RuntimeError`.
     """
 
     def __init__(self, path: str, missing: list[str]) -> None:
@@ -30,6 +38,6 @@ class DroppedPart:
         self._num_uses += 1
         if self._num_uses == 1:
             self._missing.append(self._path)
-        if self._num_uses > _MAX_USES:  # a loop waits for it to change
+        if self._num_uses > _MAX_USES:  # the script is polling it, and would wait for ever
             raise RuntimeError(f"{self._path} could not be restored")
         return self

@@ -1,4 +1,8 @@
-"""The nested training loops that are running, and the variables of their frames."""
+"""The training loops that are running, and the variables of their frames.
+
+A *level* is one execution of a training loop. With an epoch loop around a batch loop, there are two
+levels, and each epoch creates a new inner one.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +20,31 @@ from unbroken.integrations.loops.sites import Site
 
 @dataclass(eq=False)
 class Level:
-    """One loop that is running.
+    """One training loop while it runs.
+
+    A restart goes back to the start of an outer loop's iteration, the *top*, and runs the code from
+    there to the inner loop again. Several fields exist for that.
 
     Attributes:
+        site: The loop's statement in the source.
+        frame: The frame that executes the loop.
         ordinal: How many training loops the enclosing loop's iteration had entered before this one.
-        updates_before: The number of updates when it was entered.
-        cursor: Of a `for` statement.
-        first: The first number of a `range`. A script that resumes by itself may choose another
-            one. With `generator`, the number of its items so far.
-        generator: The generator that a `for` statement reads, if its loops are the next levels.
+        updates_before: The run's count of optimizer updates when the loop was entered.
+        cursor: For a `for` statement, the wrapper that counts its items.
+        first: For a loop over a `range`, its first number. A restart keeps that number, although a
+            script that loads its own checkpoint may now write `range(start_epoch, ...)` with
+            another one. If `generator` is set, this is the number of items so far instead.
+        num_entered: How many training loops the current iteration has entered.
+        top: The encoded variables at the start of the current iteration, if `has_inner`.
+        top_streams: The states of the global random generators at that moment.
+        top_loaders: `LoaderTracker.own_state` of each loader at that moment, by path.
+        remade: The objects that cannot be saved but existed when the loop was entered, by id. They
+            are not lost, because a restart runs the code that has made them.
+        assigned: The variables that a restart will have bound when it enters this loop, because the
+            code before the loop assigns them or the enclosing loop's `top` restores them.
+        generator: The generator that a `for` statement reads, if that generator's loops are the
+            next levels. See `generator_loops`.
         has_inner: Whether another training loop may run inside this one.
-        top, top_streams: The variables and the generators when the present iteration began, if it
-            may enter another level.
-        top_loaders: By path, `LoaderTracker.own_state` at that moment.
-        remade: By id, the unsaved objects that were there when it was entered. A restart runs the
-            code that has made them.
-        assigned: The variables that this code assigns, or that were restored before it.
     """
 
     site: Site
@@ -51,21 +64,30 @@ class Level:
 
     @property
     def live_at_head(self) -> Names:
+        """The variables that are live (may still be read) between two iterations."""
         return self.site.source.liveness(self.site.scope).at_head(self.site.node)
 
     @property
     def live_around(self) -> Names:
-        """Also what the `for` statement iterates over, and what is read after the loop."""
+        """The variables that are live before the loop, between its iterations or after it."""
         return self.site.source.liveness(self.site.scope).around(self.site.node) | self.live_at_head
 
     @property
     def live_after(self) -> Names:
+        """The variables that are live once the loop has ended."""
         return self.site.source.liveness(self.site.scope).after(self.site.node)
 
 
 class Stack:
-    """The project's frames from the outermost level to the innermost, each with the names that are
-    live in it.
+    """The live variables of the call stack, from the outermost level's frame to the innermost's.
+
+    For example, `main` may have the epoch loop and call `train_epoch`, which has the batch loop.
+    Frames of libraries in between are left out.
+
+    Args:
+        levels: The running loops, from the outermost.
+        innermost: The names to use in the innermost frame. In the other frames, the names follow
+            from the line that each is executing.
     """
 
     def __init__(self, levels: list[Level], innermost: Names) -> None:
@@ -77,21 +99,27 @@ class Stack:
                 self._frames.insert(0, (frame, names))
 
     def read(self) -> list[dict[str, Any]]:
+        """Return each frame's live variables, from the outermost frame."""
         return [frames.read(frame, names) for frame, names in self._frames]
 
     def cursors(self) -> Iterator[tuple[FrameType, str, Cursor]]:
-        """Yield the variables that hold a cursor."""
+        """Yield the frame, the name and the value of each live variable that holds a cursor."""
         for frame, names in self._frames:
             for name, value in frames.read(frame, names).items():
                 if type(value) is Cursor:
                     yield frame, name, value
 
     def write(self, assigned: list[dict[str, Any]]) -> None:
+        """Assign variables. `assigned` has one dict for each frame, like the result of `read`."""
         for (frame, _), values in zip(self._frames, assigned, strict=False):
             frames.write(frame, values)
 
     def count_iterators(self) -> None:
-        """Replace the iterators that the code at the start of an epoch has made with cursors."""
+        """Wrap each plain iterator among the variables in a cursor, so that its items are counted.
+
+        Call it when an inner loop is entered, for iterators that were made at the start of the
+        epoch.
+        """
         found = self.read()
         cursors = {
             id(value): Cursor().start(value)

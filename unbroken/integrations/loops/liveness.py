@@ -1,6 +1,13 @@
-"""Find the variables that may be read later, before they are assigned again.
+"""Find the *live* variables: those that may be read later, before they are assigned again.
 
-No other needs to be saved, such as a step's logits.
+Only live variables need to be saved. Between two iterations of this loop, `model` and `total` are
+live, but `logits` and `batch` are not:
+
+    for batch in loader:
+        logits = model(batch)
+        total += logits.sum()
+
+This is a compiler's usual backward data-flow analysis, done on the syntax tree.
 """
 
 from __future__ import annotations
@@ -15,45 +22,50 @@ Loop = ast.For | ast.While
 Names = frozenset[str]
 
 ALL_VARIABLES = "*"
-"""Stands for all variables, before a call such as `locals()`."""
+"""A name that stands for every variable. It is live before a call such as `locals()` or `eval`."""
 
 _READ_ALL = ("locals", "globals", "eval", "exec")
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
-_NONE = Names()
+_NO_NAMES = Names()
 
 
-class _Exits(NamedTuple):
-    """What is live where `break`, `continue` and an exception lead."""
+class _JumpTargets(NamedTuple):
+    """The variables that are live where `break`, `continue` and an exception jump to."""
 
-    after_break: Names = _NONE
-    after_continue: Names = _NONE
-    after_error: Names = _NONE
+    after_break: Names = _NO_NAMES
+    after_continue: Names = _NO_NAMES
+    after_error: Names = _NO_NAMES
 
 
 class Liveness:
-    """The analysis of one function or module. When in doubt, a variable is live."""
+    """The live variables at each statement of one function or module.
+
+    When in doubt, a variable counts as live. In particular, a variable that a nested function reads
+    is live everywhere, because the function may be called at any time.
+    """
 
     def __init__(self, scope: Scope) -> None:
         self._around: dict[ast.stmt, Names] = {}
         self._at_head: dict[ast.stmt, Names] = {}
         self._after: dict[ast.stmt, Names] = {}
         self._captured = Names().union(*map(_reads, _closures(scope))) - {ALL_VARIABLES}
-        self._block(scope.body, _NONE, _Exits())
+        self._block(scope.body, _NO_NAMES, _JumpTargets())
 
     def at_head(self, loop: Loop) -> Names:
-        """Return what is live between two iterations."""
+        """Return the variables that are live between two iterations of a loop."""
         return self._at_head[loop] | self._captured
 
     def around(self, statement: ast.stmt) -> Names:
-        """Return what is live before a statement or after it."""
+        """Return the variables that are live before a statement, after it, or both."""
         return self._around[statement] | self._captured
 
     def after(self, statement: ast.stmt) -> Names:
+        """Return the variables that are live after a statement."""
         return self._after[statement] | self._captured
 
     def at_line(self, line: int) -> Names:
-        """Return what is live around the innermost statement on a line."""
+        """Return the variables that are live around the innermost statement that spans a line."""
         spanning = [one for one in self._around if one.lineno <= line <= (one.end_lineno or 0)]
         return (
             self.around(max(spanning, key=lambda one: (one.lineno, one.col_offset)))
@@ -61,33 +73,38 @@ class Liveness:
             else Names({ALL_VARIABLES})
         )
 
-    def _block(self, statements: Sequence[ast.stmt], live: Names, exits: _Exits) -> Names:
+    def _block(self, statements: Sequence[ast.stmt], live: Names, jumps: _JumpTargets) -> Names:
+        """Return what is live before these statements, given that `live` is live after them.
+
+        It records the result for each statement on the way.
+        """
         for statement in reversed(statements):
-            before = self._statement(statement, live, exits) | exits.after_error
+            before = self._statement(statement, live, jumps) | jumps.after_error
             self._around[statement] = before | live
             self._after[statement] = live
             live = before
         return live
 
-    def _statement(self, node: ast.stmt, live: Names, exits: _Exits) -> Names:
+    def _statement(self, node: ast.stmt, live: Names, jumps: _JumpTargets) -> Names:
+        """Return what is live before one statement, given that `live` is live after it."""
         match node:
             case ast.Break():
-                return exits.after_break
+                return jumps.after_break
             case ast.Continue():
-                return exits.after_continue
+                return jumps.after_continue
             case ast.Return() | ast.Raise():
                 return _reads(node)
             case ast.If():
                 return (
                     _reads(node.test)
-                    | self._block(node.body, live, exits)
-                    | self._block(node.orelse, live, exits)
+                    | self._block(node.body, live, jumps)
+                    | self._block(node.orelse, live, jumps)
                 )
             case ast.For() | ast.While():
-                return self._loop(node, live, exits)
+                return self._loop(node, live, jumps)
             case ast.With():
                 targets = [item.optional_vars for item in node.items if item.optional_vars]
-                return (self._block(node.body, live, exits) - assigned_names(targets)).union(
+                return (self._block(node.body, live, jumps) - assigned_names(targets)).union(
                     *map(_reads, node.items)
                 )
             case ast.Assign():
@@ -98,42 +115,46 @@ class Liveness:
                 return (live - {node.name}) | _reads(node)
             case ast.Match():
                 return _reads(node).union(
-                    live, *(self._block(case.body, live, exits) for case in node.cases)
+                    live, *(self._block(case.body, live, jumps) for case in node.cases)
                 )
         if hasattr(node, "finalbody"):  # `try`, also with `except*`
-            return self._try(node, live, exits)  # type: ignore[arg-type]
+            return self._try(node, live, jumps)  # type: ignore[arg-type]
         return live | _reads(node)
 
-    def _loop(self, node: Loop, live: Names, exits: _Exits) -> Names:
-        head = self._block(node.orelse, live, exits)
+    def _loop(self, node: Loop, live: Names, jumps: _JumpTargets) -> Names:
+        """Like `_statement`, for a loop. It also records what is live between two iterations."""
+        head = self._block(node.orelse, live, jumps)
         if isinstance(node, ast.While):
+            # `while True` is left only by a jump, so the code after it does not follow its head.
             is_endless = isinstance(node.test, ast.Constant) and bool(node.test.value)
-            head = _NONE if is_endless else head | _reads(node.test)
+            head = _NO_NAMES if is_endless else head | _reads(node.test)
         targets = [node.target] if isinstance(node, ast.For) else []
-        # The first pass finds the head, and the second the statements that lead back to it.
+        # The end of the body leads back to the head. So the first round finds what is live at the
+        # head, and the second records it for the body's statements.
         for _ in range(2):
             body = self._block(
-                node.body, head, exits._replace(after_break=live, after_continue=head)
+                node.body, head, jumps._replace(after_break=live, after_continue=head)
             )
             head = head.union(body - assigned_names(targets), *map(_reads, targets))
         self._at_head[node] = head
         return head | _reads(node.iter) if isinstance(node, ast.For) else head
 
-    def _try(self, node: ast.Try, live: Names, exits: _Exits) -> Names:
-        live = self._block(node.finalbody, live, exits)
-        exits = exits._replace(after_error=exits.after_error.union(*map(_reads, node.finalbody)))
-        handled = exits.after_error.union(
-            *(self._block(handler.body, live, exits) - {handler.name} for handler in node.handlers)
+    def _try(self, node: ast.Try, live: Names, jumps: _JumpTargets) -> Names:
+        """Like `_statement`, for `try`. What a handler reads is live throughout the body."""
+        live = self._block(node.finalbody, live, jumps)
+        jumps = jumps._replace(after_error=jumps.after_error.union(*map(_reads, node.finalbody)))
+        handled = jumps.after_error.union(
+            *(self._block(handler.body, live, jumps) - {handler.name} for handler in node.handlers)
         )
         return self._block(
-            node.body, self._block(node.orelse, live, exits), exits._replace(after_error=handled)
+            node.body, self._block(node.orelse, live, jumps), jumps._replace(after_error=handled)
         )
 
 
 def _closures(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield the functions that may be called at any later time.
+    """Yield the nested functions and generator expressions that may run at any later time.
 
-    One that a loop defines is taken to be called in that iteration.
+    A function that an innermost loop defines is assumed to be called only in the same iteration.
     """
     for child in ast.iter_child_nodes(node):
         if isinstance(child, (*_FUNCTIONS, ast.GeneratorExp)):
@@ -145,7 +166,11 @@ def _closures(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def _closures_before_inner_loops(loop: Loop) -> Iterator[ast.AST]:
-    """A function that is defined at the start of an epoch is called in its steps."""
+    """Yield the functions that are defined in the body of a loop which has an inner loop.
+
+    A function that is defined at the start of an epoch is called in the epoch's steps, so its
+    variables are live between those steps.
+    """
     has_inner = any(
         isinstance(node, ast.For | ast.While)
         for statement in loop.body
@@ -163,13 +188,15 @@ def _reads(node: ast.AST) -> Names:
     """Return the variables of the enclosing scope that a node may read."""
     if isinstance(node, ast.Name):
         return (
-            _NONE
+            _NO_NAMES
             if isinstance(node.ctx, ast.Store)
             else Names({ALL_VARIABLES if node.id in _READ_ALL else node.id})
         )
     names = Names().union(*map(_reads, ast.iter_child_nodes(node)))
+    # `total += x` reads `total`, although the syntax tree only marks it as stored.
     if isinstance(node, ast.AugAssign):
         return names | assigned_names([node.target])
+    # A comprehension has its own variables, but its first iterable is evaluated outside.
     if isinstance(node, _COMPREHENSIONS):
         return (names - assigned_names(one.target for one in node.generators)) | _reads(
             node.generators[0].iter
@@ -180,6 +207,7 @@ def _reads(node: ast.AST) -> Names:
 
 
 def _local_names(function: ast.AST) -> Names:
+    """Return a function's parameters and local variables, which hide those of outer scopes."""
     names, shared = set(), set()
     todo = list(ast.iter_child_nodes(function))
     for node in todo:

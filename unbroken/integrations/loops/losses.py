@@ -1,4 +1,4 @@
-"""Find a step's loss for the journal: the value of the script's variable `loss`."""
+"""Find each step's loss for the journal. It is the value of the script's variable named `loss`."""
 
 from __future__ import annotations
 
@@ -11,24 +11,31 @@ from unbroken.integrations.loops import frames
 
 
 class StepLoss:
-    """Chooses among the values of a loop that assigns `loss` in several places.
+    """Picks the training loss of each step.
 
-    A validation may reuse the name. The training loss is the last value with a gradient before the
-    update. If a function makes the update and returns the loss, it is the first value afterwards.
+    If the loop assigns `loss` in only one place, the variable is read at the end of the step. With
+    several places, one may be a validation that reuses the name. The training loss is then the last
+    value with a gradient before the optimizer's step. If there is none, because a function makes
+    the update and returns the loss, it is the first value after the optimizer's step.
     """
 
     def __init__(self) -> None:
         self._chosen: torch.Tensor | None = None
 
     def assigned(self, value: Any, *, is_after_update: bool) -> None:
-        """Call after each of those assignments."""
+        """Consider a value that has just been assigned to `loss`."""
         if not _is_scalar(value):
             return
-        if self._chosen is None if is_after_update else value.requires_grad:
-            self._chosen = value.detach()  # a batch that is given up must free its activations
+        is_training_loss = self._chosen is None if is_after_update else value.requires_grad
+        if is_training_loss:
+            # Detached, so that a batch which the script gives up can free its activations.
+            self._chosen = value.detach()
 
     def take(self, frame: FrameType) -> torch.Tensor | None:
-        """Return the loss of the step's last micro-batch, and begin the next step."""
+        """Return the loss of the step's last micro-batch as a float32 scalar, or None if unknown.
+
+        Call it once at the end of each step, with the innermost loop's frame.
+        """
         loss = frames.read_one(frame, "loss") if self._chosen is None else self._chosen
         self._chosen = None
         if not _is_scalar(loss):

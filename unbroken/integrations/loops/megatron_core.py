@@ -1,8 +1,8 @@
-"""Megatron-Core below a loop other than Megatron-LM's, as in Megatron-Bridge, ms-swift's `megatron`
-and MindSpeed-LLM.
+"""Support Megatron-Core under a training loop other than Megatron-LM's own.
 
-Its model and optimizer are saved as those of Megatron-LM are. The loop's counters and its data are
-variables like those of any other loop.
+Examples are Megatron-Bridge, ms-swift's `megatron` and MindSpeed-LLM. The sharded model and
+optimizer are saved by the same code as under Megatron-LM, in `integrations.megatron.parts`. The
+loop's counters and data iterators are saved like the variables of any other loop.
 """
 
 from __future__ import annotations
@@ -42,24 +42,35 @@ GRAPHS_LOST = (
     "cuda_graph_impl=local, each process captures its own"
 )
 
+# The module and the name of each class. They are looked up only if the script has imported them.
 _OPTIMIZER = "megatron.core.optimizer.optimizer", "MegatronOptimizer"
 _SCHEDULER = "megatron.core.optimizer_param_scheduler", "OptimizerParamScheduler"
 _WRAPPER = "megatron.core.distributed.data_parallel_base", "_BaseDataParallel"
 
 
 def engine_classes() -> tuple[type, ...]:
-    """Return the classes whose state `CoreTraining` saves. Imports nothing."""
+    """Return Megatron's optimizer and scheduler classes, if they are imported.
+
+    `CoreTraining` saves their instances, so the walk over the script's objects must not.
+    """
     return (*_class_if_imported(*_OPTIMIZER), *_class_if_imported(*_SCHEDULER))
 
 
 def is_left_out_of_project() -> bool:
-    """Return True if Megatron-Core is imported, and only the rest of its package is analysed."""
+    """Return True if the package `megatron` counts as the user's code, apart from `megatron.core`.
+
+    That is the case for a program such as Megatron-Bridge, which shares the package with the
+    library.
+    """
     core = sys.modules.get("megatron.core")
     return "megatron" in project.packages and core is not None and core.__file__ not in SOURCES
 
 
 def add_to_project() -> None:
-    """Add the imported modules, without hooks. A run of 0.3.0 has their globals."""
+    """Treat the imported modules of Megatron-Core as the user's code, without adding hooks to them.
+
+    Release 0.3.0 did so, and its runs have stored those modules' globals and digests.
+    """
     for name, module in list(sys.modules.items()):
         path = vars(module).get("__file__") if name.startswith("megatron.core") else None
         if path and (source := project.parsed(path)):
@@ -67,9 +78,10 @@ def add_to_project() -> None:
 
 
 def rank_state(training: CoreTraining | None) -> dict[str, Any]:
-    """Return an entry for the loop's rank state, if it uses Megatron-Core.
+    """Return the "megatron" entry of a rank's saved state, or nothing if Megatron is not in use.
 
-    The layers have generators of their own, also under one of torch's optimizers.
+    Megatron's layers have their own random generators. Those are saved even if `training` is None,
+    as when a plain torch optimizer trains such layers.
     """
     if training is not None:
         return {"megatron": training.rank_state()}
@@ -78,7 +90,7 @@ def rank_state(training: CoreTraining | None) -> dict[str, Any]:
 
 
 def restore(training: CoreTraining | None, saved: Mapping[str, Any], *, is_resplit: bool) -> None:
-    """Call on all ranks with the loop's rank state, before the first resumed step."""
+    """Restore what `rank_state` returned. Call on all ranks, before the first resumed step."""
     if training is not None:
         training.restore(saved["megatron"], is_resplit=is_resplit)
     elif "megatron" in saved and not is_resplit:
@@ -86,11 +98,15 @@ def restore(training: CoreTraining | None, saved: Mapping[str, Any], *, is_respl
 
 
 class CoreTraining:
-    """The objects of Megatron-Core among a loop's variables.
+    """The model, optimizer and scheduler of Megatron-Core that a loop trains.
+
+    Create it with `find_in`, and call `prepare` before anything else.
 
     Attributes:
         chunks: The wrapped models, one for each virtual pipeline stage.
-        global_steps: The calls of the optimizer's `step`, also those after an overflow.
+        global_steps: The number of calls of the optimizer's `step`, including those that an
+            overflow has kept from updating.
+        engine: Saves and restores the sharded state. `prepare` sets it.
     """
 
     def __init__(self, chunks: list[Any], optimizers: list[Any], scheduler: Any) -> None:
@@ -102,7 +118,7 @@ class CoreTraining:
 
     @classmethod
     def find_in(cls, graph: LoopGraph) -> CoreTraining | None:
-        """Return None unless the loop has an optimizer of Megatron's, and a model for it."""
+        """Return Megatron's objects in a graph, or None unless it has an optimizer and a model."""
         found = [one for _, one in graph.of_type(_class_if_imported(*_OPTIMIZER))]
         chained = [member for one in found for member in getattr(one, "chained_optimizers", ())]
         optimizers = [one for one in found if id(one) not in map(id, chained)]
@@ -110,14 +126,19 @@ class CoreTraining:
         chunks = [one for one in wrapped if any(p.requires_grad for p in one.parameters())]
         if not optimizers or not chunks:
             return None
-        # Nothing would save one of torch's beside Megatron's, so it counts as a further optimizer.
+        # Nothing would save a separate torch optimizer beside Megatron's. It is listed too, so that
+        # `find_parts` sees several optimizers and warns.
         inner = {id(vars(one).get("optimizer")) for one in (*found, *chained)}
         optimizers += [one for _, one in graph.of_type(Optimizer) if id(one) not in inner]
         scheduler = next((one for _, one in graph.of_type(_class_if_imported(*_SCHEDULER))), None)
         return cls(chunks, optimizers, scheduler)
 
     def prepare(self, directory: str, exits: ExitStack) -> bool:
-        """Call on all ranks. Returns False if the job must train without snapshots."""
+        """Set up the saving of the sharded state, and begin to count the optimizer's steps.
+
+        Call it on all ranks. `exits` receives the clean-up. Returns False if this configuration is
+        not supported, and the job must train without snapshots.
+        """
         settings = vars(self.chunks[0].ddp_config) | vars(self._optimizer.config)
         args = SimpleNamespace(**plain_values(settings), rank=dist.get_rank())
         parts = find_parts(
@@ -144,7 +165,7 @@ class CoreTraining:
         return True
 
     def complete_setup(self, setup: TrainingSetup) -> TrainingSetup:
-        """Add the engine to what the loop has found."""
+        """Return `setup` with Megatron's chunks and engine as its model and optimizer."""
         return dataclasses.replace(
             setup,
             model=self.chunks,
@@ -157,7 +178,7 @@ class CoreTraining:
         )
 
     def rank_state(self) -> dict[str, Any]:
-        """Return what the engine leaves to the loop."""
+        """Return the state that `engine` does not save, such as whether the gather hooks are on."""
         return self._parts.rank_state() | {
             "rates": [float(group["lr"]) for group in self._groups_without_schedule()],
             "has_hooks": self._has_gather_hooks,
@@ -185,6 +206,7 @@ class CoreTraining:
 
     @property
     def _has_gather_hooks(self) -> bool:
+        """Whether the forward pre-hooks that gather the updated weights are turned on."""
         return bool(self.chunks[0].remove_forward_pre_hook_handles)
 
     @property
@@ -192,9 +214,10 @@ class CoreTraining:
         return self.chunks[0].config
 
     def _gathered_chunks(self) -> list[int]:
-        """Return the chunk of each function in `param_sync_func`, or [] if one is not a chunk's.
+        """Return the index of the chunk behind each function in the config's `param_sync_func`.
 
-        Only the schedule of a virtual pipeline calls them, and it makes them a list.
+        The result is empty if that is no list, or if a function is not a chunk's. Only the schedule
+        of a virtual pipeline calls these functions, and it makes them a list.
         """
         functions = self._config.param_sync_func
         chunk_functions = [chunk.start_param_sync for chunk in self.chunks]
@@ -203,7 +226,11 @@ class CoreTraining:
         return []
 
     def _has_missed_graph_capture(self) -> bool:
-        """The loop captures Transformer Engine's graphs. Megatron-Core captures the other kind."""
+        """Return True if the restart is past the iteration in which the loop captures CUDA graphs.
+
+        This concerns only Transformer Engine's graphs. Megatron-Core captures the other kind
+        itself.
+        """
         if getattr(self._config, "cuda_graph_impl", None) != "transformer_engine":
             return False
         modules = (module for chunk in self.chunks for module in chunk.modules())
@@ -211,10 +238,12 @@ class CoreTraining:
         return not has_graphs and self.engine.updates > self._config.cuda_graph_warmup_steps
 
     def _groups_without_schedule(self) -> list[dict[str, Any]]:
+        """Return the parameter groups whose rate is saved because there is no scheduler."""
         optimizers = self.engine.optimizers if self._scheduler is None else []
         return [group for optimizer in optimizers for group in optimizer.param_groups]
 
     def _counted_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the optimizer's own `step`, and record the counts and the gradient norm."""
         self._has_updated = False
         result = self._plain_step(*args, **kwargs)
         self.global_steps += 1
@@ -229,4 +258,5 @@ class CoreTraining:
 
 
 def _class_if_imported(module: str, name: str) -> tuple[type, ...]:
+    """Return a tuple with the class, or an empty tuple if its module is not imported."""
     return (getattr(sys.modules[module], name),) if module in sys.modules else ()

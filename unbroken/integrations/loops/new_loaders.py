@@ -1,4 +1,8 @@
-"""What a restart needs to build a loader again that the loop has built, as for a new data stage."""
+"""Helpers for saving a DataLoader that the loop itself has built, as for a new stage of data.
+
+A restart skips the iteration that has built such a loader. So `saving` stores the attributes of the
+loader, its sampler and its dataset, and `restoring` creates the objects from them.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +16,19 @@ from unbroken.state.discovery import entries
 from unbroken.state.discovery.kinds import native_bases
 
 COLLATORS: dict[str, Any] = {"collate": default_collate, "convert": default_convert}
-"""The only functions of a library that a snapshot can name."""
+"""Torch's default collate functions, by their stored name.
+
+They are the only functions of a library that a snapshot can name.
+"""
 
 
 def is_data_class(cls: Any) -> bool:
-    """Return True for a loader, dataset or sampler that consists of its attributes."""
+    """Return True for a loader, dataset or sampler class with all its state in attributes."""
     return issubclass(cls, DataLoader | Dataset | Sampler) and native_bases(cls) == [object]
 
 
 def constructed_attributes(value: Any) -> dict[str, Any]:
-    """Return the attributes without what tracking and iterating have added."""
+    """Return an object's attributes. For a loader, undo what tracking and iterating have added."""
     attributes = entries.attributes_of(value) or {}
     if issubclass(type(value), DataLoader):
         attributes.pop("_get_iterator", None)

@@ -1,4 +1,8 @@
-"""Find what the outermost training loop trains, and open its run."""
+"""Open a run when the script enters its outermost training loop.
+
+This finds the model and the optimizer among the loop's variables, takes the run folder for this
+training, and starts a `LoopRun`, which restores the newest snapshot if there is one.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +39,12 @@ from unbroken.worker.job_files.own_checkpoints import train_without_run
 
 
 def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> LoopRun | None:
-    """Open a run as the outermost training loop is entered. Returns None if this loop gets none.
+    """Return the started run for an outermost training loop, or None if the loop gets no run.
 
-    `bindings` are those of a loop that trains only through its variables.
+    Args:
+        site: The loop.
+        frame: The frame that is entering the loop.
+        bindings: For a loop that trains through callbacks, the functions that its variables hold.
     """
     if has_open_session():  # the script uses `follow` or `Run`
         return None
@@ -45,7 +52,8 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         return None
     root = Level(site, frame, ordinal=0, updates_before=0)
     selected = configure(None, None, Options()).variables
-    # These are the script's arbitrary objects, and the job would run without us (I23).
+    # The search inspects the script's arbitrary objects. An error in it must not end a job that
+    # would have run without unbroken (invariant I23 in docs/architecture.md).
     found = OptionalPart(f"the protection of the loop at {site.place}").call(
         lambda: _find_objects(root, selected, bindings)
     )
@@ -53,7 +61,8 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         train_without_run()
         return None
     graph, trained = found
-    # Each iteration builds its own, as in a cross-validation. The loops inside it get the runs.
+    # There is no model yet, because each iteration builds its own, as in a cross-validation. The
+    # training loops inside this one get a run each.
     if not trained.models:
         return None
     with contextlib.ExitStack() as exits:
@@ -66,6 +75,7 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         run = LoopRun(root, graph, trained, directory, bindings)
         if not run.start():
             return None
+        # The run has started, so the clean-up above now waits for its end.
         run.exits.push(exits.pop_all())
     return run
 
@@ -73,9 +83,11 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
 def _find_objects(
     root: Level, selected: Variables, bindings: Bindings | None
 ) -> tuple[LoopGraph, TrainedObjects]:
+    """Walk the objects that the loop's variables lead to, and find what is trained among them."""
     variables = frames.read(root.frame, root.live_around)
     engine_classes = megatron_core.engine_classes()
     is_left_out = megatron_core.is_left_out_of_project()
+    # A run of 0.3.0 has saved Megatron-Core's objects and globals like the script's own.
     if (engine_classes or is_left_out) and _run_predates(LoopFeature.MEGATRON_CORE):
         engine_classes = ()
         if is_left_out:
@@ -86,10 +98,12 @@ def _find_objects(
         selected,
         engine_classes,
     )
+    # The graph has wrapped the iterators among the variables in cursors, which the script must use.
     frames.write(
         root.frame,
         {name: value for name, value in graph.variables.items() if value is not variables[name]},
     )
+    # An optimizer that steps in a hook of the backward pass may be in no variable.
     modules = dict(graph.of_type(torch.nn.Module))
     if steps_in_backward() and (bindings is not None or has_optimizer_hooks(modules.values())):
         found = optimizers_in_hooks(modules.items())
@@ -98,6 +112,7 @@ def _find_objects(
     megatron = megatron_core.CoreTraining.find_in(graph) if engine_classes else None
     trained = TrainedObjects(graph, megatron=megatron)
     if not trained.models:
+        # Search more widely. For example, the optimizer may be an attribute of the model.
         enclosed = graph.find_enclosed()
         has_optimizer = any(issubclass(type(one), Optimizer) for one in enclosed.values())
         if (has_optimizer or trained.optimizers) and not _run_predates(LoopFeature.WIDE_SEARCH):
@@ -107,8 +122,10 @@ def _find_objects(
 
 
 def _run_predates(feature: LoopFeature) -> bool:
-    """Return True if an earlier release has passed this loop over, and given its folder to the next
-    training. That run lacks the setting which says how this loop was found.
+    """Return True if the next run folder already holds a run that was created without `feature`.
+
+    The feature must then stay off. For example, an earlier release may have passed this loop over,
+    and given the folder to the script's next training.
     """
     coming = nearest_training()
     if coming is None or not has_run(coming.directory):

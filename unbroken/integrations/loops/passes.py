@@ -1,9 +1,26 @@
-"""Track the passes over DataLoaders, whichever code iterates over them: the loop itself,
-`enumerate`, a generator or a prefetcher.
+"""Track how far each DataLoader has been read, so that a restart can skip the same batches.
 
-A restart cannot put such wrappers in position, so it runs them again up to the saved count. The
-loader below them does not load those batches. It goes straight to the last one that was fetched,
-and hands out a copy of that as a *placeholder* for each earlier one.
+A *pass* is one `iter(loader)`, usually one epoch. While a run is open, `DataLoader.__iter__` is
+patched to return a `Pass`, which counts its *fetches*: the batches taken from it. This works
+through any wrapper, such as `enumerate`, a generator or a prefetcher.
+
+The script reads the outermost wrapper through a `Cursor`, which counts its items. A restart cannot
+set a wrapper's position, so it *replays* the cursor: it takes the same number of items again,
+without the loop's body. For `enumerate(loader)` that was saved after 40 batches:
+
+1. The cursor takes 40 items from the new `enumerate`, whose counter thus reaches 40.
+2. The loader does not load 40 batches for that. It skips to the 40th, loads it, and checks its
+digest. For the 39 earlier fetches it returns a copy of that batch as a *placeholder*.
+3. The next fetch is a real one, and returns the 41st batch.
+
+The classes:
+
+    LoaderRegistry   the process's trackers, and the patch; `LOADERS` is its only instance
+    LoaderTracker    one loader, and the saved state of its newest pass
+    Pass             the iterator that the script gets
+    PassReplay       supplies the batches of the saved pass during a replay
+
+A snapshot may name the class `Pass` with its module, so neither can be renamed.
 """
 
 from __future__ import annotations
@@ -38,14 +55,13 @@ from unbroken.training.own_loops.batch_digest import content_digest, thinned
 from unbroken.worker.attach.wrapping import process_rank
 
 POSITION_VERSION = 2
+"""The version of the positions that new runs store. See `position.Position.version`."""
 
 MAX_HASHED_ELEMENTS = 1 << 14
-"""A tensor of a batch with more elements is sampled, so that a batch of images costs no more than
-one of tokens.
-"""
+"""Of a larger tensor in a batch, only a sample is hashed, so images cost no more than tokens."""
 
 _original_iters: dict[Any, Any] = {}
-"""The `__iter__` of each loader class that is tracked."""
+"""The unpatched `__iter__` of each loader class that has been patched."""
 
 _END = object()
 
@@ -56,12 +72,13 @@ def batch_digest(batch: Any) -> str:
 
 
 class FetchGoal(NamedTuple):
-    """What a cursor has to repeat of one loader.
+    """What a cursor's replay still has to fetch from one loader.
 
     Attributes:
-        remaining: The number of fetches.
-        saved: The state of the loader's tracker, if its newest pass was this cursor's.
-        is_direct: See `PassReplay`.
+        remaining: The number of fetches that are left.
+        saved: The loader's `LoaderTracker.state` at the snapshot, or None if the loader's newest
+            pass then belonged to another cursor.
+        is_direct: Whether placeholders may be used. See `PassReplay`.
     """
 
     remaining: int
@@ -70,7 +87,7 @@ class FetchGoal(NamedTuple):
 
 
 class ReadingCursor(Protocol):
-    """A cursor, as a pass sees it."""
+    """The part of `cursors.Cursor` that this module uses. That module imports this one."""
 
     is_abandoned: bool
     goal: Mapping[str, Any] | None
@@ -81,21 +98,31 @@ class ReadingCursor(Protocol):
 
 
 class LoaderRegistry:
-    """The process's trackers.
+    """The trackers of this process's DataLoaders, and the state that they share with the cursors.
 
-    The `__iter__` of torch's and torchdata's loader is replaced while there may be any.
+    From `install` until `remove`, it patches `__iter__` of torch's and torchdata's loaders.
 
     Attributes:
-        consumers: The cursors that are starting or fetching right now, from the outermost.
+        streams: Reads and writes the global random generators.
+        trackers: The tracker of each loader, by the loader's id.
+        active_cursors: The cursors that are creating their iterator or taking an item right now,
+            from the outermost. A fetch counts for all of them. A fetch while there is none, as in
+            an evaluation, is not training data.
         is_replaying: A restart has not reached its saved position yet.
-        digest, samples: Of the batches that cursors have fetched since `take`.
-        is_resplit: That position is from another batch split.
-        may_skip: A batch that cannot be loaded becomes a `FailedBatch`. The outermost cursor raises
-            its error, unless `is_dropping`.
-        step: The step in progress.
-        is_quiet: That step is quiet, so its batches get no digest.
-        version: See `Position`.
-        path_of: Returns the path of an object that is saved with the loop's variables.
+        is_fetching: A `Pass` is fetching a batch. Iterators inside the dataset are not tracked.
+        is_resplit: The saved position is from another number of ranks or batch size.
+        digest, samples: The combined digest and the number of samples of the batches that cursors
+            have fetched since `take_step_batches`.
+        num_fetches: The number of fetches from all tracked loaders.
+        mismatch: How a replay has differed from the first attempt, or "".
+        may_skip: The run may skip bad steps. A batch that cannot be loaded then becomes a
+            `FailedBatch`, and the outermost cursor raises its error.
+        is_dropping: A skipped step's batches are being dropped, so that error is not raised.
+        step: The number of the step in progress.
+        is_quiet: That step is one of the short steps that are not journalled singly, so its batches
+            get no digest.
+        version: The version of this run's stored positions.
+        path_of: Returns the path of an object that is saved with the loop's variables, or None.
     """
 
     def __init__(self) -> None:
@@ -116,6 +143,8 @@ class LoaderRegistry:
         self._owner_pid = 0
 
     def install(self) -> None:
+        """Patch the loader classes. Calling it again adds torchdata's, if imported since."""
+
         def tracked_iter(loader: Any) -> Any:
             caller = real_caller(sys._getframe(1))
             return self.iterate(loader, is_constructing=is_constructor_of(loader, caller))
@@ -133,7 +162,7 @@ class LoaderRegistry:
         self._owner_pid = os.getpid()
 
     def remove(self) -> None:
-        """Leave the loaders as they were. Passes that are under way continue."""
+        """Undo the patches, and forget all trackers. Passes that are under way keep working."""
         while self._patches:
             self._patches.popitem()[1].undo()
         for tracker in self.trackers.values():
@@ -147,7 +176,11 @@ class LoaderRegistry:
         self.version = POSITION_VERSION
 
     def use_version(self, version: int) -> None:
-        """Track only the loaders that a run of this version has positions for."""
+        """Continue a run whose positions have this version.
+
+        Version 1 has no position for a loader with `state_dict`, or for a pass that a loader's
+        constructor has begun. Such loaders are no longer tracked then.
+        """
         self.version = version
         if version > 1:
             return
@@ -157,9 +190,10 @@ class LoaderRegistry:
                 self.trackers.pop(key).positioner.remove()
 
     def track(self, loader: Any, path: str = "") -> LoaderTracker | None:
-        """Return the loader's tracker, or None if it cannot have one.
+        """Return the loader's tracker, which is created if needed, or None if it cannot have one.
 
-        One without a `path` was made during training.
+        `path` is the loader's name among the set-up's objects. A loader that was built during
+        training has none.
         """
         if id(loader) not in self.trackers:
             # Tracking would replace workers that are running, which changes their random numbers.
@@ -174,41 +208,47 @@ class LoaderRegistry:
         return tracker
 
     def take_step_batches(self) -> tuple[str, int]:
+        """Return and reset `digest` and `samples`. Call at the end of each step."""
         taken = (self.digest, self.samples)
         self.digest = ""
         self.samples = 0
         return taken
 
     def _forget_unused(self) -> None:
+        """Drop the trackers of loaders that were built during training and are no longer read."""
         for key, tracker in list(self.trackers.items()):
             if not tracker.path and tracker.open_pass() is None and not self.is_replaying:
                 self.trackers.pop(key).positioner.remove()
 
     def iterate(self, loader: Any, *, is_constructing: bool) -> Any:
-        """Return `iter(loader)`, as a `Pass` if the training may read from it."""
-        is_training_thread = (
+        """Return `iter(loader)`: a `Pass` if the training may read it, or else the plain iterator.
+
+        `is_constructing` says that the loader's own `__init__` is the caller.
+        """
+        may_track = (
             os.getpid() == self._owner_pid
             and threading.current_thread() is threading.main_thread()
             and not self.is_fetching
         )
-        if not is_training_thread:
+        if not may_track:
             return _plain_iter(loader)
         may_train = self.active_cursors or (is_constructing and self.version > 1)
         tracker = self.track(loader) if may_train else self.trackers.get(id(loader))
         if tracker is None or self._is_prepared(loader):
             return _plain_iter(loader)
-        # An evaluation in the middle of an epoch.
+        # An evaluation may iterate over the training loader in the middle of an epoch. That pass
+        # must not replace the one whose position is saved.
         is_in_use = tracker.open_pass() is not None and (tracker.owners or not tracker.keeps_pass)
         if not self.active_cursors and not self.is_replaying and is_in_use:
             return _plain_iter(loader)
         return Pass(tracker)
 
     def _is_prepared(self, loader: Any) -> bool:
-        """Return True if the script has fixed the coming pass through torchdata's `state_dict` or
-        `load_state_dict`.
+        """Return True if the script has fixed the coming pass itself, so that it is left alone.
 
-        A restart does so again, and reads that pass like any other iterator. If the snapshot is
-        from a later pass, it is undone here.
+        A script does that by calling `state_dict` or `load_state_dict` of torchdata's loader. A
+        restart repeats the call, and then reads that pass like any other iterator. If the snapshot
+        is from a later pass, the call's effect is undone here, and the result is False.
         """
         if (
             not getattr(loader, "_initial_iter_for_state_dict", False)
@@ -227,11 +267,13 @@ LOADERS = LoaderRegistry()
 
 
 class _TrackedGetIterator:
-    """Tracks a pass that a subclass begins with `self._get_iterator()`, as Ultralytics' loader
-    does.
+    """Replaces `DataLoader._get_iterator`, to track a pass that a subclass begins by calling it.
 
-    It is a data descriptor, so that it comes before the method that a tracker puts on the loader
-    itself.
+    Ultralytics' loader does that instead of calling `iter`. Calls from torch and other known
+    libraries are not tracked here.
+
+    A tracker may also set `_get_iterator` on the loader instance. This class has `__set__`, which
+    makes it a data descriptor, so that Python consults it before the instance's attribute.
     """
 
     def __init__(self, original: Any) -> None:
@@ -253,17 +295,25 @@ class _TrackedGetIterator:
 
 
 def _plain_iter(loader: Any) -> Any:
+    """Return the iterator that the loader would give without the patch."""
     kind = next(base for base in type(loader).__mro__ if base in _original_iters)
     return _original_iters[kind](loader)
 
 
 class LoaderTracker:
-    """One loader and its newest pass.
+    """Records the position of one loader in its newest pass, and restores it.
+
+    Most loaders begin a new pass for each epoch. Some, such as YOLO's, store one endless pass in an
+    attribute and serve all epochs from it. That is called a *kept pass*.
 
     Attributes:
-        fetched: The batches of that pass.
-        length: The batches of the last pass that reached its end.
-        is_dropped: It tracks no more, and its passes are plain iterators.
+        path: The loader's name among the set-up's objects, or "" if it was built during training.
+        positioner: Saves and restores the loader's order and its workers' state, and skips batches.
+        fetched: The number of batches fetched in the newest pass.
+        length: The number of batches in the last pass that reached its end, or 0.
+        owners: The cursors that were active when the newest pass began or was last fetched from.
+        replay: During a restart, the replay of the saved pass.
+        is_dropped: Tracking has been given up, and this loader's passes act as plain iterators.
     """
 
     def __init__(self, loaders: LoaderRegistry, loader: Any) -> None:
@@ -277,50 +327,61 @@ class LoaderTracker:
         self.owners: list[weakref.ref[Any]] = []
         self._pass: weakref.ref[Pass] | None = None
         self._last_fetch: dict[str, Any] = {"digest": "", "chain": "", "streams": {}}
+        """The last batch's "digest", the "chain" digest of all batches of the pass, and the
+        "streams" (the global random generators) after that fetch.
+        """
         self._has_gap = False
-        """Whether a batch of the newest pass has had no digest, which ends its chain."""
+        """Whether a batch of the newest pass had no digest. The pass then has no chain digest."""
         self._restored: Mapping[str, Any] | None = None
+        """The state given to `restore`, until a pass begins or is entered."""
         self.replay: PassReplay | None = None
 
     @property
     def name(self) -> str:
+        """The loader's name for messages."""
         return self.path or f"a loader of {type(self.loader.dataset).__name__}"
 
     @property
     def kept_in(self) -> list[str]:
-        """The loader's attributes that hold the newest pass, from which it may serve all epochs."""
+        """The names of the loader's attributes that hold its newest pass."""
         newest = self.newest_pass()
         attributes = vars(self.loader) if newest is not None else {}
         return [name for name, value in attributes.items() if value is newest]
 
     @property
     def keeps_pass(self) -> bool:
+        """Whether the loader holds its newest pass in an attribute."""
         return bool(self.kept_in)
 
     @property
     def kept_pass(self) -> Mapping[str, Any] | None:
-        """The saved state of such a pass, until the first fetch after a restart enters it."""
+        """The saved state of a kept pass, from the restore until the first fetch, or None."""
         if self._restored is None or not self._restored.get("is_kept"):
             return None
         return self._restored
 
     @property
     def continues_in_next_pass(self) -> bool:
-        """Whether the kept pass is unfinished, and from a release that did not save its place."""
+        """Whether the next `Pass` is to continue the saved kept pass, which was unfinished.
+
+        This is for snapshots of older releases, which do not say which attribute held the pass.
+        """
         saved = self.kept_pass
         return saved is not None and "kept_in" not in saved and saved["fetched"] != saved["length"]
 
     @property
     def has_own_iter(self) -> bool:
-        """Whether a subclass overrides `__iter__`."""
+        """Whether the loader is of a subclass that overrides `__iter__`."""
         return (
             next(base for base in type(self.loader).__mro__ if "__iter__" in vars(base))
             not in _original_iters
         )
 
     def own_state(self) -> dict[str, Any]:
-        """Return what such an `__iter__` may draw its order from: the loader's numbers and
-        generators, and its samplers.
+        """Return the state from which a subclass's own `__iter__` may derive its order.
+
+        That is the subclass's numbers and random generators, such as a count of epochs, and the
+        samplers. It is recorded at the start of each epoch.
         """
         attributes = vars(self.loader)
         names = sorted(attributes.keys() - library_attributes(self.loader.__class__))
@@ -338,6 +399,7 @@ class LoaderTracker:
         }
 
     def load_own_state(self, saved: Mapping[str, Any]) -> None:
+        """Restore what `own_state` returned."""
         attributes = vars(self.loader)
         attributes.update(saved["numbers"])
         for name, state in saved["generators"].items():
@@ -347,18 +409,20 @@ class LoaderTracker:
             self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
 
     def open_pass(self) -> Pass | None:
-        """Return the newest pass if it is still in use.
+        """Return the newest pass if it is still being read, or else None.
 
-        A variable may keep one whose loop has ended early.
+        A pass whose loop was left by `break` is not open, even if a variable still refers to it.
         """
         newest, owners = self.newest_pass(), [owner() for owner in self.owners]
         is_abandoned = bool(owners) and all(owner is None or owner.is_abandoned for owner in owners)
         return None if newest is None or newest.has_ended or is_abandoned else newest
 
     def newest_pass(self) -> Pass | None:
+        """Return the newest pass, or None if there is none or it has been garbage-collected."""
         return self._pass() if self._pass else None
 
     def begin(self, new: Pass) -> Iterator[Any]:
+        """Start the loader's next pass from its first batch, and return the underlying iterator."""
         if self.loaders.may_skip:
             self.positioner.tolerate_errors()
         self.positioner.begin(self._num_passes, self.loaders.streams)
@@ -372,10 +436,11 @@ class LoaderTracker:
         return batches
 
     def adopt(self, newest: Pass) -> None:
+        """Make this the newest pass, without keeping it alive longer than the script does."""
         self._pass = weakref.ref(newest)
 
     def record(self, batch: Any) -> None:
-        """Note a fetch of the newest pass."""
+        """Count a fetch of the newest pass. A cursor's fetch also enters the step's digest."""
         loaders = self.loaders
         self.fetched += 1
         if not loaders.active_cursors:
@@ -390,6 +455,11 @@ class LoaderTracker:
         loaders.samples += num_samples(batch)
 
     def state(self) -> dict[str, Any]:
+        """Return the loader's position for a snapshot.
+
+        The keys are stored. "number" counts the passes that have begun, "batches" is `len(loader)`
+        or None, and "place" is the state of `positioner`. The others are named after attributes.
+        """
         if self._restored is not None:
             return dict(self._restored)
         # Persistent workers have prefetched for a pass that was left early.
@@ -411,11 +481,12 @@ class LoaderTracker:
         }
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Restore a loader between two passes."""
+        """Restore a loader that no cursor was reading at the snapshot, such as an evaluation's."""
         self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
         self._num_passes = saved["number"]
         self.length = saved["length"]
-        # A loader that iterates by itself moves without a pass.
+        # A subclass that iterates by itself moves on without beginning a pass. Its restored state
+        # would then be saved again for ever, so it is not kept.
         self._restored = saved if self._num_passes else None
         if self.kept_pass is not None and "kept_in" in saved:
             # The loader's own code decides whether it continues this pass or begins another.
@@ -424,7 +495,7 @@ class LoaderTracker:
             vars(self.loader).update(dict.fromkeys(saved["kept_in"], kept))
 
     def enter(self, saved: Mapping[str, Any], skip: int, streams: RngState) -> Iterator[Any]:
-        """Return the saved pass without its first `skip` batches."""
+        """Reopen the saved pass, and return an iterator without its first `skip` batches."""
         self._num_passes = saved["number"]
         self.fetched = saved["fetched"]
         self.length = saved["length"]
@@ -439,7 +510,7 @@ class LoaderTracker:
 
 
 class _RemainingBatches:
-    """Like `islice`, with the iterator's attributes."""
+    """An iterator without its first `skip` items. Unlike `islice`, it forwards attribute access."""
 
     def __init__(self, whole: Iterator[Any], skip: int) -> None:
         self._whole = whole
@@ -456,10 +527,11 @@ class _RemainingBatches:
 
 
 class _SharedRngState(RngState):
-    """A positioned loader restores the generators that it was entered with at its first new fetch,
-    which a script may make at any time.
+    """An `RngState` whose `read` always returns the same dict, updated in place.
 
-    So it gets a state that is brought up to date before each fetch.
+    A positioner reads the global random generators when its pass is entered, and writes that state
+    back at its first new fetch. The script may make that fetch much later, and draw numbers in
+    between. So `Pass` refreshes the dict before each fetch, and the write-back loses no draw.
     """
 
     def __init__(self, streams: RngState) -> None:
@@ -472,11 +544,18 @@ class _SharedRngState(RngState):
 
 
 class PassReplay:
-    """The saved pass of a loader, on its way to the saved position.
+    """Supplies the batches that the saved pass had already delivered before the snapshot.
 
     Args:
-        is_direct: Its consumer holds at most the last batch. Otherwise the whole pass is loaded
-            again.
+        tracker: The loader's tracker.
+        saved: The tracker's state at the snapshot.
+        is_direct: True if the wrappers around the loader hold at most the last batch. Only that
+            batch is then loaded, and placeholders stand in for the earlier ones. Otherwise, as
+            below a shuffle buffer, all batches of the pass are loaded again.
+
+    Attributes:
+        batches: The loader's iterator, which training goes on to use after the replay.
+        placeholder: A copy of the first batch that was loaded.
     """
 
     def __init__(
@@ -491,7 +570,7 @@ class PassReplay:
         self._loaded = 0
         self._is_done = False
         self._first_batch: Any = self._load() if saved["fetched"] else None
-        # A consumer may write to it.
+        # A copy, because a wrapper may modify the batches that it is given.
         self.placeholder = (
             self._first_batch
             if isinstance(self._first_batch, FailedBatch)
@@ -499,7 +578,7 @@ class PassReplay:
         )
 
     def batch(self, number: int) -> Any:
-        """Return a batch that had been fetched before the snapshot."""
+        """Return the batch with this index in the pass, or a placeholder. Call it in order."""
         if number < self._num_skipped:
             return self.placeholder
         batch = self._first_batch if number == self._num_skipped else self._load()
@@ -508,8 +587,10 @@ class PassReplay:
         return batch
 
     def finish(self) -> None:
-        """Leave the generators as they were after the last fetch, because a consumer may have drawn
-        from them next.
+        """End the replay, and set the random generators to their state after the last saved fetch.
+
+        A wrapper may have drawn from them right after that fetch, and must draw the same numbers
+        again. Further calls do nothing.
         """
         if not self._is_done:
             self._is_done, streams = True, self._tracker.loaders.streams
@@ -519,6 +600,7 @@ class PassReplay:
         self._first_batch = self.placeholder = None
 
     def _load(self) -> Any:
+        """Load the next batch. At the last saved one, record any difference from the snapshot."""
         batch = next(self.batches, None)
         digest = batch_digest(batch)
         self._chain = text_digest(self._chain, digest)
@@ -533,7 +615,13 @@ class PassReplay:
 
 
 class Pass:
-    """Stands in for a DataLoader's iterator."""
+    """The iterator that a tracked DataLoader returns. It counts fetches, and takes part in replays.
+
+    To the script it looks like torch's iterator, with the same attributes and `isinstance` results.
+
+    Attributes:
+        has_ended: Whether it has raised `StopIteration`.
+    """
 
     def __init__(self, tracker: LoaderTracker) -> None:
         self._tracker = tracker
@@ -556,19 +644,21 @@ class Pass:
 
     def __getattr__(self, name: str) -> Any:
         batches = object.__getattribute__(self, "_batches")
-        if batches is None and not name.startswith("__"):  # torch copies the loader's settings
+        # During a replay there is no real iterator yet. Torch's copies the loader's settings, as in
+        # `_num_workers`, so the loader can answer.
+        if batches is None and not name.startswith("__"):
             return getattr(self._tracker.loader, name.removeprefix("_"))
         return getattr(batches, name)
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
-        """For `isinstance`."""
+        """The class of torch's iterator, so that the script's `isinstance` checks still hold."""
         has_workers = self._tracker.loader.num_workers
         return _MultiProcessingDataLoaderIter if has_workers else _SingleProcessDataLoaderIter
 
     @property
     def _num_yielded(self) -> int:
-        """The iterator below has not counted the batches that a restart has skipped."""
+        """Torch's count of batches, including the batches that a restart has skipped."""
         return self._fetched
 
     def __iter__(self) -> Pass:
@@ -597,22 +687,26 @@ class Pass:
             loaders.is_fetching = was_fetching
         self._fetched += 1
         self._count_fetches(1)
+        # Without a cursor to do it later, raise the error of a batch that could not be loaded.
         return batch if loaders.active_cursors else loaded(batch)
 
     def become_kept_pass(self, saved: Mapping[str, Any]) -> None:
-        """Become the pass that the loader had kept. The next fetch enters it."""
+        """Stand in for the loader's kept pass of the snapshot. The next fetch reopens it."""
         self._fetched = saved["fetched"]
-        self.has_ended = True  # until then, a new pass is no evaluation inside this one
+        # Until then it does not count as open, or a new pass would be taken for an evaluation in
+        # the middle of this one.
+        self.has_ended = True
         self._tracker.adopt(self)
 
     def resume(self, replay: PassReplay) -> None:
-        """Continue as the saved pass."""
+        """Make this the saved pass, which continues with the replay's iterator."""
         self._replay = replay
         self._batches = replay.batches
         self._is_replayed = False
         self._tracker.adopt(self)
 
     def _count_fetches(self, number: int) -> None:
+        """Add fetches to each active cursor's count. With 0, only link them to this pass."""
         for cursor in self._loaders.active_cursors:
             cursor.count_fetches(self._tracker, number)
         self._loaders.num_fetches += number
@@ -620,12 +714,15 @@ class Pass:
             self._tracker.owners = list(map(weakref.ref, self._loaders.active_cursors))
 
     def _fetch(self) -> Any:
+        """Load the next batch for real."""
         tracker = self._tracker
         if tracker.kept_pass is not None:
             self._enter_kept(tracker.kept_pass)
-        if self._batches is None:  # made before the saved position, and not the saved pass
+        # This pass was created during the replay, but has turned out not to be the saved one.
+        if self._batches is None:
             self._batches = _plain_iter(tracker.loader)
         if self._replay is not None:
+            # Refresh the shared state. See `_SharedRngState`.
             self._replay.streams.read()
         is_tracked = tracker.newest_pass() is self and not self._is_replayed
         batch = unmetered_next(self._batches, _END)
@@ -637,6 +734,7 @@ class Pass:
         return batch
 
     def _enter_kept(self, saved: Mapping[str, Any]) -> None:
+        """Move a kept pass to its saved position, at its first fetch after a restart."""
         with self._tracker.positioner.entering_late(self._loaders.streams):
             replay = PassReplay(self._tracker, saved, is_direct=True)
             replay.finish()
@@ -644,9 +742,7 @@ class Pass:
         self.resume(replay)
 
     def _replayed_batch(self) -> Any:
-        """Return the batch for a cursor that repeats its fetches, or `_END` if this fetch is a real
-        one.
-        """
+        """Return the batch for a fetch that a cursor replays, or `_END` for a real fetch."""
         tracker = self._tracker
         goal = next(
             filter(None, (cursor.goal_for(tracker) for cursor in self._loaders.active_cursors)),
@@ -668,10 +764,14 @@ class Pass:
         return replay.batch(self._fetched) if self._fetched < total else _END
 
     def _is_saved_pass(self, remaining: int, total: int) -> bool:
-        """Return True if the fetches that remain are all from the saved pass, of which `total` had
-        been made.
+        """Return True if this is the pass that was open at the snapshot, and not an earlier one.
+
+        One cursor may read several passes, as in `while True: yield from loader`. `remaining` is
+        the number of fetches that the cursor has yet to replay, and `total` is the number that the
+        saved pass had delivered.
         """
-        # Fewer than all remain of an endless pass, which several epochs share.
+        # `remaining` is below `total` if several epochs, each with its own cursor, share one
+        # endless pass.
         if not self._fetched:
             return 0 < remaining <= total
         # The script's set-up has begun this pass. An earlier pass that has run out has the same
@@ -683,6 +783,10 @@ class Pass:
         )
 
     def _earlier_batch(self, replay: PassReplay | None) -> Any:
+        """Return a placeholder for a fetch from a pass that came before the saved one.
+
+        Raises `StopIteration` at the loader's length, as that pass did.
+        """
         self._is_replayed = True
         if self._fetched >= self._length(replay):
             raise StopIteration
@@ -693,7 +797,10 @@ class Pass:
         return self._placeholder
 
     def _length(self, replay: PassReplay | None) -> float:
-        """A stream is taken to be as long as its last whole pass."""
+        """Return the number of batches in a pass.
+
+        For a loader without `len`, that is the length of its last complete pass, or else infinity.
+        """
         length = self._tracker.positioner.length
         if length is not None:
             return length

@@ -1,8 +1,12 @@
-"""Tell from the source whether a loop's exit is a pause, which the next launch continues, or the
-end of the training (I25).
+"""Decide from the source whether leaving a loop is a *pause* or the end of the training.
 
-A pause depends on a clock, a file or a signal, directly or through variables that hold nothing
-else. Counters and metrics end the training.
+    if time.time() - start > limit: break     # a pause: the next launch continues the run
+    if step >= max_steps: break               # the end: the run is finished
+
+A condition is a pause if its value is *external*: it comes from a clock, a file's existence or a
+signal, directly or through variables that hold nothing else. A condition on counters or metrics
+ends the training. The difference matters because a run may be reported as finished only if its
+training has reached its end (invariant I25 in docs/architecture.md).
 """
 
 from __future__ import annotations
@@ -18,8 +22,14 @@ from unbroken.integrations.loops.sites import Site, Source, last_name, own_nodes
 _EXTERNAL_FUNCTIONS = frozenset(
     "exists is_file is_set isfile monotonic monotonic_ns now perf_counter time time_ns utcnow".split()  # noqa: E501, SIM905
 )
+"""The functions and methods that read a clock, test for a file, or test a `threading.Event`."""
+
 _CONVERSIONS = frozenset({"any", "bool", "float", "int", "item", "tensor", "to", "total_seconds"})
+"""Calls that only convert their operand, so that `torch.tensor(stop).item()` is judged by `stop`.
+"""
+
 _MAX_DEPTH = 5
+"""How many assignments and calls are followed from a condition."""
 
 
 class _Definition(NamedTuple):
@@ -32,17 +42,18 @@ class _Definition(NamedTuple):
 
 @functools.lru_cache(maxsize=256)
 def is_pause(site: Site, condition: ast.expr) -> bool:
-    """Judge one of `site.exits`.
+    """Return True if leaving the loop under this condition, one of `site.exits`, is a pause.
 
-    Call it only once the loop runs, when all of the project has been imported.
+    The result is cached. Call it only once the loop runs, when all of the project has been
+    imported.
     """
     return _is_external(condition, site.source, site.scope, 0)
 
 
 def stop_variables(site: Site) -> set[str]:
-    """Return the flags and timers that make this loop pause.
+    """Return the names of the flags and timers that make this loop pause, such as `should_stop`.
 
-    A restart keeps its own, or it would pause again at once.
+    A restart must not restore their saved values, or it would pause again at once.
     """
     nodes = (node for one in site.exits for node in ast.walk(one.condition))
     return {
@@ -54,7 +65,7 @@ def stop_variables(site: Site) -> set[str]:
 
 @functools.lru_cache(maxsize=1 << 14)
 def _is_external(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool:
-    """Return True if the value of an expression comes from outside the training."""
+    """Return True if the value of an expression comes from a clock, a file or a signal."""
     if depth > _MAX_DEPTH:
         return False
     if isinstance(node, ast.Name | ast.Attribute):
@@ -67,18 +78,22 @@ def _is_external(node: ast.AST, source: Source, scope: Scope, depth: int) -> boo
         if name not in _CONVERSIONS:
             return _are_all_external(_returns(name), depth)
         operands = [*node.args, *ast.iter_child_nodes(node.func)]
-    # A training that has reached its end must not stay paused.
+    # `timed_out or step >= max_steps` may also be true at the real end, and a training that has
+    # reached its end must not stay paused.
     if isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or):
         return all(_is_external(operand, source, scope, depth) for operand in node.values)
-    if isinstance(node, ast.IfExp):  # such as `load(path) if exists(path) else 0`
+    # In `load(path) if exists(path) else 0`, the test only chooses between values. In `1 if
+    # timed_out else 0`, the test is the value.
+    if isinstance(node, ast.IfExp):
         operands = [node.test] if isinstance(node.body, ast.Constant) else [node.body, node.orelse]
     return any(_is_external(operand, source, scope, depth) for operand in operands)
 
 
 def _are_all_external(statements: Iterator[_Definition], depth: int) -> bool:
-    """Judge all statements that give a variable or a function its value.
+    """Return True if all the definitions of a variable, or all results of a function, are external.
 
-    Those that only initialise it do not count.
+    Constants that only initialise, as in `stop = False`, are ignored. At least one other definition
+    must exist.
     """
     verdicts = []
     for statement, source, scope in statements:
@@ -87,6 +102,7 @@ def _are_all_external(statements: Iterator[_Definition], depth: int) -> bool:
         ):
             return False
         value = statement.value
+        # `stop = True` is external in a signal handler, or under an external condition.
         if isinstance(value, ast.Constant) and value.value is True:
             tests = (
                 node.test
@@ -105,8 +121,10 @@ def _are_all_external(statements: Iterator[_Definition], depth: int) -> bool:
 def _assignments(
     variable: ast.Name | ast.Attribute, source: Source, scope: Scope
 ) -> Iterator[_Definition]:
-    """Yield what binds a variable in its function or else in its file, or an attribute anywhere in
-    the project.
+    """Yield the definitions of a variable or an attribute.
+
+    A variable is searched in its function, or else in its file. An attribute is searched by its
+    name in the whole project, because the type of its object is unknown.
     """
     name = last_name(variable)
     if isinstance(variable, ast.Attribute):
@@ -133,7 +151,7 @@ def _assignments(
 
 @functools.cache
 def _binding_nodes(scope: Scope) -> dict[str, list[ast.AST]]:
-    """Return the nodes that bind each name. An attribute begins with a dot."""
+    """Return the nodes that assign each name in a scope. An attribute's name begins with a dot."""
     found: dict[str, list[ast.AST]] = {}
     unpacked: dict[ast.AST, ast.AST] = {}
     for parent in own_nodes(scope):
@@ -160,6 +178,7 @@ def _unpacked(statement: ast.AST) -> dict[ast.AST, ast.AST]:
 
 
 def _returns(function: str) -> Iterator[_Definition]:
+    """Yield the `return` statements of all the project's functions with this name."""
     scopes = (
         (source, scope)
         for source in sources_with(rf"def\s+{function}")
@@ -175,6 +194,7 @@ def _returns(function: str) -> Iterator[_Definition]:
 
 
 def _declares_shared(scope: Scope, name: str) -> bool:
+    """Return True if a scope declares the name `global` or `nonlocal`."""
     return any(
         isinstance(node, ast.Global | ast.Nonlocal) and name in node.names
         for node in own_nodes(scope)
@@ -182,6 +202,7 @@ def _declares_shared(scope: Scope, name: str) -> bool:
 
 
 def _is_signal_handler(scope: Scope, source: Source) -> bool:
+    """Return True if the file passes this function to `signal.signal` as a handler."""
     calls = (
         node
         for node in ast.walk(source.interpreted_scopes[0])

@@ -1,9 +1,19 @@
-"""A rank's position in its loops: what a snapshot stores about it, and the way back there after a
-restart.
+"""A rank's position in its training loops: how it is stored, and how a restart returns to it.
 
-A restart enters each level again. An outer level skips to its saved iteration, gets the variables
-that it had then, and runs the code before the next level, which may create things that no snapshot
-holds. The innermost level skips its finished iterations, and gets the variables of the snapshot.
+Python cannot jump into the middle of a loop. So a restart runs the script again, and enters each of
+the nested loops (the *levels*) in turn. For a snapshot at batch 40 of epoch 1:
+
+    for epoch in range(3):           # 1. skips epoch 0; restores the variables of epoch 1's start
+        sampler.set_epoch(epoch)     # 2. runs again
+        for batch in loader:         # 3. skips 40 batches; restores the snapshot's variables
+            ...
+
+Step 2 runs because such code may create things that no snapshot can hold, such as a generator. A
+position therefore has several sets of variables: one from the start (the `top`) of each outer
+level's iteration, and one from the moment of the snapshot (`now`).
+
+`position_of` builds the stored `Position`, and `Resume` carries out the steps above. The field
+names of the three structs are stored.
 """
 
 from __future__ import annotations
@@ -32,7 +42,13 @@ from unbroken.state.discovery.comparison import checking
 
 
 class SavedCapture(msgspec.Struct):
-    """`cursors` has the number of each cursor's state, and `tensors` the range of its tensors."""
+    """The stored form of a `saving.Capture`: the variables at one moment.
+
+    Attributes:
+        data: The encoded variables and changes.
+        cursors: For each cursor that `data` refers to, its index in `Position.cursors`.
+        tensors: The start and the end of this capture's slice of the position's tensors.
+    """
 
     data: dict[str, Any]
     cursors: list[int]
@@ -40,7 +56,13 @@ class SavedCapture(msgspec.Struct):
 
 
 class SavedLevel(msgspec.Struct):
-    """See `Level`. `cursor` is the number of a cursor's state."""
+    """The stored form of one running loop. `levels.Level` explains the fields of the same name.
+
+    Attributes:
+        key: The loop's `Site.key`.
+        cursor: The index of a `for` statement's cursor in `Position.cursors`.
+        top: None for the innermost level, which uses `Position.now`.
+    """
 
     key: str
     ordinal: int
@@ -52,15 +74,19 @@ class SavedLevel(msgspec.Struct):
 
 
 class Position(msgspec.Struct):
-    """The stored form, as MessagePack.
-
-    Without levels it is before the loop, or after it if `is_finished`.
+    """Where one rank is in its loops. It is stored as MessagePack.
 
     Attributes:
-        cursors, loaders: Packed. Those loaders are by path, and between two passes.
-        lost: What has changed and is not saved.
+        levels: The running loops, from the outermost. It is empty before the first step, and after
+            the training.
+        is_finished: Whether the training has reached its end.
+        now: The variables at the snapshot.
+        cursors: A packed list, with the `Cursor.state` of each iterator.
+        loaders: A packed dict, with the `LoaderTracker.state` of each loader that no cursor is
+            reading, by path.
+        lost: The paths of the objects that may have changed but could not be saved.
         version: Version 1 has no position for a loader with `state_dict`, or for a pass that a
-            constructor has begun.
+            loader's constructor has begun.
     """
 
     levels: list[SavedLevel]
@@ -75,8 +101,9 @@ class Position(msgspec.Struct):
 def position_of(
     graph: LoopGraph, levels: list[Level], now: Capture, *, is_finished: bool
 ) -> tuple[Position, list[torch.Tensor]]:
-    """Describe the position between two iterations of the innermost level, and return it with its
-    tensors.
+    """Return the current position, and the tensors that it refers to.
+
+    Call it between two iterations of the innermost level. `now` has the variables at this moment.
     """
     cursors: dict[Cursor, int] = {}
     tensors: list[torch.Tensor] = []
@@ -91,6 +118,8 @@ def position_of(
     saved_levels, lost = [], list(graph.lost)
     remade: set[int] = set()
     for level in levels:
+        # A restart evaluates the `for` statement's iterable again, so the iterators in it are not
+        # lost.
         members = set(map(id, level.cursor.inner_iterators() if level.cursor is not None else ()))
         remade |= level.remade.keys() | members | now.unsaved_part_ids(members)
         number = None if level.cursor is None else cursors.setdefault(level.cursor, len(cursors))
@@ -106,6 +135,7 @@ def position_of(
     saved_now = saved(now)
     lost += lost_paths(now, remade)
 
+    # A loader that a cursor is reading is saved in that cursor's state. The others go here.
     owned = {tracker for cursor in cursors for tracker in cursor.owned_trackers()}
     others = [tracker for tracker in LOADERS.trackers.values() if tracker not in owned]
     loaders = {}
@@ -113,6 +143,7 @@ def position_of(
         is_as_constructed = tracker.keeps_pass and not tracker.fetched and tracker.kept_pass is None
         if tracker.path and not is_as_constructed:
             loaders[tracker.path] = tracker.state()
+        # The script is in the middle of a pass through an iterator that has no cursor.
         if tracker.open_pass() is not None and not tracker.keeps_pass and not is_finished:
             lost.append(f"the position in {tracker.name}")
     states = [cursor.state() for cursor in cursors]
@@ -128,6 +159,7 @@ def position_of(
 
 
 def decode_position(stored: bytes) -> Position:
+    """Decode a stored position. Raises `Damaged` if it is not valid."""
     try:
         return msgspec.msgpack.decode(stored, type=Position)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -135,10 +167,21 @@ def decode_position(stored: bytes) -> Position:
 
 
 class Resume:
-    """Leads a restart back to a saved position.
+    """Leads a restarted script back to a saved position.
+
+    For each level that the script enters, `LoopRun` calls `prepare_level` and `skip_iterations`. It
+    then calls `restore_top` for an outer level, and `restore_snapshot` for the innermost one. A
+    level's `depth` is 0 for the outermost.
+
+    Args:
+        graph: The objects that this process's set-up has made.
+        stored: The encoded `Position`.
+        tensors: The tensors that the position refers to.
+        device: The device of the training.
 
     Attributes:
-        missing: What could not be restored, or differs from the snapshot afterwards.
+        position: The decoded position.
+        missing: The paths of what could not be restored, or differs from the snapshot afterwards.
     """
 
     def __init__(
@@ -156,6 +199,7 @@ class Resume:
         LOADERS.is_replaying = True
 
     def is_saved_level(self, depth: int, level: Level) -> bool:
+        """Return True if `level` is the loop that was running at this depth at the snapshot."""
         levels = self.position.levels
         return depth < len(levels) and (levels[depth].key, levels[depth].ordinal) == (
             level.site.key,
@@ -163,10 +207,11 @@ class Resume:
         )
 
     def is_innermost_depth(self, depth: int) -> bool:
+        """Return True if the snapshot was taken in the level at this depth."""
         return depth == len(self.position.levels) - 1
 
     def prepare_level(self, depth: int, level: Level) -> None:
-        """Call before the level's iterable is evaluated."""
+        """Give a level its saved start and count. Call before the loop's iterable is evaluated."""
         saved = self.position.levels[depth]
         level.first = saved.first
         self._stop_variables |= stop_variables(level.site)
@@ -175,8 +220,10 @@ class Resume:
             self._replayed_cursors[saved.cursor] = level.cursor
 
     def adjust_range_goal(self, level: Level, numbers: range) -> None:
-        """After a change of ranks, keep `for _ in range(len(loader))` in step with the iterator
-        that its body reads from.
+        """Convert the count of `for _ in range(len(loader))` after the batch split has changed.
+
+        The body of such a loop calls `next` on an iterator, whose count `resplit` has converted.
+        The range had the same count before, and must get the same new one.
         """
         goal: Any = None if level.cursor is None else level.cursor.goal
         for other in self._goals if goal else ():
@@ -187,8 +234,9 @@ class Resume:
                 return
 
     def skip_iterations(self, levels: list[Level]) -> None:
-        """Skip the last level's finished iterations. That of an outer level has begun, and is not
-        skipped.
+        """Skip the finished iterations of the last of `levels`, without running their body.
+
+        An outer level's saved iteration was still in progress, so it is not skipped.
         """
         depth, level = len(levels) - 1, levels[-1]
         if level.cursor is not None and level.cursor.goal is not None:
@@ -198,7 +246,7 @@ class Resume:
                 level.cursor.skip_to(count, self._graph.make_undo)
 
     def restore_top(self, depth: int, stack: Stack) -> None:
-        """Return to the beginning of an outer level's iteration."""
+        """Restore variables, loaders and generators to the start of an outer iteration."""
         saved = self.position.levels[depth]
         assert saved.top is not None
         self._restore(saved.top, stack)
@@ -209,12 +257,15 @@ class Resume:
         LOADERS.streams.write(packing.decode(saved.top_streams))
 
     def restore_snapshot(self, stack: Stack) -> None:
-        """Restore the variables of the snapshot, and the loaders."""
+        """Restore the snapshot's variables and loaders, check them, and end the replay.
+
+        Differences are added to `missing`, or recorded in `LOADERS.mismatch`.
+        """
         position = self.position
         restorer = self._restore(position.now, stack)
         with checking():
             self.missing += restorer.differences(stack.read())
-        # The loop may have replaced the others since its epoch began.
+        # Only these cursors are checked. The script may have replaced others since the epoch began.
         in_use = {*position.now.cursors, *(level.cursor for level in position.levels)}
         for number, cursor in self._replayed_cursors.items():
             has_arrived = cursor.finish_replay()
@@ -232,7 +283,7 @@ class Resume:
 
     @property
     def short_cuts(self) -> list[str]:
-        """The expressions that were evaluated again at a position that the program has held."""
+        """The source text of the iterators that were rebuilt at a bookmark instead of replayed."""
         factories = (
             cursor.factory for cursor in self._replayed_cursors.values() if cursor.took_short_cut
         )
@@ -242,7 +293,11 @@ class Resume:
     def _with_body_stand_in(
         self, saved: SavedCapture, stack: Stack, level: Level | None = None
     ) -> Iterator[None]:
-        """Let the cursors of the variables and of a level use `saved` between their items."""
+        """Give a `BodyStandIn` to the cursors in the stack's variables, and to that of `level`.
+
+        If the replay of one of them fails in the `with` block, it is repeated with the variables of
+        `saved` restored before each item.
+        """
         made: dict[Cursor, tuple[ast.expr | None, FrameType]] = {
             cursor: (last_assigned(name, frame), frame) for frame, name, cursor in stack.cursors()
         }
@@ -262,8 +317,10 @@ class Resume:
                 cursor.body_stand_in = None
 
     def _restore_loaders(self, saved: Mapping[str, Any]) -> None:
+        """Restore the loaders that no cursor was reading, and end the replay of all loaders."""
         for tracker in LOADERS.trackers.values():
-            # See `resplit`.
+            # `resplit` adds an entry with "is_next" for a pass that may begin only after the
+            # resume. If the replay has already begun that pass, the entry is not needed.
             has_begun_next = tracker.replay is not None and saved.get(tracker.path, {}).get(
                 "is_next"
             )
@@ -272,12 +329,14 @@ class Resume:
             tracker.replay = None
 
     def _restore(self, saved: SavedCapture, stack: Stack) -> Restorer:
+        """Restore one capture into the stack's frames and the set-up's objects."""
         restorer = self._restorer(Restorer, saved)
         with self._with_body_stand_in(saved, stack):
             stack.write(restorer.restore(stack.read()))
         return restorer
 
     def _restorer(self, cls: type[Restorer], saved: SavedCapture) -> Restorer:
+        """Return a restorer of class `cls` for one capture. It adds to `self.missing`."""
         capture = {
             "data": saved.data,
             "cursors": saved.cursors,
@@ -290,6 +349,7 @@ class Resume:
 
 
 def _packed(value: Any) -> bytes:
+    """Encode plain data. Raises `TypeError` for anything else."""
     data = packing.encode(value)
     if data is None:
         raise TypeError("the state of a loader is not plain data")

@@ -1,9 +1,9 @@
-"""Decide which modules are the *project*, whose loops get hooks: the user's own files, and the
-installed package that trains for them.
+"""Decide which modules belong to the *project*, the code whose loops get hooks.
 
-Analysing a package slows its import, so an installed one is added only for a script that has no
-backward pass of its own, such as a console script. The decision is made from the source, before the
-script's first import.
+The project is the user's own files, and any installed package that does the training for them.
+Analysing a package slows its import. So an installed package is added only if the user's files have
+no backward pass of their own, as with a console script. That is decided from the source text,
+before the script's first import.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from unbroken.integrations.loops.sites import ENGINES, Source
 from unbroken.state.discovery.origins import LIBRARIES
 
 FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "torch", "transformers", "unbroken")
-"""Never part of the project, even as a checkout or as the package of `python -m`."""
+"""Packages that are never part of the project, even as a checkout or with `python -m`."""
 
 _LIBRARY_FOLDERS = (os.path.join(sysconfig.get_path("stdlib"), ""), PACKAGE)
 _NOT_LIBRARY_CODE = frozenset({"benchmarks", "examples", "test", "testing", "tests"})
@@ -37,29 +37,31 @@ packages: set[str] = set()
 
 
 def includes(module: str, path: str) -> bool:
-    """Return True if a module is part of the project."""
+    """Return True if the module with this name and file is part of the project."""
     if not may_include(module, path):
         return False
-    # Megatron-Core shares its package with the programs on it.
+    # `megatron.core` is a library, although it shares its top-level package with training programs.
     is_named = module.partition(".")[0] in packages and not module.startswith("megatron.core")
     return is_named or module.startswith(ENGINES) or not is_installed(module, path)
 
 
 def may_include(module: str, path: str) -> bool:
-    """Return False for a module of Python or of a framework."""
-    is_pythons = path.startswith(_LIBRARY_FOLDERS) and not is_in_site_packages(path)
-    return not is_pythons and module.partition(".")[0] not in FRAMEWORKS
+    """Return False for a module of the standard library or of one of `FRAMEWORKS`."""
+    is_standard_library = path.startswith(_LIBRARY_FOLDERS) and not is_in_site_packages(path)
+    return not is_standard_library and module.partition(".")[0] not in FRAMEWORKS
 
 
 def training_packages(script: str) -> set[str]:
-    """Return the installed packages with a training loop that a script imports, directly or through
-    its own modules.
+    """Return the installed packages that do the training for a script.
 
-    The result is empty if one of those modules has a backward pass itself.
+    These are the packages with a training loop that the script imports, directly or through the
+    user's other modules. The result is empty if the script or one of those modules calls `backward`
+    itself.
     """
     folders = [os.path.dirname(os.path.realpath(script)), *sys.path]
     own_files = [script]
     installed = set()
+    # The list grows as imports of the user's other modules are found.
     for path in own_files:
         text = read(path)
         if _BACKWARD in text and (source := parsed(path)) is not None and source.has_backward:
@@ -73,14 +75,14 @@ def training_packages(script: str) -> set[str]:
 
 
 def has_training_loop(package: str) -> bool:
-    """Return True if an installed package trains.
+    """Return True if an installed package contains a training loop. Imports nothing.
 
-    Only the few files that are likely to tell are parsed.
+    Parsing is slow, so only the files whose name or text suggests training are parsed.
     """
     spec = None if package in LIBRARIES else PathFinder.find_spec(package)
     if spec is None:
         return False
-    # The user's own folders may hold a whole dataset.
+    # Search only installed folders. A folder of the user's may hold a whole dataset.
     folders = [
         folder for folder in spec.submodule_search_locations or () if is_installed(package, folder)
     ]
@@ -91,7 +93,8 @@ def has_training_loop(package: str) -> bool:
     named = {path for path in paths if "train" in os.path.basename(path)}
     likely.update(path for path in paths if _STEP.search(read(path)))
     sources: list[Source] = []
-    for group in (named, likely - named):  # the first usually tells
+    # Files with "train" in their name usually settle the question, so they are parsed first.
+    for group in (named, likely - named):
         sources += filter(None, map(parsed, group))
         if any(site.trains_with(sources) for source in sources for site in source.sites.values()):
             return True
@@ -99,7 +102,7 @@ def has_training_loop(package: str) -> bool:
 
 
 def read(path: str) -> bytes:
-    """Return the text of a file as Python would run it, or nothing if it cannot be read."""
+    """Return the content of a source file, or empty bytes if it cannot be read."""
     try:
         with io.open_code(os.path.abspath(path)) as file:
             return file.read()
@@ -117,8 +120,9 @@ def parsed(path: str) -> Source | None:
 
 
 def _imports(text: bytes, path: str, folders: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield the name and the file of each module that a file imports, apart from well-known
-    libraries. Nothing is executed.
+    """Yield the name and the file of each module that a file imports, without executing anything.
+
+    Absolute imports are searched in `folders`. Well-known libraries are left out.
     """
     try:
         tree = ast.parse(text, path)
@@ -139,7 +143,10 @@ def _imports(text: bytes, path: str, folders: list[str]) -> Iterator[tuple[str, 
 
 
 def _locate(name: str, folders: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield the modules along a dotted name, with their files."""
+    """Yield the name and the file of each module along a dotted name: `a`, `a.b`, then `a.b.c`.
+
+    It stops at the first part that is no module, such as a function in `from a import function`.
+    """
     parts = name.split(".")
     if parts[0] in LIBRARIES:
         return
@@ -155,6 +162,7 @@ def _locate(name: str, folders: list[str]) -> Iterator[tuple[str, str]]:
 
 
 def _files_in(folders: Iterable[str]) -> Iterator[str]:
+    """Yield the Python files below these folders, apart from tests, examples and benchmarks."""
     for folder in folders:
         for path in Path(folder).rglob("*.py"):
             if _NOT_LIBRARY_CODE.isdisjoint(path.relative_to(folder).parts):

@@ -1,11 +1,13 @@
-"""Bring ranks together again after one of them has left out a batch, as a loop does that catches
-"out of memory".
+"""Recover from *rank drift*: one rank has left out a batch, and is ahead of the others in its data.
 
-That rank is ahead from then on. Its loader ends first, and the collectives no longer match. Each
-snapshot since holds the same lead, so a restart alone would fail in the same place.
+This happens in a loop that catches "out of memory" on one rank and goes on with the next batch.
+That rank's loader then ends first, and the ranks' collectives no longer match. Every snapshot since
+has the same lead, so a plain restart would fail in the same place. The job therefore goes back to
+the newest checkpoint at which all ranks were at the same batch.
 
 Ranks at different batches may also be healthy, as in a loop that filters its batches and ends at a
-fixed step. So positions are compared only after a mismatch, which the lead must explain.
+fixed step. So positions are compared only after a mismatch of collectives, and only a lead that
+explains the mismatch counts.
 """
 
 from __future__ import annotations
@@ -26,29 +28,33 @@ from unbroken.training.session.interval_tuner import MAX_QUIET_STEPS
 from unbroken.training.session.session import Session
 
 MAX_LEAD = 8
-"""A rank that is more batches ahead leaves them out by habit, and would do so again."""
+"""A rank with a larger lead leaves out batches routinely, so a rollback would not help."""
 
 NUM_RECENT_CHECKPOINTS = 3
-"""The job may go back to so many of the newest checkpoints, or else by up to `MAX_EPOCHS`."""
+"""The job may go back to any of this many newest checkpoints, unless it is a milestone."""
 
 MAX_EPOCHS = 2
+"""The job may go back to any other checkpoint if that loses at most this many epochs."""
 
 _POSITION_POINTER = "/loader/position"
+"""Where a rank's encoded `Position` is in a checkpoint."""
 
 
 class LoaderPosition(NamedTuple):
-    """A rank has fetched `batches` from a loader of this `length`, in all epochs together."""
+    """How many `batches` a rank has fetched in all epochs, from a loader of this `length`."""
 
     batches: int
     length: int
 
 
 class RankDrift(NamedTuple):
-    """How the ranks of a restored snapshot differ.
+    """How the ranks of a restored snapshot differ in their data.
 
     Attributes:
-        lag: The batches by which this rank is behind the foremost.
-        base: The step of the newest checkpoint from before they parted, if one is near enough.
+        description: For messages, such as "rank 1 has left out 2 batches".
+        lag: The number of batches by which this rank is behind the foremost rank.
+        common_step: The step of the newest checkpoint from before the drift, or None if no such
+            checkpoint is recent enough.
     """
 
     description: str
@@ -57,15 +63,19 @@ class RankDrift(NamedTuple):
 
 
 def find_rank_drift(session: Session, batches_per_step: int) -> RankDrift | None:
-    """Return how the restored positions differ, if that explains a mismatch. Call on all ranks."""
+    """Return the drift in the restored snapshot, or None if there is none that explains a mismatch.
+
+    It runs collectives, so call it on all ranks.
+    """
     exchange, plan = session.exchange, session.generation.plan
-    own = progress_of(session.generation.loader_state["position"])
-    progress = exchange.share(own, LoaderPosition | None)
-    # The journal lacks the quiet steps since the last meeting.
+    own = loader_position_of(session.generation.loader_state["position"])
+    positions = exchange.share(own, LoaderPosition | None)
+    # The most steps between the snapshot and the failure. The journal may lack the last few short
+    # steps, which are recorded in groups.
     num_lost = plan.last_step - plan.step + MAX_QUIET_STEPS + 1
-    if own is None or not explains_mismatch(progress, num_lost * batches_per_step):
+    if own is None or not explains_mismatch(positions, num_lost * batches_per_step):
         return None
-    batches = [one.batches for one in progress]
+    batches = [one.batches for one in positions]
     foremost, lead = max(batches), max(batches) - min(batches)
     ahead = [rank for rank, count in enumerate(batches) if count == foremost]
     description = f"{subject(ahead, 'has', 'have')} left out {lead} batch{'es' * (lead > 1)}"
@@ -73,13 +83,15 @@ def find_rank_drift(session: Session, batches_per_step: int) -> RankDrift | None
     return RankDrift(description[0].lower() + description[1:], foremost - own.batches, common_step)
 
 
-def explains_mismatch(progress: list[LoaderPosition | None], reach: int) -> bool:
-    """Return True if a small lead has made equally long loaders end at different steps.
+def explains_mismatch(positions: list[LoaderPosition | None], reach: int) -> bool:
+    """Return True if a small lead has made loaders of equal length end at different steps.
 
-    `reach` is the most batches that a rank may have fetched between the snapshot and the failure.
+    Args:
+        positions: The position of each rank at the snapshot, or None where it is unknown.
+        reach: The most batches that a rank may have fetched between the snapshot and the failure.
     """
-    measured = [rank for rank in progress if rank is not None]
-    if len(measured) < len(progress) or len({rank.length for rank in measured}) > 1:
+    measured = [rank for rank in positions if rank is not None]
+    if len(measured) < len(positions) or len({rank.length for rank in measured}) > 1:
         return False
     behind, ahead = min(measured), max(measured)
     until_end = -behind.batches % behind.length
@@ -87,8 +99,8 @@ def explains_mismatch(progress: list[LoaderPosition | None], reach: int) -> bool
     return 0 < lead <= MAX_LEAD and until_end <= lead + reach
 
 
-def progress_of(position: bytes) -> LoaderPosition | None:
-    """Return the place in the first loader that a saved loop reads, if that has a length."""
+def loader_position_of(position: bytes) -> LoaderPosition | None:
+    """Return the progress in the first loader with a length that a stored position was reading."""
     for cursor in packing.decode(decode_position(position).cursors):
         for loader in cursor["loaders"]:
             if (saved := loader["saved"]) and (length := saved.get("batches")):
@@ -97,13 +109,18 @@ def progress_of(position: bytes) -> LoaderPosition | None:
 
 
 def _last_common_step(session: Session, earliest: int) -> int | None:
+    """Return the step of the newest older checkpoint at which all ranks were at the same batch.
+
+    Returns None if that checkpoint is too old, or if one on the way cannot be read. A checkpoint is
+    too old if it is not among the most recent, and lies before batch number `earliest`.
+    """
     exchange, context = session.exchange, session.context
     repository = together(
         exchange,
         lambda: Repository.open(tier_at(context.settings.directory), context.config.lineage),
     )
     commits = {commit.step: commit for commit in repository.visible()}
-    # A commit may arrive while the ranks read the log.
+    # All ranks use the list of rank 0, because a commit may arrive while they read the log.
     own_view = on_rank_0(exchange, lambda: [(one.step, one.milestone) for one in commits.values()])
     older = [
         (step, is_milestone)
@@ -112,22 +129,23 @@ def _last_common_step(session: Session, earliest: int) -> int | None:
     ]
     for age, (step, is_milestone) in enumerate(sorted(older, reverse=True)):
         own = (
-            _progress_in(repository, commits.get(step), exchange.rank)
+            _position_in_checkpoint(repository, commits.get(step), exchange.rank)
             if step
             else LoaderPosition(0, 0)
         )
-        progress = set(exchange.share(own, LoaderPosition | None))
+        positions = set(exchange.share(own, LoaderPosition | None))
         is_recent = age < NUM_RECENT_CHECKPOINTS and not is_milestone
-        if None in progress or not (is_recent or min(progress).batches >= earliest):
+        if None in positions or not (is_recent or min(positions).batches >= earliest):
             return None
-        if len(progress) == 1:
+        if len(positions) == 1:
             return int(step)
     return None
 
 
-def _progress_in(
+def _position_in_checkpoint(
     repository: Repository, commit: CommitEntry | None, rank: int
 ) -> LoaderPosition | None:
+    """Return one rank's progress in a checkpoint, or None if it cannot be read."""
     if commit is None:
         return None
     try:
@@ -135,6 +153,6 @@ def _progress_in(
             rank, lambda piece: piece.pointer == _POSITION_POINTER
         )
         pieces = {stored.piece.pointer: (stored.piece, data) for stored, data in found}
-        return progress_of(rebuild(pieces, _POSITION_POINTER)) if pieces else None
+        return loader_position_of(rebuild(pieces, _POSITION_POINTER)) if pieces else None
     except Damaged:  # retention may just have removed it
         return None

@@ -1,5 +1,7 @@
-"""Name the iterators that a restart has to read again, with what that costs, long before
-a failure.
+"""Tell the user, early in the training, which iterators a restart would have to read again.
+
+A restart brings a generator or an iterable dataset to its position by reading all earlier items.
+The message gives the measured cost, so that the user can act long before a failure.
 """
 
 from __future__ import annotations
@@ -11,9 +13,10 @@ from unbroken.core.log import logger
 from unbroken.integrations.loops.cursors import Cursor
 
 MIN_ITEMS = 8
-"""The cost is reported once it has been measured on so many items."""
+"""The cost is reported once it has been measured on this many items."""
 
 SLOW_ITEM_S = 0.02
+"""If an item takes at least this long, the message is a warning instead of a note."""
 
 READ_AGAIN = (
     "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for "
@@ -23,13 +26,16 @@ READ_AGAIN = (
 
 
 class RereadWarning:
-    """Reports each iterator at most once."""
+    """Reports the cost of reading each iterator again, at most once for each."""
 
     def __init__(self) -> None:
         self._checked_names: set[str] = set()
 
     def check(self, cursors: Mapping[str, Cursor]) -> None:
-        """Call after each step, with the cursors in use by name."""
+        """Report the iterators that have just been measured. Call after a step.
+
+        `cursors` has the iterators in use, by the name that the message should give them.
+        """
         for name, cursor in cursors.items():
             if name not in self._checked_names and cursor.count >= MIN_ITEMS:
                 self._checked_names.add(name)
@@ -38,16 +44,20 @@ class RereadWarning:
 
 
 def _has_bookmark(cursor: Cursor) -> bool:
+    """Return True if a restart could rebuild this iterator near its position instead."""
     return cursor.factory is not None and bool(cursor.factory.bookmarks)
 
 
 def _reads(outer: Cursor, cursor: Cursor) -> bool:
+    """Return True if `outer` is `cursor`, or wraps it directly."""
     return outer is cursor or outer.inner_iterators()[0] is cursor
 
 
 def _report(name: str, cursor: Cursor) -> None:
+    """Log the cost of reading one iterator again, unless a restart can skip its items cheaply."""
     item_s = cursor.reading_s / (cursor.count - 1)
     streams = [tracker for tracker in cursor.trackers if not tracker.positioner.can_skip]
+    # All items come from DataLoaders that can skip batches without loading them.
     if cursor.trackers and not streams:
         return
 
@@ -63,6 +73,7 @@ def _report(name: str, cursor: Cursor) -> None:
 
 
 def _computes_items(member: object) -> bool:
+    """Return True for an iterator that does work of its own, unlike `enumerate` or tqdm."""
     if isinstance(member, GeneratorType):
         return "tqdm" not in member.gi_code.co_filename
     return type(member).__module__ not in ("builtins", "itertools", Cursor.__module__)

@@ -1,8 +1,14 @@
-"""Convert a saved position to another number of ranks, batch size or number of samples, as if the
-run had always had it.
+"""Convert a saved position to another *batch split*: other ranks, batch size or number of samples.
 
-Each rank keeps its variables, and a new rank gets those of rank 0. A cursor over a DataLoader moves
-to the first unused sample. Any other iterator keeps its count, because it counts steps or epochs.
+The position is rewritten as if the run had always had the new split. For example, 40 batches on
+each of 2 ranks become 20 batches on each of 4 ranks.
+
+- An iterator over a DataLoader moves to the first sample that has not been used.
+- Any other iterator keeps its count, because it counts steps or epochs.
+- Each rank keeps its variables, and a new rank gets the variables of rank 0.
+
+The functions edit stored dicts. A `goal` is a saved `Cursor.state`. Its "loaders" have the cursor's
+number of "fetches" from each loader, and under "saved" that loader's `LoaderTracker.state`.
 """
 
 from __future__ import annotations
@@ -39,11 +45,14 @@ def loaders_in_use(rank_state: Mapping[str, Any]) -> list[str]:
 
 
 def convert_position(rank_state: dict[str, Any], change: SplitChange, directory: str) -> int | None:
-    """Convert a rank's state in place. Returns the value for `SplitChange.converted`.
+    """Convert a rank's saved state in place.
+
+    Returns the number of finished batches under the new split, if every loader can continue at its
+    first unused sample, or else None. That is the value for `SplitChange.converted`.
 
     Raises:
-        Refused: The ranks have changed, and the loop combines several loaders, or its epochs share
-            one pass.
+        Refused: The number of ranks has changed, and an iterator combines several loaders, or the
+            epochs share one pass over a loader.
     """
     position = decode_position(rank_state["position"])
     goals = packing.decode(position.cursors)
@@ -65,16 +74,18 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
             converted.append(None)  # it keeps its number of batches
             continue
         saved = goal["loaders"][0]["saved"]
-        # Version 1 has no paths.
+        # Positions of version 1 have no paths, so the first loader in use is taken.
         tracker = next((one for one in in_use if one.path == saved.get("path", one.path)), None)
         converted.append(_convert_cursor(goal, tracker, change))
-        # A wrapper may begin that pass only after the resume.
+        # The converted pass has no batch yet, so a lazy wrapper may begin it only after the resume.
+        # Store the loader as idle too, just before that pass.
         if tracker is not None and not saved["fetched"]:
             idle_loaders[tracker.path] = saved | {"number": saved["number"] - 1, "is_next": True}
     for saved in idle_loaders.values():
         saved["is_kept"] = False
 
-    if process_rank() >= change.before["world_size"]:  # or it would draw the same numbers as rank 0
+    # A new rank keeps its own random generators, or it would draw the same numbers as rank 0.
+    if process_rank() >= change.before["world_size"]:
         for capture in filter(None, [position.now, *(level.top for level in position.levels)]):
             capture.data["states"] = {}
     position.cursors = packing.encode(goals) or b""
@@ -85,9 +96,10 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
 
 
 def convert_new_loader(cursor: Cursor) -> SplitChange | None:
-    """Convert a cursor's goal if its epoch has made a loader of another length than before.
+    """Convert a cursor's goal, if the loader that its epoch has built has a new length.
 
-    Call before its first item. The set-up's loaders have been compared when the run was opened.
+    Call it before the cursor's first item. It returns the change, or None if nothing was converted.
+    The loaders of the set-up were already compared when the run was opened.
     """
     goal, trackers = cast("dict[str, Any]", cursor.goal), cursor.trackers
     if LOADERS.is_resplit or not goal or len(trackers) != 1 or trackers[0].path:
@@ -103,15 +115,21 @@ def convert_new_loader(cursor: Cursor) -> SplitChange | None:
 
 
 def end_accumulation(graph: LoopGraph) -> None:
-    """A snapshot is between two updates, so Accelerate's count of micro-batches must be too."""
+    """Round Accelerate's count of micro-batches down to a whole number of optimizer steps.
+
+    A snapshot is always between two steps. After a change of the gradient accumulation, the
+    restored count could otherwise point into the middle of one.
+    """
     kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
     for _, accelerator in graph.of_type(kind) if kind else ():
         accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
 
 
 def _is_convertible(goal: dict[str, Any]) -> bool:
-    """Return True for a cursor that has taken whole passes of one loader, and the start of another,
-    batch by batch.
+    """Return True if a cursor's position is a plain number of batches from a single loader.
+
+    The cursor may have read whole passes before the current one, but no wrapper may have buffered,
+    split or kept batches.
     """
     if len(goal["loaders"]) > 1:
         return False
@@ -132,9 +150,13 @@ def _is_convertible(goal: dict[str, Any]) -> bool:
 def _convert_cursor(
     goal: dict[str, Any], tracker: LoaderTracker | None, change: SplitChange
 ) -> int | None:
-    """`tracker` is None for a loader that each epoch creates, which does not exist yet."""
+    """Rewrite one cursor's counts in place. Returns the exact new number of batches, or None.
+
+    `tracker` is None for a loader that each epoch builds, because that loader does not exist yet.
+    """
     (loader,) = goal["loaders"]
     saved = loader["saved"]
+    # A prefetcher has fetched `ahead` batches that the loop has not trained on.
     ahead = loader["fetches"] - goal["count"]
     done = saved["fetched"] - ahead
     num_passes = (loader["fetches"] - saved["fetched"]) // (saved["length"] or 1)

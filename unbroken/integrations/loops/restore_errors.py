@@ -1,8 +1,10 @@
-"""What a job does about an error that its restore has probably caused.
+"""Recognise an error that the restore has probably caused, and tell the user how to go on.
 
-The worker reports the error as doubted, and the restart policy answers: two more restarts, and then
-the end. No step is skipped for it. The last message has a command that
-continues from the program's own checkpoint.
+The variables of a plain script are restored by inference, which can be wrong. The script may then
+raise an error that it would never raise otherwise. Such an error must not be blamed on a batch, so
+no step is skipped for it. The worker reports it to the launcher as *doubted*. The launcher restarts
+twice more, in case it is transient, and then stops the job. Its last message has the text of
+`fallback_advice`: a command that continues from the program's own checkpoint.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from unbroken.worker.job_files.current import training_outputs
 from unbroken.worker.job_files.own_checkpoints import OWN_CHECKPOINT, is_checkpoint
 
 MAX_FILES = 10_000
+"""The search for a checkpoint looks at no more files than this in the job's output folders."""
 
 WITH_CHECKPOINT = """\
 The run keeps its snapshots. This command continues from the program's own newest checkpoint, with \
@@ -43,14 +46,15 @@ _RESUME_OPTION = re.compile(r"--(auto.)?(resume|continue)(.(from|train|training|
 def may_be_from_restore(
     error: BaseException, *, has_passed_before: bool, has_stepped: bool, is_computing: bool
 ) -> bool:
-    """Judge an error of a restored process.
+    """Return True if an error in a restored process may have been caused by the restore.
 
     Args:
+        error: The exception that has left the training loop.
         has_passed_before: An earlier process has run this step or this code without the error.
-        has_stepped: This process has finished a step.
-        is_computing: The error is from before the step's update, where a batch may cause it.
+        has_stepped: This process has finished at least one step.
+        is_computing: The error came before the step's update, where a bad batch could cause it.
     """
-    # The search for a NaN raises FloatingPointError.
+    # unbroken's own search for the origin of a NaN raises FloatingPointError.
     if not isinstance(error, Exception) or isinstance(error, UnbrokenError | FloatingPointError):
         return False
     kind = kind_of_exception(error)
@@ -61,8 +65,12 @@ def may_be_from_restore(
 
 
 def fallback_advice() -> str:
-    """Return the advice with the command. Call during the training."""
-    if trial_in_force() is not None:  # the arguments are those of the trial
+    """Return a message with a command that runs the job without `--loops`. Call during training.
+
+    If the program has written a checkpoint of its own, the command continues from it.
+    """
+    # Under `unbroken check`, the arguments are the check's own, and not the user's.
+    if trial_in_force() is not None:
         return "Otherwise leave out --loops, and use the program's own checkpoints."
     training = nearest_training()
     assert training is not None
@@ -72,7 +80,8 @@ def fallback_advice() -> str:
     if not checkpoint:
         return WITHOUT_CHECKPOINT.format(command=f"unbroken run {shlex.join(words)}")
 
-    # A shell script may not pass its arguments on.
+    # Add an option only if the command names the Python program itself. A shell script may not pass
+    # its arguments on.
     if os.path.basename(sys.argv[0]) in map(os.path.basename, words):
         words += _resume_arguments(checkpoint)
     command = f"{OWN_CHECKPOINT}={shlex.quote(checkpoint)} unbroken run {shlex.join(words)}"
@@ -88,6 +97,7 @@ def without_loops(arguments: list[str], directory: str) -> list[str]:
         if flag in ("--attach", "--loops-in"):
             if not equals:
                 next(words, None)
+        # The program's own command begins here, and is kept as it is.
         elif word == "--" or word.endswith(".py"):
             kept += [word, *words]
         elif word != "--loops":
@@ -98,7 +108,8 @@ def without_loops(arguments: list[str], directory: str) -> list[str]:
 def newest_checkpoint(outputs: Iterable[str]) -> str:
     """Return the newest checkpoint among these files and in these folders, or "".
 
-    A folder such as `step20` is one checkpoint. Each restart's set-up may save step 0 again.
+    A folder such as `step20` counts as one checkpoint. One of step 0 is chosen last, because each
+    restart's set-up may have saved it again.
     """
     recorded = set(outputs)
     files = set(recorded)
@@ -119,7 +130,10 @@ def newest_checkpoint(outputs: Iterable[str]) -> str:
 
 
 def _resume_arguments(checkpoint: str) -> list[str]:
-    """Find an option such as `--resume PATH` among the project's calls of argparse."""
+    """Return the arguments that make the program resume, such as `--resume PATH`, or an empty list.
+
+    The option is found among the calls of argparse's `add_argument` in the user's code.
+    """
     sources = sources_with("add_argument")
     for node in (node for source in sources for node in ast.walk(source.interpreted_scopes[0])):
         if not isinstance(node, ast.Call) or last_name(node.func) != "add_argument":

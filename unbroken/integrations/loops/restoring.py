@@ -1,4 +1,9 @@
-"""Give a loop's variables and objects the values that `saving` has described, and check them."""
+"""Decode what `saving` has stored into the variables and objects of a restarted script.
+
+The restarted script has run its set-up, so its objects exist with their initial contents. They are
+updated in place, which keeps all references to them valid. In this module, `live` always means the
+value that this process currently has, and `node` the stored form of a value.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,14 @@ from unbroken.training.own_loops.held.initial_entries import InitialEntriesDecod
 
 
 class _RestoredEntry(NamedTuple):
-    """A restored value. `place` is the depth of its frame, or the path of its holder."""
+    """A variable or an entry that has been restored, kept so that it can be checked afterwards.
+
+    Attributes:
+        place: For a variable, the index of its frame. Otherwise the path of the object that has the
+            entry.
+        key: The name of the variable or attribute, or the key in a dict.
+        node: The stored form of the value.
+    """
 
     place: int | str
     key: Any
@@ -31,16 +43,20 @@ class _RestoredEntry(NamedTuple):
 
 
 class Restorer(InitialEntriesDecoder):
-    """Restores one capture.
+    """Restores one capture, which is the loops' variables at one moment.
 
     Args:
-        saved: Its "data" and "tensors", and for each of its "cursors" the number of a goal.
+        graph: The objects that this process's set-up has made.
+        saved: The capture's "data" and "tensors". Its "cursors" has, for each cursor in the data,
+            an index into `goals`.
         goals: The saved states of all cursors of the snapshot.
-        aimed: The cursors that repeat them so far, by that number. It is shared between the
-            captures.
+        replayed_cursors: The cursors whose replay has begun, by their index in `goals`. All
+            restorers of one resume share this dict, because a cursor may be in several captures.
+        device: The device of the training.
 
     Attributes:
-        kept: The names of variables and attributes that keep this process's value.
+        kept: The names of the variables and attributes that keep this process's value, such as a
+            flag that makes the loop pause.
         missing: The paths of what could not be restored.
     """
 
@@ -69,8 +85,10 @@ class Restorer(InitialEntriesDecoder):
         self.missing: list[str] = []
 
     def restore(self, frames: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Restore the known objects, and return what to assign in each frame, given its present
-        variables.
+        """Restore the set-up's objects in place, and return the variables to assign in each frame.
+
+        `frames` has each frame's current variables, from the outermost. The caller does the
+        assigning.
         """
         data, graph = self._saved["data"], self.graph
         self._advance_cursors(frames)
@@ -84,8 +102,8 @@ class Restorer(InitialEntriesDecoder):
                 self._restore_holder(path, holder, data["changes"].get(path))
         self.missing += [path for path in data["changes"] if path not in graph.holders]
 
-        # Only now, because the cursors above have run the script's generators, which change these
-        # objects.
+        # The objects are written only now. Decoding a cursor above runs the script's generators,
+        # which may change these same objects.
         for write in self._pending_writes:
             write()
         self._pending_writes.clear()  # they refer to this object, and would keep its cursors alive
@@ -103,8 +121,10 @@ class Restorer(InitialEntriesDecoder):
                 put_state(self.graph.with_state[path], state)
 
     def differences(self, frames: list[dict[str, Any]]) -> list[str]:
-        """Encode the restored values again, and return the paths of those that are not the saved
-        ones. Call once the frames have their variables.
+        """Verify the restore, and return the paths of the values that differ from the saved ones.
+
+        It encodes the restored values again. Call it after the frames' variables have been
+        assigned.
         """
         graph, encoder = self.graph, LoopEncoder(self.graph, None)
         comparison = Comparison(self.tensors, encoder.tensors)
@@ -129,17 +149,21 @@ class Restorer(InitialEntriesDecoder):
         return found
 
     def _advance_cursors(self, frames: list[dict[str, Any]]) -> None:
-        """The script's generators may change the values of other variables, so they run first."""
+        """Replay the cursors that are variables, before any other variable is restored.
+
+        A replay runs the script's generators, which may change the values of other variables.
+        """
         for nodes, live in zip(self._saved["data"]["frames"], frames, strict=False):
             for name, node in nodes.items():
                 match node:
                     case ["cursor", *_, None | str()] if not self._is_left_to_script(name):
-                        with contextlib.suppress(Missing):  # it is reported in its turn
+                        with contextlib.suppress(Missing):  # `_restore_entries` reports it
                             self.value(node, live.get(name, ABSENT))
 
     def _restore_variables(
         self, depth: int, nodes: Mapping[str, Any], live: Mapping[str, Any]
     ) -> dict[str, Any]:
+        """Return the values for the variables of the frame at `depth`."""
         changed = [[name, node] for name, node in nodes.items() if node != ["same"]]
         before = self._setup_variables
         return {
@@ -151,7 +175,10 @@ class Restorer(InitialEntriesDecoder):
     def _restore_entries(
         self, place: int | str, pairs: Sequence[Any], live: Mapping[Any, Any]
     ) -> dict[Any, Any]:
-        """Return the entries that can be restored."""
+        """Decode pairs of a key and a value, and return those that can be restored.
+
+        `place` is as in `_RestoredEntry`. The paths of the other pairs are added to `missing`.
+        """
         path = place if isinstance(place, str) else ""
         found: dict[Any, Any] = {}
         restored = []
@@ -169,7 +196,8 @@ class Restorer(InitialEntriesDecoder):
                 if key in self.kept and key in live:
                     found[key] = live[key]
                 elif key in self.kept and node is True:
-                    # The flag's default is an attribute of the class.
+                    # A stop flag that the set-up has not assigned has its default in the class. It
+                    # must not come back as True.
                     found[key] = False
                 else:
                     restored.append(_RestoredEntry(place, key, node))
@@ -178,14 +206,21 @@ class Restorer(InitialEntriesDecoder):
                 if not missing.is_harmless:
                     self.missing.append(f"{path}.{key_node}" if path else key_node)
         if path and not is_whole:
-            # A flag may say that the missing file or client is open.
+            # Restore no flags of an incomplete object. A flag such as `is_open` may refer to the
+            # file or client that is missing.
             found = {key: value for key, value in found.items() if type(value) is not bool}
         self._restored += [entry for entry in restored if entry.key in found]
         return found
 
     def _restore_holder(self, path: str, holder: Holder, change: list[Any] | None) -> None:
+        """Queue the write that gives one of the set-up's objects its saved content.
+
+        With no stored `change`, that is its initial content, since repeated code may have modified
+        it.
+        """
         value, before = holder
-        # Later snapshots take these for unchanged, even those that have no path.
+        # Keep the decoder from reusing the initial entries for other values. Later snapshots assume
+        # that they are unchanged, even those that have no path.
         if change is not None:
             self._taken.update(map(id, before if isinstance(before, list) else before.values()))
         if isinstance(before, list):
@@ -202,15 +237,18 @@ class Restorer(InitialEntriesDecoder):
         for key in dropped:
             wanted.pop(self.value(key, ABSENT), None)
         wanted |= self._restore_entries(path, pairs, live)
+        # What a dataset has opened or cached in this process stays. See `LoopEncoder.changes`.
         is_cache = change is None and issubclass(type(value), Dataset)
         if not is_cache:
             self._pending_writes.append(functools.partial(self.assign, value, wanted))
 
     def _fill_if_changed(self, sequence: Any, items: list[Any]) -> None:
+        """Give a list, deque or set these items, unless it has exactly these already."""
         if not entries.are_identical(entries.items_of(sequence), items):
             self.fill(sequence, items)
 
     def _changed_items(self, change: list[Any], live: Any, before: list[Any]) -> list[Any]:
+        """Return a sequence's items from an "order" or "items" change."""
         return (
             [before[place] for place in change[1]]
             if change[0] == "order"
@@ -218,8 +256,11 @@ class Restorer(InitialEntriesDecoder):
         )
 
     def value(self, node: Any, live: Any) -> Any:
+        """Decode a node. This override adds cursors, and the stubs of dropped iterator parts."""
         match node:
             case ["cursor", number, count, path, origin]:
+                # The origin is a whole node if the loop has built the loader, or else a path or
+                # None.
                 is_new = type(origin) is list
                 origin = self.value(origin, ABSENT) if is_new else self.graph.objects.get(origin)
                 live = ABSENT if is_new else live
@@ -231,6 +272,7 @@ class Restorer(InitialEntriesDecoder):
         return super().value(node, live)
 
     def new(self, number: int, content: list[Any], live: Any) -> Any:
+        """Create an object that the loop had built. This override adds loaders and their parts."""
         match content:
             case ["collator", name]:
                 return COLLATORS[name]
@@ -247,6 +289,11 @@ class Restorer(InitialEntriesDecoder):
     def _restore_cursor(
         self, number: int, count: int, path: str | None, origin: Any, live: Any
     ) -> Cursor:
+        """Return the cursor for `goals[number]`, replayed until it has delivered `count` items.
+
+        It is the cursor that the restarted script has made, if there is a suitable one. Otherwise
+        it is a new cursor over `origin`. Raises `Missing` if there is neither.
+        """
         if number not in self._replayed_cursors:
             goal, objects = self._goals[number], self.graph.objects
             cursor: Any = objects.get(path) if path is not None else live
@@ -266,16 +313,18 @@ class Restorer(InitialEntriesDecoder):
                 raise Missing
             self._replayed_cursors[number] = cursor
         goal = self._goals[number]
-        is_final = count == goal.get("count_before", goal["count"])  # see `resplit`
+        # `resplit` may have changed the goal's count. "count_before" is then the count that the
+        # captures were saved with.
+        is_final = count == goal.get("count_before", goal["count"])
         wanted = goal["count"] if is_final else min(count, goal["count"])
         self._replayed_cursors[number].skip_to(wanted, self._make_undo)
         return self._replayed_cursors[number]
 
 
 class BetweenItemsRestorer(Restorer):
-    """Stands in for the loop's body between two items of a generator. See `cursors.BodyStandIn`.
+    """Restores the variables between two items of a generator's replay. See `cursors.BodyStandIn`.
 
-    It leaves the iterators and the random generators where they are.
+    It leaves iterators and random generators as they are, because the replay is moving them.
     """
 
     def restore_states(self) -> None:

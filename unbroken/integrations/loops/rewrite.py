@@ -1,18 +1,22 @@
-"""Add hooks to a file's syntax tree.
+"""Insert calls of the `hooks` module into a file's syntax tree, and compile the result.
 
-Every statement keeps its line and its columns, and the file on disk is not touched.
+The file on disk is not touched. Every statement keeps its line and columns, so tracebacks and
+debuggers show the original source. These are all the changes:
 
-for batch in loader:    ->    with hooks.loop(path, line):
-                                  for batch in hooks.over(line, loader):
+    for batch in loader:    ->    with hooks.loop(path, line):
+                                      for batch in hooks.over(line, loader):
 
-while condition:        ->    with hooks.loop(path, line):
-                                  while hooks.again(line) and condition:
+    while condition:        ->    with hooks.loop(path, line):
+                                      while hooks.again(line) and condition:
 
-if condition: break     ->    if hooks.leaving(line, number, condition): break
+    if condition: break     ->    if hooks.leaving(line, number, condition): break
 
-it = iter(loader)       ->    it = hooks.iterator(iter, loader)
+    it = iter(loader)       ->    it = hooks.iterator(iter, loader)
 
-loss = value            ->    loss = value; hooks.assigned_loss(loss)     (if a loop has several)
+    loss = value            ->    loss = value; hooks.assigned_loss(loss)
+
+`line` is the line of the loop, and `number` is the condition's index in the loop's `Site.exits`.
+The last change is made only in a loop that assigns `loss` in several places.
 """
 
 from __future__ import annotations
@@ -30,24 +34,30 @@ _HOOKS = "__import__('unbroken.integrations.loops.hooks', fromlist=('loop',))"
 
 
 def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
-    """Compile a file of the project.
+    """Analyse a file of the user's project, register it in `SOURCES`, and compile it with hooks.
 
-    Returns None if it needs no hook, or if the ordinary compiler should report its errors.
+    Returns None if the file needs no hook, or if it does not compile. The caller then uses Python's
+    own compiler, which reports any syntax error as usual.
     """
     try:
         with without_collections():
             source = SOURCES[path] = Source(path, text)
         if not source.sites and not source.iterators:
             return None
-        # The analysis keeps the first tree.
+        # Parse again: the rewriter modifies its tree, and `source` must keep the original one.
         tree = _Rewriter(source).visit(ast.parse(text, path))
         return compile(tree, path, "exec", dont_inherit=True)
     except (SyntaxError, ValueError, RecursionError):
-        # Also for blocks that are now nested too deeply.
+        # The added `with` statements can also exceed Python's limit on nested blocks.
         return None
 
 
 class _Rewriter(ast.NodeTransformer):
+    """Makes the changes listed above, at the places that the analysis of `source` has found.
+
+    The analysis has its own copy of the tree, so nodes are matched by their place in the text.
+    """
+
     def __init__(self, source: Source) -> None:
         self._source = source
         self._exits = {
@@ -63,11 +73,12 @@ class _Rewriter(ast.NodeTransformer):
         }
 
     def visit(self, node: ast.AST) -> Any:
+        """Hook a loop's exit condition, or an assignment to `loss`."""
         if isinstance(node, ast.expr) and _span(node) in self._exits:
-            return _call("leaving", node, *self._exits[_span(node)], node)
+            return _hook_call("leaving", node, *self._exits[_span(node)], node)
         if isinstance(node, ast.stmt) and _span(node) in self._assignments_of_loss:
             loss = ast.copy_location(ast.Name("loss", ast.Load()), node)
-            hook = ast.copy_location(ast.Expr(_call("assigned_loss", loss, loss)), node)
+            hook = ast.copy_location(ast.Expr(_hook_call("assigned_loss", loss, loss)), node)
             return [super().visit(node), hook]
         return super().visit(node)
 
@@ -75,34 +86,44 @@ class _Rewriter(ast.NodeTransformer):
         self.generic_visit(node)
         if node.lineno not in self._source.sites:
             return node
-        node.iter = _call("over", node.iter, node.lineno, node.iter)
-        return self._enclosed(node, node.iter)
+        node.iter = _hook_call("over", node.iter, node.lineno, node.iter)
+        return self._wrap_in_context(node, node.iter)
 
     def visit_While(self, node: ast.While) -> ast.stmt:
         self.generic_visit(node)
         if node.lineno not in self._source.sites:
             return node
         node.test = ast.copy_location(
-            ast.BoolOp(ast.And(), [_call("again", node.test, node.lineno), node.test]), node.test
+            ast.BoolOp(ast.And(), [_hook_call("again", node.test, node.lineno), node.test]),
+            node.test,
         )
-        return self._enclosed(node, node.test)
+        return self._wrap_in_context(node, node.test)
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
-        is_part = self._source.iterators.get((node.lineno, node.col_offset))
-        if is_part is not None and isinstance(node.func, ast.Name):
-            return _call("iterator_in_loop" if is_part else "iterator", node, node.func, *node.args)
+        """Hook a call of `iter` whose result the script keeps."""
+        is_subexpression = self._source.iterators.get((node.lineno, node.col_offset))
+        if is_subexpression is not None and isinstance(node.func, ast.Name):
+            return _hook_call(
+                "iterator_in_loop" if is_subexpression else "iterator", node, node.func, *node.args
+            )
         return self.generic_visit(node)
 
-    def _enclosed(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:
-        context = _call("loop", header, self._source.path, loop.lineno)
+    def _wrap_in_context(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:
+        """Return `with hooks.loop(path, line): <loop>`. The new call gets the place of `header`."""
+        context = _hook_call("loop", header, self._source.path, loop.lineno)
         return ast.copy_location(ast.With([ast.withitem(context, None)], [loop]), loop)
 
 
 def _span(node: ast.expr | ast.stmt) -> tuple[int | None, ...]:
+    """Return where a node begins and ends in the text, which identifies it in both trees."""
     return node.lineno, node.col_offset, node.end_lineno, node.end_col_offset
 
 
-def _call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.expr:
+def _hook_call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.expr:
+    """Build the call `hooks.<hook>(*arguments)`, with the line and columns of `place`.
+
+    Strings and integers become constants, and must come before the expressions in `arguments`.
+    """
     function = ast.parse(f"{_HOOKS}.{hook}", mode="eval").body
     constants = [
         ast.Constant(argument) for argument in arguments if not isinstance(argument, ast.expr)
@@ -110,5 +131,6 @@ def _call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.e
     call = ast.Call(function, list(constants), [])
     for node in ast.walk(call):
         ast.copy_location(node, place)
+    # Added last, so that the script's own expressions keep their lines and columns.
     call.args += [argument for argument in arguments if isinstance(argument, ast.expr)]
     return call

@@ -1,6 +1,20 @@
-"""The adapter for a script's own loops.
+"""`LoopRun`: turns the events of a script's own training loops into steps, snapshots and resumes.
 
-A step ends when a loop that has made an update begins its next iteration.
+A trainer tells its adapter when a step begins and ends. A plain script does not, so steps are
+inferred: **a step ends when a loop begins its next iteration, and an optimizer has stepped since
+the previous step ended.** With gradient accumulation, several iterations thus make one step.
+
+`hooks` calls these methods as the script runs:
+
+    start()                    the outermost training loop is entered, and the run is opened
+      next_iteration()         before each of its iterations
+        enter_level()          a nested training loop is entered
+          next_iteration()     ends the previous step, which may take a snapshot
+        leave_level()
+    end()                      the outermost loop is left, and the run is closed
+
+A restart receives the same calls, because the script runs again. Until the saved loop is reached,
+`next_iteration` skips iterations and restores variables instead of counting steps.
 """
 
 from __future__ import annotations
@@ -85,17 +99,26 @@ SHORT_CUT = (
 
 
 _EPOCHS_UNTIL_TRUSTED = 2
-"""A restore is a suspect for errors until this many epochs have ended: the resumed one, and one
-whole epoch.
-"""
+"""A restore is suspected of causing errors until the resumed epoch and one more have ended."""
 
 
 class LoopRun(Adapter):
-    """One training: the outermost training loop, and those that run inside it.
+    """The adapter for one training: an outermost training loop, and the training loops inside it.
+
+    Each loop that is running is a `Level`. The base class owns the run folder, and saves the models
+    and optimizers. This class adds the loops' positions and variables.
+
+    Args:
+        root: The outermost loop.
+        graph: The objects that existed when that loop was entered.
+        trained: The models, optimizers and schedulers among those objects.
+        directory: The run folder.
+        bindings: For a loop that trains through callbacks, the functions that its variables hold.
 
     Attributes:
-        indirect_sites: The inner loops that train through the outermost one's bindings.
-        is_reading_generator: One of the levels has had a `generator`.
+        indirect_sites: The inner loops that train only through `bindings`.
+        is_reading_generator: Whether any level so far has read a generator that trains.
+        exits: The clean-up that runs when the training ends.
     """
 
     def __init__(
@@ -119,47 +142,57 @@ class LoopRun(Adapter):
         self._trained = trained
         self._setup_check = SetupCheck(graph)
         self._levels = [root]
+        """The training loops that are running, from the outermost."""
         self._num_untracked_loops = 0
-        """The number of running nested loops that are not tracked."""
+        """How many training loops are running inside the last level without being levels."""
         self._pending_resume: Resume | None = None
+        """Set from the start of a restart until the script is back at the saved position."""
         self._live_names: Names | None = None
-        """The variables of the innermost frame that a snapshot needs.
+        """The variables of the innermost frame that a snapshot saves.
 
-        None where none can be taken.
+        It is None while the run is being opened, when no snapshot can be taken.
         """
         self._drift: RankDrift | None = None
+        """Set at a restart if one rank had got ahead of the others in its data."""
         self._has_begun = self._is_finished = False
         self._num_updates = self._updates_at_step_end = 0
         self._stepped_optimizer_ids: set[int] = set()
+        """The optimizers that have stepped in the current step."""
         self._learning_rate: float | None = None
         self._referenced: set[str] | None = None
+        """The paths of the set-up's objects that the variables referred to at the last snapshot."""
         self._inexact_reason = ""
+        """Why this process's resume may be inexact, or ""."""
         self._digests = StateDigests(graph, trained)
         self._loss = StepLoss()
         self._reread_warning = RereadWarning()
         self._unrestorable = UnrestorableVariableWarning()
         self._setup_cursors = dict(graph.of_type(Cursor))
 
-        # For skipping
+        # For skipping a bad step
         self._iterations_in_step = 0
         self._iterations_per_step = 1
-        """The iterations of the innermost level that the last update took."""
+        """How many iterations of the innermost loop the last step took."""
         self._has_dropped_no_data = False
-        """Whether the previous step was left out by omitting only numbers.
+        """True if the previous step was skipped by dropping items that were only integers.
 
-        If this one is bad too, the body makes its own batches.
+        In `for step in range(n): batch = get_batch()`, that does not move the data on. If the next
+        step is bad too, it is therefore skipped by running the body without an update.
         """
         self._suppression: contextlib.ExitStack | None = None
+        """Open while a skipped step's body runs with `optimizer.step` turned off."""
 
         self._num_epochs = 0
-        """The iterations of an outermost loop with inner ones that have ended in this process."""
+        """How many iterations of the outermost loop have run an inner loop in this process."""
 
         self._paused_by = ""
         self._updates_at_pause = -1
+        """The count of updates when a loop was last left for a pause, or -1."""
 
-    # -- what the adapter asks for -----------------------------------------------------------------
+    # -- what the base class asks for --------------------------------------------------------------
 
     def describe(self) -> TrainingSetup:
+        """Return the trained objects, and the settings that the run stores."""
         trained = self._trained
         world_size = dist.get_world_size() if dist.is_initialized() else 1
         settings: dict[str, Any] = {"loader": "loops", "world_size": world_size}
@@ -189,10 +222,14 @@ class LoopRun(Adapter):
         return setup if trained.megatron is None else trained.megatron.complete_setup(setup)
 
     def holds(self) -> Mapping[str, Any]:
+        """Return the untrained modules and loose tensors, which are saved when they change."""
         return {"script": self._trained.untrained_state(self._referenced)}
 
     def _discovery(self) -> Roots:
-        """Leave out what the loop's position holds."""
+        """Configure the base class's search for further state, so that nothing is saved twice.
+
+        The search skips the objects that `rank_state` saves with the loop's variables.
+        """
         graph = self._graph
         in_position = {id(graph.objects[path]) for path in (*graph.holders, *graph.with_state)}
         in_position -= {id(module) for _, module in graph.of_type(torch.nn.Module)}
@@ -204,6 +241,10 @@ class LoopRun(Adapter):
         )
 
     def rank_state(self) -> dict[str, Any]:
+        """Return this rank's part of a snapshot: the loops' position, variables and gradients.
+
+        It also warns, once, of each variable that cannot be saved. The keys are stored.
+        """
         if self._live_names is None:  # the run is being opened
             return {}
         now = self._capture(self._live_names)
@@ -212,6 +253,7 @@ class LoopRun(Adapter):
         position, tensors = position_of(self._graph, levels, now, is_finished=self._is_finished)
         if levels:
             self._unrestorable.check(now, self._graph.variables, levels, self.own_loop.completed)
+        # These have just had a stronger warning, so the general one leaves them out.
         unrestorable = [path for path in position.lost if path in self._unrestorable.names]
         self._setup_check.report_lost(unrestorable, is_silent=True)
         self._setup_check.report_lost(position.lost)
@@ -230,15 +272,18 @@ class LoopRun(Adapter):
         return state | self._setup_check.state(now)
 
     def _capture(self, live: Names) -> Capture:
+        """Encode the variables of all frames. `live` names those of the innermost frame."""
         remade = {identity for level in self._levels for identity in level.remade}
         return capture(self._graph, Stack(self._levels, live).read(), remade)
 
     def _loader_change(self, saved: Mapping[str, Any]) -> SplitChange | None:
+        """Return how the size of the training loader differs from the snapshot's, or None."""
         if "position" not in saved:
             return None
         return self._setup_check.loader_change(saved, loaders_in_use(saved))
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
+        """Convert a saved rank state in place to another number of ranks or batch size."""
         LOADERS.is_resplit = True
         return (
             convert_position(saved, change, os.fspath(self.directory))
@@ -247,6 +292,7 @@ class LoopRun(Adapter):
         )
 
     def _mismatch(self) -> str:
+        """Return why the resume has not been exact, or ""."""
         of_loaders = (tracker.positioner.mismatch() for tracker in LOADERS.trackers.values())
         return self._inexact_reason or next(filter(None, of_loaders), "")
 
@@ -266,12 +312,15 @@ class LoopRun(Adapter):
         LOADERS.streams = self.own_loop.streams
         LOADERS.may_skip = self.own_loop.may_skip
         root = self._levels[0]
+        # For `it = batches(state)` in the set-up, a restart may repeat the call at a later state.
         for name, value in self._graph.variables.items():
             if type(value) is Cursor and name in root.live_at_head:
                 self._attach_factory(value, ast.Name(name))
         try:
             if self.is_resumed:
                 self._begin_resume()
+            # A new run, or a snapshot from before the first step or after the last one. There is no
+            # saved iteration to go back to.
             if self._pending_resume is None or not self._pending_resume.position.levels:
                 self._begin_training(root.live_after if self._is_finished else root.live_around)
             self._prepare_level(root)
@@ -285,7 +334,10 @@ class LoopRun(Adapter):
 
     @metered
     def enter_level(self, site: Site, frame: FrameType) -> None:
-        """Enter a training loop inside the outermost one."""
+        """Enter a training loop that is nested in the outermost one.
+
+        The loop becomes a level, unless a restart could not return into it or does not need to.
+        """
         outer = self._levels[-1]
         # A restart could not get back into a loop that runs while a generator is suspended.
         is_unreachable = outer.site.is_in_generator and not _is_called_from(frame, outer.frame)
@@ -300,15 +352,16 @@ class LoopRun(Adapter):
             return
         level = Level(site, frame, outer.num_entered, self._count_updates())
         outer.num_entered += 1
-        if self._pending_resume is not None and not self._pending_resume.is_saved_level(
-            len(self._levels), level
-        ):
-            # It had ended before the snapshot. It trains again, and that is undone.
+        resume = self._pending_resume
+        if resume is not None and not resume.is_saved_level(len(self._levels), level):
+            # This loop had ended before the snapshot. It trains again, and the restore undoes that.
             self._num_untracked_loops += 1
             return
         self._levels.append(level)
         self._iterations_in_step = 0
         with self.own_loop.safeguard.guard():
+            # Record what the code before this loop has made. A restart runs that code again, so
+            # those objects need not be saved.
             stack = Stack(self._levels, level.live_around)
             stack.count_iterators()
             variables = stack.read()
@@ -323,28 +376,37 @@ class LoopRun(Adapter):
         self._prepare_level(level)
 
     def follows(self, site: Site, frame: FrameType) -> bool:
-        """Return True if a generator's loop or one of `indirect_sites` is part of this run."""
-        if site in self.indirect_sites:  # an evaluator runs the same code with another function
+        """Return True if a generator's loop, or one of `indirect_sites`, belongs to this run."""
+        # An engine's evaluator runs the same loop as its trainer, with another step function.
+        if site in self.indirect_sites:
             return bool(self.own_loop.safeguard.call(lambda: training_bindings(site, frame)))
         generators = (level.generator for level in self._levels if level.generator is not None)
         return site.is_training and any(runs_in(one, frame) for one in generators)
 
     def close_generator(self, frame: FrameType, site: Site) -> None:
-        """Leave the loops of the generator that a statement reads, before that one is left."""
+        """Close the training generator that this `for` statement reads, if it reads one.
+
+        Call it before the statement's level is left. After a `break`, the generator is still
+        suspended inside its loops, and those levels must be left first.
+        """
         for level in self._levels:
             if level.generator is not None and level.frame is frame and level.site is site:
                 level.generator.close()
                 return
 
     def is_innermost(self, frame: FrameType, line: int) -> bool:
+        """Return True if the loop at this line of this frame is the innermost level."""
         level = self._levels[-1]
         return level.frame is frame and level.site.node.lineno == line
 
     def over(self, iterable: Any) -> Iterator[Any]:
+        """Return the iterator for the innermost level's `for` statement, given its iterable."""
         level = self._levels[-1]
         assert level.cursor is not None
+        # The iterable has been evaluated. See `_prepare_level`.
         LOADERS.active_cursors.remove(level.cursor)
-        # A position with a goal for the cursor is from a release that has read the generator again.
+        # The iterable may be a generator that trains. If the snapshot has a goal for this cursor,
+        # it is from a release that read such a generator again, and must be resumed in that way.
         if type(iterable) is not range and level.cursor.goal is None and not self._is_finished:
             items = follow_generator(level, iterable, lambda: self._pending_resume is not None)
             if items is not None:
@@ -353,28 +415,34 @@ class LoopRun(Adapter):
                 self.next_iteration()
                 return items
         if type(iterable) is range:
+            # After a restart, keep the saved start: a script that loads its own checkpoint may now
+            # pass `range(start_epoch, ...)`, and the saved count would skip too much.
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
             if self._pending_resume is not None:
                 self._pending_resume.adjust_range_goal(level, iterable)
         elif level is self._levels[0] and issubclass(type(iterable), Iterator):
             node = cast(ast.For, level.site.node).iter
-            # An iterator that the body reads too stays its variable's.
+            # If the body also reads the iterator's variable, `start` has attached the factory.
             if not isinstance(node, ast.Name) or node.id not in level.live_at_head:
                 self._attach_factory(level.cursor, node)
         return _Iterations(self, level.cursor.start(() if self._is_finished else iterable))
 
     @guarded
     def _attach_factory(self, cursor: Cursor, node: ast.expr) -> None:
+        """Let a restart rebuild the cursor's iterator from `node`. See `iterator_factory`."""
         cursor.factory = factory_of(node, self._levels[0].frame)
-        # It refers to the frame, whose variables must be freed when the function returns.
-        self.exits.callback(setattr, cursor, "maker", None)
+        # The factory refers to the frame, whose variables must be freed when its function returns.
+        self.exits.callback(setattr, cursor, "factory", None)
 
     @metered
     def next_iteration(self) -> bool:
-        """Called before each iteration of the innermost level, and once more if it runs out.
+        """End the previous step if an optimizer has stepped, and begin the next step.
 
-        Returns False to skip the loop.
+        Called before each iteration of the innermost level, and once more when its items run out.
+        During a restart, it moves the level to its saved iteration instead.
+
+        Returns False if the loop is to be skipped, because an earlier launch has finished it.
         """
         level = self._levels[-1]
         if self._is_finished:
@@ -400,13 +468,16 @@ class LoopRun(Adapter):
 
     @metered
     def assigned_loss(self, frame: FrameType, value: Any) -> None:
-        """Called after an assignment to `loss`, in a loop that has several."""
+        """Offer a value of `loss` as the step's loss. Called if a loop assigns it several times."""
         has_updated = self._count_updates() > self._updates_at_step_end
         if frame is self._levels[-1].frame and self.loop_phase is LoopPhase.IN_STEP:
             self._loss.assigned(value, is_after_update=has_updated)
 
     def cuts_epoch(self) -> bool:
-        """Return True if `unbroken check` ends the innermost level here, to get to what follows."""
+        """Return True if the innermost loop must end early, because `unbroken check` says so.
+
+        That command shortens epochs, in order to test the code between two epochs too.
+        """
         if not PROGRESS.cuts or len(self._levels) == 1 or self._pending_resume is not None:
             return False
         has_trained = self._count_updates() > self._levels[-1].updates_before
@@ -414,7 +485,11 @@ class LoopRun(Adapter):
 
     @metered
     def tested_exit(self, number: int, *, is_true: bool) -> None:
-        """Called with the result of a condition under which the innermost level is left."""
+        """Record a pause, if the innermost loop is being left because of a clock, file or signal.
+
+        `is_true` is the value of the condition `Site.exits[number]`. If the condition comes at the
+        end of an iteration that has made an update, that step is finished and saved at once.
+        """
         level = self._levels[-1]
         tested = level.site.exits[number]
         if is_true != tested.leaves_if or self._is_paused:
@@ -434,14 +509,15 @@ class LoopRun(Adapter):
 
     @property
     def _is_paused(self) -> bool:
-        """Whether the script is on its way out.
+        """True if the loop has paused, and no optimizer step has followed.
 
-        Another update shows that it has only cut an epoch short.
+        A later step shows that the exit has only cut one epoch short.
         """
         return self._count_updates() == self._updates_at_pause
 
     @metered
     def leave_level(self, *, has_failed: bool) -> None:
+        """Leave the loop of the matching `enter_level`. `has_failed` means by an exception."""
         if self._num_untracked_loops:
             self._num_untracked_loops -= 1
             return
@@ -450,14 +526,16 @@ class LoopRun(Adapter):
         for cursor in (level.cursor, *level.remade.values()):
             if type(cursor) is Cursor:
                 cursor.is_abandoned = True
-        if level.cursor in LOADERS.active_cursors:  # its iterable could not be evaluated
+        # The `for` statement's iterable has raised an error, so `over` has not removed the cursor.
+        if level.cursor in LOADERS.active_cursors:
             LOADERS.active_cursors.remove(level.cursor)
         self._iterations_in_step = 0
         if self._pending_resume is None and not has_failed:
             self.boundary()  # only tells the watchdog that an evaluation may follow
 
     def end(self, error: BaseException | None) -> None:
-        """Leave the outermost loop, and close the run."""
+        """Leave the outermost loop, and close the run. `error` is the exception that ends it."""
+        # A pause may leave by `sys.exit`, whose `SystemExit` is no `Exception`.
         if self._is_paused and not isinstance(error, Exception):
             self.pause(self._paused_by)
         if error is not None:
@@ -469,13 +547,14 @@ class LoopRun(Adapter):
             self._fail(late)
             raise
         self.exits.close()
-        if trial_in_force() is not None:  # a later training would get the same folder
+        # Under `unbroken check`, stop here. The script's next training would get the same folder.
+        if trial_in_force() is not None:
             raise SystemExit(0)
 
     def _fail(self, error: BaseException) -> None:
-        """Leave without saving, because the error may have come in the middle of a step."""
+        """Close the run without saving, because the error may have come in the middle of a step."""
         if isinstance(error, Exception):
-            # No batch is skipped for an error of the logging or the evaluation.
+            # An error in the logging or the evaluation must not be blamed on a batch.
             if (
                 self.loop_phase is LoopPhase.IN_STEP
                 and self._count_updates() > self._updates_at_step_end
@@ -487,14 +566,17 @@ class LoopRun(Adapter):
             self._report_error_cause(error)
             self.leave(error)
             self.own_loop.interrupt()
-        # The script may catch it, and train again.
+        # The script may catch the error and start another training.
         if not isinstance(error, Exception) or not dist.is_initialized():
             self.abandon()
-        # So that the training does not count as finished.
+        # Unwind as after an error, even for `SystemExit`, or the training would count as finished.
         self.exits.__exit__(RuntimeError, RuntimeError(), None)
 
     def _report_error_cause(self, error: BaseException) -> None:
-        """Tell the launcher if the restore is the likely cause, and blame no batch then."""
+        """Record an error as the script's, or report the restore to the launcher as its cause.
+
+        In the second case no batch is blamed, so no step is skipped. See `restore_errors`.
+        """
         if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
         loop = self.own_loop
@@ -521,6 +603,7 @@ class LoopRun(Adapter):
     # -- saving ------------------------------------------------------------------------------------
 
     def _prepare_level(self, level: Level) -> None:
+        """Set up a level that has just been entered, before its iterable is evaluated."""
         level.has_inner = level.site.has_inner
         if self._bindings is not None:
             inner = inner_sites(level.site, self._bindings)
@@ -529,22 +612,27 @@ class LoopRun(Adapter):
             level.cursor = Cursor()
         if self._pending_resume is not None:
             self._pending_resume.prepare_level(len(self._levels) - 1, level)
-        if level.cursor is not None:  # `enumerate(loader)` begins a pass before `over` sees it
+        if level.cursor is not None:
+            # `enumerate(loader)` calls `iter(loader)` before `over` is reached. That pass must
+            # already count as this cursor's.
             LOADERS.active_cursors.append(level.cursor)
 
     def _optimizer_stepped(self, optimizer: Optimizer, *_: Any) -> None:
+        """Count an optimizer's step as an update, if it trains the model, and note its rate."""
         if self._trained.is_update(optimizer):
             if not self._stepped_optimizer_ids:
                 rate = optimizer.param_groups[0].get("lr")
-                # A tensor would need a wait for the device.
+                # Reading a rate that is a tensor would wait for the device.
                 self._learning_rate = rate if isinstance(rate, float) else None
             self._num_updates += 1
             self._stepped_optimizer_ids.add(id(optimizer))
 
     def _count_updates(self) -> int:
+        """Return a count that grows with each optimizer step. Only its changes have a meaning."""
         return self._num_updates + self._trained.engine_steps()
 
     def _remember_top(self, level: Level) -> None:
+        """Record the state at the start of an outer iteration, to which a restart goes first."""
         level.top = self._capture(level.live_at_head)
         if level is self._levels[0]:
             for factory in filter(None, (cursor.factory for cursor in level.top.cursors)):
@@ -557,6 +645,7 @@ class LoopRun(Adapter):
         level.top_streams = self.own_loop.streams.read()
 
     def _begin_step(self) -> None:
+        """Begin a step, unless one is in progress. The previous step's snapshot is taken here."""
         if self.loop_phase is LoopPhase.IN_STEP:
             return
         self.before_fetch()
@@ -568,9 +657,10 @@ class LoopRun(Adapter):
             self.own_loop.computing()
 
     def _skip_step(self, level: Level) -> bool:
-        """Drop the batches of a step that is left out, and return True.
+        """Leave out the current step, which has been found bad. See `skipping`.
 
-        Otherwise let the body run without an update.
+        Returns True if the step's batches have been dropped, and the step has ended. Returns False
+        if the loop's body must run, in which case the optimizers are turned off for this step.
         """
         if can_drop(level) and not self._has_dropped_no_data and not self._iterations_in_step:
             cursors = capture(self._graph, Stack(self._levels, level.live_at_head).read()).cursors
@@ -593,14 +683,15 @@ class LoopRun(Adapter):
         return False
 
     def _allow_updates(self) -> None:
+        """Turn the optimizers on again after a skipped step."""
         if self._suppression is not None:
             self._suppression.close()
             self._suppression = None
 
     def _finish_step(self, live: Names) -> None:
-        """Journal the step with a digest of its batches and of all state after it.
+        """End the current step, and record its loss and digest in the journal.
 
-        A snapshot may follow.
+        A snapshot may follow, which saves the variables `live` of the innermost frame.
         """
         self._updates_at_step_end = self._count_updates()
         self._live_names = live
@@ -617,8 +708,10 @@ class LoopRun(Adapter):
 
     @guarded
     def _step_digest(self, batches: str) -> PartedDigest:
-        """Look at the variables after a step, and return its digest in the order of
-        `StateDigests.names`.
+        """Return the digest of the step that has just ended, in the order of `StateDigests.names`.
+
+        `batches` is the digest of the step's batches. The state is hashed only for the steps that a
+        restart may compare.
         """
         if not self.own_loop.needs_state_digest:
             return PartedDigest.of([text_digest(batches), *3 * [UNKNOWN_PART]])
@@ -632,7 +725,7 @@ class LoopRun(Adapter):
             return PartedDigest.of([text_digest(batches), *of_state])
 
     def _cursors_in(self, variables: list[dict[str, Any]]) -> dict[str, Cursor]:
-        """Return the cursors that the innermost level may read from, by a name for the user."""
+        """Return the cursors that the innermost loop may read from, by a name for messages."""
         cursors = self._setup_cursors | {
             name: value for one in variables for name, value in one.items() if type(value) is Cursor
         }
@@ -642,9 +735,14 @@ class LoopRun(Adapter):
         return cursors
 
     def _finish(self) -> None:
+        """Close the run after the outermost loop has ended without an exception.
+
+        Raises:
+            Refused: A restart has left the loop without ever reaching the saved position.
+        """
         self._allow_updates()
-        # The next launch continues at the last boundary, which this rescues if the state is still
-        # that.
+        # After a pause the run is unfinished, and the next launch continues at the last step's end.
+        # `abandon` saves the state of that moment if it has not changed since.
         if self._is_paused:
             self.abandon()
             return
@@ -660,6 +758,11 @@ class LoopRun(Adapter):
     # -- resuming ----------------------------------------------------------------------------------
 
     def _begin_resume(self) -> None:
+        """Check the snapshot against this script, and prepare the way back to its position.
+
+        Raises:
+            Refused: The run was not made with `--loops`, or was saved in another outermost loop.
+        """
         saved = self.own_loop.rank_state
         if "position" not in saved:
             raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
@@ -669,21 +772,24 @@ class LoopRun(Adapter):
         self._iterations_per_step = saved.get("update_interval", 1)
         self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
         self._roll_back_if_ranks_drifted()
-        self._pending_resume = Resume(
+        self._pending_resume = resume = Resume(
             self._graph, saved["position"], saved["tensors"], self.own_loop.streams.device
         )
-        self._is_finished = self._pending_resume.position.is_finished
+        self._is_finished = resume.position.is_finished
         REPEATING.set()
         if self.own_loop.completed:
             for optimizer in self._trained.optimizers.values():
-                # Or a scheduler that is stepped first after a restart would warn about the order.
+                # Otherwise torch warns if the scheduler is the first to step after the restart.
                 vars(optimizer)["_opt_called"] = True
-        if self._pending_resume.position.levels and not self._pending_resume.is_saved_level(
-            0, self._levels[0]
-        ):
-            raise self._not_reached_error(self._pending_resume)
+        if resume.position.levels and not resume.is_saved_level(0, self._levels[0]):
+            raise self._not_reached_error(resume)
 
     def _roll_back_if_ranks_drifted(self) -> None:
+        """Restart from an older checkpoint if a rank had left out a batch. See `rank_drift`.
+
+        It acts only after a failure in which the ranks' collectives did not match. Call it on all
+        ranks.
+        """
         loop = self.own_loop
         if loop.session.exchange.world_size == 1 or LOADERS.is_resplit:
             return
@@ -698,9 +804,10 @@ class LoopRun(Adapter):
                 loop.checks.restart_from(drift.common_step, reason)
 
     def _catch_up(self, drift: RankDrift, level: Level) -> None:
-        """Leave out as many batches as the foremost rank has, because the job cannot go back.
+        """Drop as many batches as this rank is behind the foremost rank, and warn.
 
-        This rank could not train on all of its epoch anyway.
+        This is the fallback when no checkpoint from before the drift is left. The foremost rank's
+        epoch ends first, so this rank could not train on all of its batches anyway.
         """
         problem = f"{drift.description}, and no recent checkpoint is from before that"
         if level.cursor is not None and level.cursor.trackers and can_drop(level):
@@ -711,8 +818,15 @@ class LoopRun(Adapter):
             logger.warning(f"WARNING: {problem}. Make all ranks leave out a batch together.")
 
     def _continue_resume(self, resume: Resume, level: Level) -> None:
+        """Move the innermost level to its saved iteration, and restore the variables for it.
+
+        If the snapshot was taken in this level, training then continues. Otherwise the script runs
+        on to the next inner loop.
+        """
         depth = len(self._levels) - 1
-        if level.top is not None:  # its saved iteration has ended without the saved loop inside it
+        # The level is at a second iteration, so the saved one has ended without entering the saved
+        # inner loop.
+        if level.top is not None:
             with uncatchable(leave=self.leave):
                 raise self._not_reached_error(resume)
         if level.cursor is not None and (change := convert_new_loader(level.cursor)):
@@ -728,13 +842,14 @@ class LoopRun(Adapter):
             resume.restore_top(depth, Stack(self._levels, level.live_at_head))
 
     def _begin_training(self, live: Names) -> None:
-        """Undo what the repeated code has changed, and restore the variables.
+        """Start counting steps, in a new run or at the saved position of a restart.
 
-        A new run takes its first snapshot.
+        A new run takes its first snapshot here. In a restart, the base class undoes what the
+        repeated code has changed, and then calls `_restore_snapshot_variables`.
         """
         self._live_names = live
         REPEATING.clear()
-        LOADERS.take_step_batches()  # what was fetched before, as for a probe, belongs to no step
+        LOADERS.take_step_batches()  # batches that were fetched earlier belong to no step
         self.start_epoch()
         self._updates_at_step_end = self._count_updates()
         self._has_begun = True
@@ -742,9 +857,10 @@ class LoopRun(Adapter):
             level.updates_before = self._updates_at_step_end
 
     def _restore_snapshot_variables(self) -> None:
+        """Finish a resume: restore variables, loaders and gradients, and warn of any loss."""
         resume = self._pending_resume
         self._pending_resume = None
-        if resume is None:  # a new run with `start_from`
+        if resume is None:  # a new run that has only loaded weights, with `start_from`
             return
         assert self._live_names is not None
         stack = Stack(self._levels, self._live_names)
@@ -773,6 +889,7 @@ class LoopRun(Adapter):
         self._inexact_reason = self._inexact_reason or problem
 
     def _not_reached_error(self, resume: Resume) -> Refused:
+        """Return the error for a restarted script that has not come to the saved loop."""
         key = resume.position.levels[-1].key
         return Refused(
             NOT_REACHED.format(
@@ -785,7 +902,10 @@ class LoopRun(Adapter):
 
 
 class _Iterations:
-    """What a `for` statement iterates over."""
+    """The iterator that a training loop's `for` statement gets.
+
+    It reports each iteration to the run, and then takes the item from the cursor.
+    """
 
     def __init__(self, run: LoopRun, cursor: Cursor) -> None:
         self._run = run
@@ -802,5 +922,8 @@ class _Iterations:
 
 
 def _is_called_from(frame: FrameType, outer: FrameType) -> bool:
-    """Return False if the outer frame is that of a generator which has yielded."""
+    """Return True if `outer` is `frame` or one of its callers.
+
+    That is False if `outer` is the frame of a generator that is suspended at a `yield`.
+    """
     return frame is outer or any(caller is outer for caller, _ in traceback.walk_stack(frame))

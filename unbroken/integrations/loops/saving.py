@@ -1,6 +1,22 @@
-"""Describe a loop's live variables, and what has changed in the objects that existed before it.
+"""Encode a training loop's variables, and the changes to the objects that the set-up has made.
 
-`restoring` reads the result.
+A restart runs the set-up (the code before the loop) again, so only the differences from its result
+are stored. Each value becomes a *node*: a scalar, or a list whose first item is a tag. This module
+adds the following to the nodes of `state.discovery.encoder`:
+
+    ["same"]                                  a variable that still has the set-up's value
+    ["cursor", index, count, path, origin]    an iterator, from which `count` items were taken
+    ["data", class name, path, attributes]    a loader, dataset or sampler that the loop has built
+    ["collator", name]                        one of torch's default collate functions
+    ["dropped", path]                         see `Capture.drop_replaced_iterators`
+
+A change to one of the set-up's objects is one of these:
+
+    ["entries", changed pairs, removed keys]  for a dict, or an object's attributes
+    ["items", items]                          for a list, deque or set
+    ["order", indices]                        for a list that has only been shuffled
+
+All these tags are stored. `restoring` decodes them.
 """
 
 from __future__ import annotations
@@ -26,10 +42,13 @@ from unbroken.state.packing import SCALARS
 from unbroken.training.own_loops.held.initial_entries import InitialEntriesEncoder
 
 MAX_CURSORS = 256
-"""A list is searched for cursors only among its first items."""
+"""Only this many items at the start of an unchanged list are searched for cursors."""
 
 MAX_LOADER_ITEMS = 20_000
-"""A new loader with more items of its own is not saved, because each step would encode them."""
+"""A loader that the loop has built is not saved if it has more items of its own than this.
+
+Each snapshot would have to encode them all.
+"""
 
 
 _ITEMS_PER_OBJECT = 10
@@ -52,16 +71,19 @@ class EncodedIterator(NamedTuple):
 
 @dataclass
 class Capture:
-    """The variables of the loop's frames at one moment.
+    """The encoded variables of the loops' frames at one moment.
 
     Attributes:
-        data: "frames", "changes", "states" and "has_container_attributes" (see `Decoder`).
-        tensors, cursors: What the data refers to by number.
-        unsaved: By path, the objects that the data only names.
-        referenced: The paths of the known objects that the data refers to.
-        needs_live: The variables that a restart cannot create, each with the id of its value.
-        iterators: By id, the program's own iterators, with the nodes and paths of their parts that
-            cannot be saved.
+        data: The part that is stored. "frames" has the variables of each frame, and "changes" the
+            changes to the set-up's objects. "states" has the states of random generators, input
+            files and buffers. For "has_container_attributes", see `Decoder`.
+        tensors, cursors: The tensors and cursors that `data` refers to by index.
+        unsaved: The objects that cannot be saved, by path. `data` has only their class.
+        referenced: The paths of the set-up's objects that `data` refers to.
+        tensor_paths, cursor_paths: The path of each item of `tensors` and `cursors`.
+        unrestorable: The variables that contain something unsaved, each with the id of its value. A
+            restart can restore one only if the script has bound it again by then.
+        iterators: The instances of the script's own iterator classes, by id.
     """
 
     data: dict[str, Any] = field(default_factory=dict)
@@ -83,10 +105,12 @@ class Capture:
         return {id(self.unsaved[path]) for _, path in chain(*parts) if path in self.unsaved}
 
     def drop_replaced_iterators(self, later: Capture) -> None:
-        """Let a restart rebuild the iterators that `later` lacks without their unsaved parts.
+        """Mark the unsaved parts of the iterators that the script has since replaced as "dropped".
 
-        The start of an epoch may ask the last epoch's iterator for its count, and then replace it.
-        Its queue or thread is of no more use.
+        Call it on the capture from the start of an epoch, with the snapshot's capture as `later`.
+        The start of an epoch may ask the previous epoch's iterator for its count, and then replace
+        it. A restart needs that count, but not the iterator's queue or thread. See
+        `iterator_stubs`.
         """
         for identity in self.iterators.keys() - later.iterators.keys():
             for node, path in self.iterators.pop(identity).unsaved_parts:
@@ -97,7 +121,16 @@ class Capture:
 def capture(
     graph: LoopGraph, frames: list[dict[str, Any]], remade_ids: Container[int] | None = None
 ) -> Capture:
-    """Describe the variables of each frame."""
+    """Encode the variables of each frame, and the changes to the set-up's objects.
+
+    Tensors are referenced, not copied.
+
+    Args:
+        graph: The set-up's objects.
+        frames: The live variables of each frame, from the outermost.
+        remade_ids: The ids of the objects that a restart creates again by itself. If given, all
+            other loaders that the loop has built are saved too.
+    """
     encoder = LoopEncoder(graph, remade_ids)
     data = {
         "frames": [
@@ -128,15 +161,15 @@ def capture(
 
 
 def lost_paths(captured: Capture, remade_ids: Container[int]) -> list[str]:
-    """Return the paths of the unsaved objects that a restart does not make again.
-
-    `remade_ids` has the ids of those that it does.
-    """
+    """Return the paths of the unsaved objects, apart from those that a restart creates again."""
     return [path for path, value in captured.unsaved.items() if id(value) not in remade_ids]
 
 
 class LoopEncoder(InitialEntriesEncoder):
-    """Adds frames, cursors and loaders."""
+    """Extends the common encoder to variables, cursors, and loaders that the loop has built.
+
+    Use one encoder for one capture. Its public attributes become those of the `Capture`.
+    """
 
     graph: LoopGraph
 
@@ -148,12 +181,13 @@ class LoopEncoder(InitialEntriesEncoder):
         self.unrestorable: dict[str, int] = {}
         self.iterators: dict[int, EncodedIterator] = {}
         self._unsaved_parts: list[UnsavedPart] | None = None
-        """Of the innermost iterator that is being encoded."""
+        """Collects the unsaved parts of the innermost iterator that is being encoded, if any."""
         self.initial_entries = graph.initial_entries
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []
 
     def variables(self, variables: Mapping[str, Any], before: Mapping[str, Any]) -> dict[str, Any]:
+        """Encode one frame's variables. `before` has their values at the end of the set-up."""
         found = {}
         for name, value in variables.items():
             if _is_unchanged(value, before.get(name, ABSENT)):
@@ -167,12 +201,13 @@ class LoopEncoder(InitialEntriesEncoder):
         return found
 
     def changes(self, path: str, holder: Holder) -> list[Any] | None:
-        """Describe how an object differs from what it was."""
+        """Encode how one of the set-up's objects has changed. None means nothing to store."""
         value, before = holder
         if isinstance(before, list):
             return self._new_items(path, value, before)
         now = self.graph.entries_of(value) or {}
         kept = [key for key in before if key in now]
+        # A dict whose keys have been reordered is stored whole, so that its order is restored too.
         is_in_order = not isinstance(value, dict) or list(now)[: len(kept)] == kept
         changed = {
             key: child
@@ -182,20 +217,23 @@ class LoopEncoder(InitialEntriesEncoder):
         if issubclass(type(value), Dataset) and any(
             type(now[key]) not in SCALARS and before.get(key) is None for key in changed
         ):
-            # It has opened a file or filled a cache, which its other attributes may describe.
+            # The dataset has lazily opened a file or filled a cache. Its other attributes may
+            # say so, and must not be restored without it.
             return None
         dropped = [self.value(path, key) for key in before if key not in now or not is_in_order]
         pairs = self.pairs(path, changed, is_dict=isinstance(value, dict))
         return ["entries", pairs, dropped] if pairs or dropped else None
 
     def state(self, path: str, value: Any) -> bytes | None:
+        """Return the state of a random generator, an input file or a buffer, or None if unknown."""
         try:
             return state_of(value)
-        except OSError:
+        except OSError:  # a text file has no offset while the script iterates over its lines
             self.unsaved[path] = value
             return None
 
     def value(self, path: str, value: Any, depth: int = 0) -> Any:
+        """Encode any value. This override handles cursors, and variables that the user excludes."""
         if self.graph.selected.left and self.graph.selected.leaves(path):
             self._num_unsavable += 1
             return ["keep", name_of(type(value)), True]
@@ -203,6 +241,8 @@ class LoopEncoder(InitialEntriesEncoder):
             return super().value(path, value, depth)
         setup_path = self.graph.path_of(value)
         origin = None if value.origin is None else self.graph.path_of(value.origin)
+        # Neither the cursor nor its loader is from the set-up. A restart can create the cursor only
+        # if the loader is saved too.
         if setup_path is None and origin is None:
             if self._is_missing_at_restart(value) and self._saves_loader(value.origin):
                 origin = self.value(f"{path}.origin", value.origin, depth)
@@ -214,8 +254,9 @@ class LoopEncoder(InitialEntriesEncoder):
         return ["cursor", len(self.cursors) - 1, value.count, setup_path, origin]
 
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        """Encode an object that the loop has created, or return None if it cannot be saved."""
         cls: Any = type(value)
-        if cls is DroppedPart:  # a look at it would count as a use
+        if cls is DroppedPart:  # reading its attributes would count as a use by the script
             return None
         was_in_loader = self._is_in_loader
         if was_in_loader:
@@ -232,6 +273,7 @@ class LoopEncoder(InitialEntriesEncoder):
         return ["data", name_of(cls), self.graph.path_of(cls), attributes]
 
     def unsavable(self, path: str, value: Any) -> list[Any]:
+        """Return the node of an object that cannot be saved, and note what contains it."""
         self._num_unsavable += 1
         node = super().unsavable(path, value)
         if self._unsaved_parts is not None:
@@ -239,6 +281,7 @@ class LoopEncoder(InitialEntriesEncoder):
         return node
 
     def _iterator(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        """Encode an iterator by its attributes, and collect those that cannot be saved."""
         outer, self._unsaved_parts = self._unsaved_parts, []
         self.iterators[id(value)] = EncodedIterator(value, self._unsaved_parts)
         node = super().mutable(path, value, depth)
@@ -246,9 +289,11 @@ class LoopEncoder(InitialEntriesEncoder):
         return node
 
     def _is_missing_at_restart(self, value: Any) -> bool:
+        """Return True if it is known that a restart will not create this object by itself."""
         return self._remade_ids is not None and id(value) not in self._remade_ids
 
     def _saves_loader(self, value: Any) -> bool:
+        """Return True for a loader that the loop has built, which both must and can be saved."""
         if not issubclass(type(value), DataLoader) or not self._is_missing_at_restart(value):
             return False
         verdicts = self.graph.savable_loaders
@@ -257,6 +302,7 @@ class LoopEncoder(InitialEntriesEncoder):
         return verdicts[value]
 
     def _new_items(self, path: str, value: Any, before: list[Any]) -> list[Any] | None:
+        """Like `changes`, for a list, deque or set whose items were `before`."""
         items = items_of(value)
         if len(items) == len(before):
             is_equal = (
@@ -264,6 +310,7 @@ class LoopEncoder(InitialEntriesEncoder):
                 if isinstance(value, set)
                 else are_identical(items, before)
             )
+            # A cursor is stored even in an unchanged list, because its count moves.
             if is_equal and Cursor not in map(type, before[:MAX_CURSORS]):
                 return None
             places = (
@@ -277,7 +324,7 @@ class LoopEncoder(InitialEntriesEncoder):
 
 
 class _LoaderProbe(LoopEncoder):
-    """Finds out whether a new loader is small, and has only parts that a restart can create."""
+    """Encodes a new loader on trial, to see if it is small and has only parts that can be saved."""
 
     _num_items = 0
 
@@ -291,6 +338,8 @@ class _LoaderProbe(LoopEncoder):
         self._num_items += _ITEMS_PER_OBJECT + (
             len(value) if isinstance(value, list | tuple | dict | set) else 0
         )
+        # A restart cannot look up a class that was defined inside a function, unless the set-up
+        # holds it.
         is_nameless = "<locals>" in type(value).__qualname__ and not self.graph.path_of(type(value))
         if is_nameless or self._num_items > MAX_LOADER_ITEMS:
             return None
@@ -298,4 +347,5 @@ class _LoaderProbe(LoopEncoder):
 
 
 def _is_unchanged(value: Any, before: Any) -> bool:
+    """Return True if a value need not be stored. A cursor is always stored, for its count."""
     return is_same(value, before) and type(value) is not Cursor

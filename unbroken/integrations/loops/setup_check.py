@@ -1,5 +1,9 @@
-"""What a resume compares before it trusts a snapshot's variables: the source, and the set-up's
-numbers and loaders. Also names what is lost.
+"""Warn if a restarted script or its set-up differs from the one that took the snapshot.
+
+A snapshot stores only what training has changed, and takes the rest from the restarted script's
+set-up. So the resume is exact only if that set-up is the same. This module stores and compares the
+cheap signs of a difference: the source of the loops, the integer variables and the loaders' sizes.
+It also reports the variables that cannot be saved.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from unbroken.integrations.loops.sites import SOURCES
 from unbroken.worker.attach.wrapping import process_rank
 
 MAX_NAMED = 50
+"""The most variables that one warning lists."""
 
 CANNOT_BE_SAVED = (
     "{} cannot be saved, so a restart may change the result. UNBROKEN_VARIABLES=NAME saves all "
@@ -29,18 +34,27 @@ CANNOT_BE_SAVED = (
 )
 
 _PER_PROCESS_NAME = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
+"""Names of integers that are expected to differ between two starts."""
 
 
 class _SetupRecord(msgspec.Struct):
+    """What a snapshot stores about the set-up. The field names are stored too.
+
+    Attributes:
+        sources: The digest of each file with a training loop, by its base name.
+        numbers: The integer variables, by name.
+        loaders: The sizes of each loader, by path.
+    """
+
     sources: dict[str, str]
     numbers: dict[str, int]
     loaders: dict[str, dict[str, int]] = {}
 
 
 class SetupCheck:
-    """Digests of the loop's source, the set-up's integers, and the sizes of its loaders.
+    """Records this process's set-up, and compares it with a snapshot's.
 
-    A resume compares them to detect edits. Create it when the loop begins.
+    Create it when the outermost loop is entered, before any variable is restored.
     """
 
     def __init__(self, graph: LoopGraph) -> None:
@@ -62,12 +76,14 @@ class SetupCheck:
         self._reported: set[str] = set()
 
     def measure_loaders(self, loaders: Mapping[str, Any]) -> None:
-        """Note the loaders' sizes. Call before the restore. It runs the program's `__len__`."""
+        """Record the loaders' sizes. Call before the restore. It runs the script's `__len__`."""
         self._record.loaders = {path: _sizes_of(loader) for path, loader in loaders.items()}
 
     def state(self, now: Capture) -> dict[str, Any]:
-        """A restart takes the numbers that have not changed in training from its own set-up, so
-        those are stored.
+        """Return the record as an entry for the rank's saved state.
+
+        It has only the integers that training has not changed, as `now` shows. A restart takes
+        those from its own set-up, whereas it restores the others.
         """
         numbers = {
             name: value
@@ -83,7 +99,7 @@ class SetupCheck:
     def loader_change(
         self, rank_state: Mapping[str, Any], paths: Iterable[str]
     ) -> SplitChange | None:
-        """Compare these loaders with those that the snapshot's set-up had built."""
+        """Return the first change in size among the loaders at these paths, or None."""
         before = msgspec.msgpack.decode(rank_state["evidence"], type=_SetupRecord).loaders
         now = self._record.loaders
         common = (path for path in paths if path in before and path in now)
@@ -93,7 +109,11 @@ class SetupCheck:
         )
 
     def compare(self, rank_state: Mapping[str, Any], step: int, *, is_resplit: bool) -> str:
-        """Return why the resume may be inexact, or ""."""
+        """Warn of edited files and changed integers. Returns that finding, or "".
+
+        `rank_state` is from the snapshot at `step`. `is_resplit` says that the number of ranks or
+        the batch size has changed.
+        """
         before = msgspec.msgpack.decode(rank_state["evidence"], type=_SetupRecord)
         # Another release may have found training loops in other files.
         named = ((os.path.basename(path), source) for path, source in SOURCES.items())
@@ -104,7 +124,8 @@ class SetupCheck:
             for name, value in before.numbers.items()
             if self._record.numbers.get(name, value) != value
         ]
-        if is_resplit:  # they follow from the batch split
+        # Integers such as the steps per epoch are then expected to change.
+        if is_resplit:
             changed = []
         problem = (
             f"{join_names([*edited, *changed])} has changed since step {step}"
@@ -116,7 +137,11 @@ class SetupCheck:
         return problem
 
     def report_lost(self, paths: Sequence[str], *, is_silent: bool = False) -> None:
-        """Name, once, what cannot be saved."""
+        """Warn of objects that cannot be saved, once for each path.
+
+        Under `unbroken check`, the paths are also written to a file for its report. With
+        `is_silent`, nothing is logged, because the caller has a warning of its own.
+        """
         new = [path for path in paths if path not in self._reported]
         self._reported.update(new)
         if new and (trial := trial_in_force()) is not None:
@@ -127,6 +152,7 @@ class SetupCheck:
 
 
 def _sizes_of(loader: Any) -> dict[str, int]:
+    """Return a loader's batch size (0 if unknown), and its numbers of batches and samples."""
     batch = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
     return {
         "batch": batch if type(batch) is int else 0,
@@ -136,5 +162,6 @@ def _sizes_of(loader: Any) -> dict[str, int]:
 
 
 def join_names(names: Sequence[str], limit: int = 4) -> str:
+    """Join names for a message, as in "a, b, c, d and 2 more"."""
     more = f" and {len(names) - limit} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more

@@ -1,9 +1,23 @@
-"""Find the loops that train: those that reach a backward pass and an optimizer step, directly or
-through the project's functions.
+"""Find the training loops in source code.
 
-The decision is made from names in the source. All ranks therefore make the same one before the
-first iteration, when the run must be opened, and a restart can skip iterations without computing
-any.
+A *site* is a `for` or `while` statement that may be a training loop. It is one if it reaches both a
+backward pass and an optimizer step, directly or through functions of the user's project:
+
+    def train_epoch():
+        for batch in loader:        # trains: it calls `backward` and `step` itself
+            model(batch).backward()
+            optimizer.step()
+
+    for epoch in range(10):         # trains: it refers to `train_epoch`
+        train_epoch()
+
+The analysis has two stages. When a file is compiled, `Source` picks the sites, generously, because
+the functions of other files are not known yet. When a site is first entered, `Site.is_training`
+decides from all the files that have been imported by then.
+
+Calls are resolved by name alone, and no code is run. So all ranks reach the same decision before
+the first iteration, when the run must be opened, and a restart can skip iterations without
+computing any.
 """
 
 from __future__ import annotations
@@ -22,6 +36,10 @@ from typing import NamedTuple
 from unbroken.integrations.loops.liveness import Function, Liveness, Loop, Scope, assigned_names
 
 _TRAINING_ACTIONS = frozenset({"backward", "step"})
+"""What a loop must do to count as a training loop."""
+
+# Guesses from names. For example, `scheduler.step()` and `env.step()` are no optimizer steps, and
+# `trainer.train()` may train whereas `model.train()` only sets a mode.
 _OPTIMIZER_NAME = re.compile(r"optim|(^|_)opts?($|_)", re.IGNORECASE)
 _NOT_AN_OPTIMIZER = re.compile(r"sched|(^|_)lr($|_)|env|prof|ema($|_)", re.IGNORECASE)
 _TRAINER_NAME = re.compile(r"train|runner|solver|agent|learner|engine|^self$", re.IGNORECASE)
@@ -34,9 +52,9 @@ _MAY_CALL_ITER = re.compile(rb"\biter\s*\(")
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 
 ENGINES = ("ignite.engine",)
-"""The packages whose loops call a step function of the script.
+"""Installed packages whose loops call a step function of the script. They always get hooks.
 
-They may be in generators, which yield only if the script interrupts them.
+Their loops may be inside generators, which yield only if the script interrupts the engine.
 """
 
 _ENGINE_FOLDERS = tuple(f"/{package.replace('.', '/')}" for package in ENGINES)
@@ -44,11 +62,13 @@ _ENGINE_FOLDERS = tuple(f"/{package.replace('.', '/')}" for package in ENGINES)
 
 @dataclass
 class CodeSummary:
-    """What a function or a loop does itself.
+    """What the text of one function or loop contains, without following its calls.
 
     Attributes:
-        marks: "backward" and "step".
-        names: The functions that it refers to. A method begins with a dot.
+        actions: Which of "backward" and "step" it does itself.
+        names: The names that it reads, any of which may be a function. A method's name begins with
+            a dot, as in ".train_step".
+        sites: The sites that are nested in it.
     """
 
     actions: set[str] = field(default_factory=set)
@@ -57,7 +77,10 @@ class CodeSummary:
 
 
 Bindings = Mapping[str, Sequence[CodeSummary]]
-"""What names stand for apart from the functions that are called so. See `indirect`."""
+"""Maps a name to the functions that it holds at run time, such as a callback in an attribute.
+
+`indirect_loops` builds these for loops whose training cannot be seen from the names alone.
+"""
 
 _NO_BINDINGS: Bindings = MappingProxyType({})
 
@@ -66,8 +89,11 @@ class ExitCondition(NamedTuple):
     """One condition under which a loop is left.
 
     Attributes:
-        leaves_if: True in an `if` statement, and False in the test of a `while`.
-        is_at_end: Nothing else of the iteration follows.
+        condition: The expression.
+        leaves_if: The value that leaves the loop: True for `if condition: break`, and False for
+            `while condition`.
+        is_at_end: The `if` is the last statement of the loop's body, so the iteration is complete
+            when the condition is tested.
     """
 
     condition: ast.expr
@@ -77,10 +103,18 @@ class ExitCondition(NamedTuple):
 
 @dataclass(eq=False)
 class Site:
-    """A `for` or `while` statement.
+    """A `for` or `while` statement that may be a training loop.
 
-    `key` names it in a checkpoint, and survives edits of other lines. `num_misses` counts the
-    entries at which it has not trained through its variables either.
+    Attributes:
+        source: The file that contains the loop.
+        scope: The function or module that contains the loop.
+        node: The loop's syntax.
+        key: The loop's name in snapshots, such as "train.py main 0" for the first site in `main`.
+            It has no line number, so it survives edits of other lines.
+        summary: What the loop's text contains.
+        is_in_generator: Whether `scope` is a generator function.
+        num_misses: How often the loop was entered and its variables were searched, in vain, for a
+            callback that trains.
     """
 
     source: Source
@@ -93,11 +127,15 @@ class Site:
 
     @functools.cached_property
     def is_training(self) -> bool:
-        """Read it only when the loop is entered, after the script's imports."""
+        """Whether the loop reaches a backward pass and an optimizer step.
+
+        The result is cached. Read it only once the loop is entered, when the script's imports are
+        done.
+        """
         return self.may_train_now()
 
     def may_train_now(self) -> bool:
-        """Like `is_training`, but judged by the modules that have been imported so far."""
+        """Like `is_training`, but not cached, so it may be called while imports are under way."""
         reaching = _names_that_reach(tuple(SOURCES.values()))
         own = self.summary
         return all(
@@ -106,9 +144,7 @@ class Site:
         )
 
     def trains_with(self, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS) -> bool:
-        """Return True if the loop reaches a backward pass and a step through the functions of these
-        files.
-        """
+        """Return True if the loop trains, when calls are resolved in these files and `bindings`."""
         return _trains(reached_by(self.summary, sources, bindings))
 
     @functools.cached_property
@@ -126,17 +162,25 @@ class Site:
 
     @functools.cached_property
     def exits(self) -> list[ExitCondition]:
-        """Each operand of `if a or b: break` and of `while a and b` is an exit of its own."""
+        """The conditions that leave the loop, apart from constants such as `while True`.
+
+        Each operand of `if a or b: break` and of `while a and b` is listed separately, because one
+        may be a time limit and the other the last step.
+        """
         loop = self.node
         found = (
-            [ExitCondition(test, False, False) for test in _operands(loop.test, ast.And)]
+            [
+                ExitCondition(test, leaves_if=False, is_at_end=False)
+                for test in _operands(loop.test, ast.And)
+            ]
             if isinstance(loop, ast.While)
             else []
         )
         for statement in _exit_statements(loop):
             is_at_end = statement is loop.body[-1] and not statement.orelse
             found += [
-                ExitCondition(test, True, is_at_end) for test in _operands(statement.test, ast.Or)
+                ExitCondition(test, leaves_if=True, is_at_end=is_at_end)
+                for test in _operands(statement.test, ast.Or)
             ]
         return [one for one in found if not isinstance(one.condition, ast.Constant)]
 
@@ -153,21 +197,25 @@ class Site:
 
     @property
     def place(self) -> str:
+        """The file and line for messages, such as "train.py:42"."""
         return f"{os.path.basename(self.source.path)}:{self.node.lineno}"
 
 
 class Source:
-    """One file of the project.
+    """The analysis of one Python file: its functions and its sites.
 
-    A package may have a thousand. So only a file with a site keeps its syntax tree, which takes far
-    more memory than the text. That of another is built again if it is needed.
+    A package may have a thousand files, and a syntax tree takes far more memory than its text. So
+    only a file with a site keeps its tree. Any other file is parsed again if its tree is needed.
 
     Attributes:
-        sites: By line, the loops that may turn out to train. Only these are rewritten.
-        iterators: For the line and the column of each `iter(loader)` whose result is kept, whether
-            it is only a part of the assigned expression.
-        backward_hooks: What the hooks do that the file adds to the backward pass.
-        is_engine: The file is from one of `ENGINES`.
+        functions: The summaries of the file's functions, by name. A method's name begins with a
+            dot.
+        sites: The loops that may turn out to train, by line. Only these loops are rewritten.
+        iterators: The calls `iter(x)` whose result the script keeps, by line and column. The value
+            is False for `it = iter(x)`, and True if the call is only a part of the assigned
+            expression, as in `it = iter(x) if training else None`.
+        backward_hooks: A summary of each hook that the file adds to the backward pass.
+        is_engine: Whether the file belongs to one of `ENGINES`.
     """
 
     def __init__(self, path: str, text: bytes) -> None:
@@ -195,6 +243,7 @@ class Source:
             for call in filter(_is_iter_call, _possible_values(value))
         }
         self._summaries = {}
+        # Free the syntax tree, and the cached properties that refer to it.
         if not self.sites:
             for name in ("_tree", "_scopes", "interpreted_scopes"):
                 vars(self).pop(name, None)
@@ -209,9 +258,10 @@ class Source:
 
     @functools.cached_property
     def interpreted_scopes(self) -> list[Scope]:
-        """The module and those of its functions that the interpreter runs as they are.
+        """The module, which comes first, and the functions that may safely be given hooks.
 
-        Of the generators, only those with a site.
+        This leaves out the functions that a compiler such as TorchScript may read, and generators
+        without a site.
         """
         with_sites = {site.scope for site in self.sites.values()}
         return [
@@ -222,7 +272,7 @@ class Source:
 
     @functools.cached_property
     def digest(self) -> str:
-        """Comments and layout do not change it."""
+        """A hash of the file's syntax, for snapshots. Comments and layout do not change it."""
         tokens = "".join(map(_token, ast.walk(self._tree)))
         return hashlib.sha256(tokens.encode()).hexdigest()[:16]
 
@@ -235,6 +285,7 @@ class Source:
         )
 
     def sites_around(self, line: int) -> list[Site]:
+        """Return the sites whose statement spans this line."""
         return [
             site
             for site in self.sites.values()
@@ -242,11 +293,16 @@ class Source:
         ]
 
     def liveness(self, scope: Scope) -> Liveness:
+        """Return the analysis of live variables for one of this file's scopes. It is cached."""
         if scope not in self._liveness:
             self._liveness[scope] = Liveness(scope)
         return self._liveness[scope]
 
     def scope_of(self, code: CodeType) -> Scope | None:
+        """Return the syntax of the function or module that a code object was compiled from.
+
+        Returns None for code that has no scope of its own here, such as a lambda.
+        """
         if code.co_name == "<module>":
             return self._tree
         return self._functions_by_line.get(code.co_firstlineno)
@@ -256,9 +312,11 @@ class Source:
         return {_first_line(one): one for one, _ in self._scopes if isinstance(one, Function)}
 
     def summary_of(self, code: CodeType) -> CodeSummary | None:
+        """Return the summary of the function that a code object was compiled from, or None."""
         return None if code.co_name == "<module>" else self._by_line.get(code.co_firstlineno)
 
     def _find_sites(self) -> None:
+        """Fill `functions` and `sites`."""
         for scope, owner in self._scopes:
             if isinstance(scope, Function):
                 summary = self._by_line[_first_line(scope)] = self._summarise(scope)
@@ -272,7 +330,8 @@ class Source:
         for scope, owner, is_generator in with_loops:
             if not is_generator:
                 self._add_sites(scope, owner, keys)
-        # These come last, so that the others keep the keys that checkpoints have for them.
+        # A site's key contains a running number. Older releases did not have the following kinds of
+        # sites, so these are numbered last, and the keys in old checkpoints stay valid.
         for scope, _, is_generator in with_loops:
             if is_generator or self.backward_hooks:
                 self._add_indirect_sites(scope, keys, is_generator=is_generator)
@@ -282,12 +341,18 @@ class Source:
         return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in nodes)
 
     def _add_sites(self, scope: Scope, owner: ast.ClassDef | None, keys: Counter[str]) -> None:
+        """Add a scope's loops that train, or that may train through another file's functions.
+
+        `owner` is the class of a method. `keys` counts the sites that each key prefix has so far.
+        """
         name = getattr(scope, "name", "")
         # A hook would break the graph of torch.compile, so loops that may be part of a model stay
         # as they are unless they surely train.
         is_in_model = owner is not None and any(
             getattr(member, "name", "") == "forward" for member in owner.body
         )
+        # The module itself, or a function such as `main` or `fit`, but not one such as
+        # `train_step`.
         is_driver = not name or (bool(_DRIVER_NAME.search(name)) and "step" not in name)
         for node in _loops(scope):
             summary = self._summarise(node)
@@ -299,7 +364,7 @@ class Source:
                 self._add_site(scope, node, keys)
 
     def _add_indirect_sites(self, scope: Scope, keys: Counter[str], *, is_generator: bool) -> None:
-        """Add a generator's loops that train, and those whose step is in a hook of this file."""
+        """Add a generator's training loops, and loops whose optimizer steps in a backward hook."""
         hooks = {".backward": self.backward_hooks}
         for node in _loops(scope):
             if node.lineno in self.sites:
@@ -309,6 +374,7 @@ class Source:
                 self._add_site(scope, node, keys).is_in_generator = is_generator
 
     def _add_site(self, scope: Scope, node: Loop, keys: Counter[str]) -> Site:
+        """Create a site, and list it in the summaries of the functions and loops around it."""
         prefix = f"{os.path.basename(self.path)} {getattr(scope, 'name', '')}"
         site = Site(self, scope, node, f"{prefix} {keys[prefix]}", self._summaries[node])
         self.sites[node.lineno] = site
@@ -319,6 +385,7 @@ class Source:
         return site
 
     def _summarise(self, node: Function | Loop) -> CodeSummary:
+        """Build the summary of a function or loop, and remember it in `_summaries`."""
         summary = self._summaries[node] = CodeSummary()
         for inner in ast.walk(node):
             if isinstance(inner, ast.Name) and isinstance(inner.ctx, ast.Load):
@@ -329,28 +396,35 @@ class Source:
         return summary
 
     def _called_methods(self, call: ast.Call) -> set[str]:
+        """Return the names under which the target of a call `receiver.name(...)` may be defined."""
         if not isinstance(call.func, ast.Attribute):
             return set()
         name, receiver = call.func.attr, last_name(call.func.value)
+        # `engine.train_one_epoch()` is a plain function if `engine` is an imported module.
         if receiver in self._imported:
             return {name, f".{name}"}
+        # `model.train()` and `scheduler.step()` must not be taken for the project's own methods
+        # `train` and `step`, which may well train.
         sets_mode = name == "train" and not _TRAINER_NAME.search(receiver)
         is_other_step = name == "step" and bool(_NOT_AN_OPTIMIZER.search(receiver))
         return set() if sets_mode or is_other_step else {f".{name}"}
 
 
 SOURCES: dict[str, Source] = {}
-"""The project's files that this process has compiled, by path."""
+"""The analysis of each file of the project that this process has compiled, by path."""
 
 
 def sources_with(pattern: str) -> list[Source]:
-    """Return the files whose text has a match, so that the others need no syntax tree."""
+    """Return the files in `SOURCES` whose text matches a regular expression.
+
+    Use it to narrow a search, so that the other files need not be parsed again.
+    """
     return _sources_with(pattern, tuple(SOURCES.values()))
 
 
 @functools.lru_cache(maxsize=1024)
 def _sources_with(pattern: str, sources: tuple[Source, ...]) -> list[Source]:
-    """The search for pauses asks for the same few patterns thousands of times."""
+    """The cache behind `sources_with`. `pauses` asks for the same patterns thousands of times."""
     search = re.compile(pattern.encode()).search
     return [source for source in sources if search(source.text)]
 
@@ -363,9 +437,7 @@ def has_training_site() -> bool:
 
 
 def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes of a scope in the order of the source, without those of the functions and
-    classes in it.
-    """
+    """Yield the nodes of a scope in source order, without entering nested functions and classes."""
     for child in ast.iter_child_nodes(scope):
         yield child
         if not isinstance(child, _DEFINITIONS):
@@ -373,9 +445,9 @@ def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
 
 
 def _statements(node: ast.AST, *, is_deep: bool = False) -> Iterator[ast.AST]:
-    """Like `own_nodes` without the expressions, which are most of the nodes.
+    """Like `own_nodes`, but faster, because it leaves out the expressions.
 
-    With `is_deep`, also those in functions and classes.
+    With `is_deep`, it also enters nested functions and classes.
     """
     for block in ("body", "handlers", "cases", "orelse", "finalbody"):
         for child in getattr(node, block, ()):
@@ -390,17 +462,19 @@ def _loops(scope: Scope) -> list[Loop]:
 
 
 def last_name(node: ast.AST) -> str:
-    """Return "b" for `a.b`, `b[0]` and `b()`."""
+    """Return the last identifier of an expression: "b" for `a.b`, `b[0]` and `b()`, or else ""."""
     while isinstance(node, ast.Subscript | ast.Call):
         node = node.value if isinstance(node, ast.Subscript) else node.func
     return node.attr if isinstance(node, ast.Attribute) else getattr(node, "id", "")
 
 
 def _operands(test: ast.expr, operator: type[ast.boolop]) -> list[ast.expr]:
+    """Split `a or b` or `a and b`, as `operator` says. Any other test is a single operand."""
     return test.values if isinstance(test, ast.BoolOp) and isinstance(test.op, operator) else [test]
 
 
 def _exit_statements(node: ast.AST) -> Iterator[ast.If]:
+    """Yield the `if` statements that leave a loop. Those of nested loops are not included."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.If) and _is_exit(child):
             yield child
@@ -409,6 +483,7 @@ def _exit_statements(node: ast.AST) -> Iterator[ast.If]:
 
 
 def _is_exit(statement: ast.stmt) -> bool:
+    """Return True for an `if` whose body ends in `break`, `return` or a call such as `sys.exit`."""
     if not isinstance(statement, ast.If):
         return False
     last = statement.body[-1]
@@ -418,8 +493,9 @@ def _is_exit(statement: ast.stmt) -> bool:
 
 
 def _actions_of(call: ast.Call) -> frozenset[str]:
+    """Return which of "backward" and "step" a call does, judged by its names."""
     name = last_name(call.func)
-    # The second is what programs call the schedule that Megatron-Core returns.
+    # Programs on Megatron-Core call its pipeline schedule `forward_backward_func`.
     if name in ("backward", "forward_backward_func"):
         return frozenset({"backward"})
     if (
@@ -428,8 +504,8 @@ def _actions_of(call: ast.Call) -> frozenset[str]:
         and not _NOT_AN_OPTIMIZER.search(last_name(call.func.value))
     ):
         return frozenset({name})
-    # DeepSpeed's pipeline engine, and helpers from a library, such as timm's
-    # `loss_scaler(loss, optimizer)`.
+    # Calls that do both: `train_batch` of DeepSpeed's pipeline engine, and a library's helper that
+    # is given the optimizer, such as timm's `loss_scaler(loss, optimizer)`.
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
     is_helper = name.endswith("scaler") or name.startswith("train")
     if name == "train_batch" or (
@@ -440,7 +516,7 @@ def _actions_of(call: ast.Call) -> frozenset[str]:
 
 
 def _hook_of(node: ast.AST) -> CodeSummary | None:
-    """Return what the hook does, if this is a call that adds one to the backward pass."""
+    """Return a summary of the hook, if `node` is a call that adds one to the backward pass."""
     if not isinstance(node, ast.Call):
         return None
     name = last_name(node.func)
@@ -458,13 +534,14 @@ def _hook_of(node: ast.AST) -> CodeSummary | None:
 
 
 def _trains(summaries: Iterable[CodeSummary]) -> bool:
+    """Return True if these pieces of code together do a backward pass and an optimizer step."""
     return _TRAINING_ACTIONS.issubset(action for summary in summaries for action in summary.actions)
 
 
 def reached_by(
     start: CodeSummary, sources: Iterable[Source], bindings: Bindings = _NO_BINDINGS
 ) -> Iterator[CodeSummary]:
-    """Yield a summary, and those of all functions that it may call."""
+    """Yield `start`, and the summary of each function that it may call, directly or not."""
     functions = _functions_of(tuple(sources))
     todo = [start]
     seen = set[str]()
@@ -478,7 +555,11 @@ def reached_by(
 
 @functools.lru_cache(maxsize=2)
 def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[CodeSummary]]:
-    """A large package has hundreds of files, and each of its loops reaches thousands of names."""
+    """Return the functions of all these files by name.
+
+    It is cached, because each loop of a large package looks up thousands of names in hundreds of
+    files.
+    """
     functions: dict[str, list[CodeSummary]] = defaultdict(list)
     for source in sources:
         for name, summaries in source.functions.items():
@@ -488,7 +569,7 @@ def _functions_of(sources: tuple[Source, ...]) -> dict[str, list[CodeSummary]]:
 
 @functools.lru_cache(maxsize=1)
 def _names_that_reach(sources: tuple[Source, ...]) -> dict[str, set[str]]:
-    """Return, for each mark, the functions that have it or may call one that has."""
+    """Return, for "backward" and for "step", the names of the functions that may lead to it."""
     callers: dict[str, list[str]] = defaultdict(list)
     found: dict[str, set[str]] = {action: set() for action in _TRAINING_ACTIONS}
     for name, summaries in _functions_of(sources).items():
@@ -497,6 +578,7 @@ def _names_that_reach(sources: tuple[Source, ...]) -> dict[str, set[str]]:
                 callers[called].append(name)
             for action in summary.actions:
                 found[action].add(name)
+    # Add the callers of those functions, then their callers, and so on.
     for names in found.values():
         todo = list(names)
         for name in todo:
@@ -517,7 +599,7 @@ def _scopes(
 
 
 def _is_compiled(scope: Scope) -> bool:
-    """Return True for a function that a compiler may read."""
+    """Return True for a function that a compiler may read, such as `forward` or one with `@jit`."""
     if isinstance(scope, ast.Module):
         return False
     return scope.name == "forward" or any(
@@ -526,12 +608,16 @@ def _is_compiled(scope: Scope) -> bool:
 
 
 def _first_line(function: Function) -> int:
-    """Return the line that its code object has."""
+    """Return the function's `co_firstlineno`, which is the line of its first decorator, if any."""
     return min([function.lineno, *(one.lineno for one in function.decorator_list)])
 
 
 def _kept_values(scope: Scope) -> Iterator[ast.expr]:
-    """Yield what is assigned, and what Megatron's wrapper of an iterator is given."""
+    """Yield the expressions whose value a scope keeps.
+
+    These are the right sides of assignments, and the arguments of Megatron's `RerunDataIterator`,
+    which wraps an iterator.
+    """
     for node in own_nodes(scope):
         if isinstance(node, ast.Assign):
             yield node.value
@@ -554,16 +640,19 @@ def _possible_values(node: ast.expr) -> list[ast.expr]:
 
 
 def _is_iter_call(node: ast.expr) -> bool:
+    """Return True for `iter(x)` with exactly one argument."""
     if not isinstance(node, ast.Call) or getattr(node.func, "id", "") != "iter":
         return False
     return len(node.args) == 1 and not node.keywords and not isinstance(node.args[0], ast.Starred)
 
 
 def _contains(outer: ast.AST, inner: ast.stmt) -> bool:
+    """Return True if the statement `inner` begins within the lines of `outer`."""
     return isinstance(outer, ast.stmt) and outer.lineno <= inner.lineno <= (outer.end_lineno or 0)
 
 
 def _token(node: ast.AST) -> str:
+    """Return one node's contribution to `Source.digest`. Stored digests depend on this format."""
     return repr(
         [
             type(node).__name__,

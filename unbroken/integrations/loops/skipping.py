@@ -1,8 +1,13 @@
-"""Leave out a bad step, although the script decides what an iteration does.
+"""Leave out a bad step, such as one whose batch gives a NaN, in a loop that we do not control.
 
-If the batches come from the `for` statement or from `next()`, they are taken and dropped, and the
-body does not run. Otherwise only the body can move the data on, so it runs, and its update is
-suppressed. The choice follows from the source, so all ranks make the same one.
+There are two ways:
+
+- If the batches come from the `for` statement or from `next()`, they are taken and dropped, and the
+  loop's body does not run (`take_batches`).
+- Otherwise only the body can move the data on, as with `batch = get_batch()`. The body then runs,
+  but the optimizers' `step` does nothing (`suppressed_updates`).
+
+`can_drop` chooses from the source alone, so all ranks make the same choice.
 """
 
 from __future__ import annotations
@@ -27,19 +32,22 @@ from unbroken.integrations.loops.sites import last_name
 
 
 def can_drop(level: Level) -> bool:
-    """Return True if the data may move on without the loop's body."""
+    """Return True if a step's batches can be taken without running the loop's body."""
     if level.has_inner or _prefetches(level):
         return False
     return level.cursor is not None or "next" in level.site.summary.names
 
 
 def take_batches(level: Level, num_iterations: int, cursors: Sequence[Cursor]) -> list[Any]:
-    """Take as much as the previous step did, from the level and from the cursors in its variables.
+    """Take one step's items from the loop's iterators, and return them.
 
-    Returns nothing at the level's end.
+    It takes `num_iterations` items from a `for` statement's own iterator. From each of the other
+    `cursors`, it takes as many as the previous step did. The result is empty if the loop has run
+    out of items.
     """
     others = [cursor for cursor in dict.fromkeys(cursors) if cursor is not level.cursor]
     shares = {cursor: cursor.taken_in(LOADERS.step - 1) for cursor in others}
+    # The first step has no previous one to go by, so assume one `next()` for each iterator.
     if LOADERS.step == 1 and "next" in level.site.summary.names:
         shares = dict.fromkeys(others, 1)
 
@@ -59,8 +67,10 @@ def suppressed_updates(
     models: Iterable[nn.Module],
     on_step: Callable[[Optimizer], None],
 ) -> Iterator[None]:
-    """Make `step()` only call `on_step`, and afterwards repair the buffers that the batch has made
-    non-finite.
+    """In the `with` block, make each optimizer's `step()` call `on_step` instead of updating.
+
+    The bad batch still runs forward, and may spoil buffers such as BatchNorm's statistics. So each
+    buffer that is not finite afterwards gets its earlier value back.
     """
     buffers = [
         (buffer, buffer.clone())
@@ -81,6 +91,8 @@ def suppressed_updates(
 
 
 def _idle_step(optimizer: Optimizer, on_step: Callable[[Optimizer], None]) -> Callable[..., Any]:
+    """Return a replacement for `optimizer.step` that runs a closure, but changes no parameter."""
+
     @functools.wraps(optimizer.step)
     def step(closure: Callable[[], Any] | None = None, **_: Any) -> Any:
         on_step(optimizer)
@@ -92,7 +104,8 @@ def _idle_step(optimizer: Optimizer, on_step: Callable[[Optimizer], None]) -> Ca
 def _prefetches(level: Level) -> bool:
     """Return True if the body keeps the result of `next()` for the following iteration.
 
-    The bad batch is then in a variable.
+    The bad batch is then already in a variable, and taking another from the iterator would drop the
+    wrong one.
     """
     for node in ast.walk(level.site.node):
         if isinstance(node, ast.Assign) and "next" in map(last_name, ast.walk(node.value)):

@@ -1,5 +1,9 @@
-"""Choose the models, optimizers and schedulers among the known objects, and the tensors that
-`training.own_loops.untrained_state` watches.
+"""Find the models, optimizers and schedulers among the objects of a script's set-up.
+
+A script does not say which of its modules is the model. So the search starts from the optimizers:
+the models are the fewest modules that hold the optimized parameters. Any other module, such as an
+EMA copy or a frozen teacher, is *untrained state*. It goes to `training.own_loops.held`, which
+saves it only if it changes. The same holds for tensors outside of modules.
 """
 
 from __future__ import annotations
@@ -27,19 +31,29 @@ from unbroken.training.own_loops.ddp_buckets import ddp_wrappers
 from unbroken.training.own_loops.deepspeed_engines import layers_of
 
 MAX_SAMPLED = 256
-"""About so many tensors are sampled in one step, which takes 1 ms."""
+"""About this many tensors are sampled for one step's digest, which takes 1 ms."""
 
 
 class TrainedObjects:
-    """What the loop trains. All dicts are by a key for `Parts`.
+    """The objects that a loop trains.
+
+    `models`, `optimizers` and `schedulers` are dicts whose keys name the objects in snapshots. A
+    single object has the key "".
+
+    Args:
+        graph: The set-up's objects.
+        is_wide_search: The loop's variables did not lead to a module with its optimizer, so the
+            graph was extended with `find_enclosed`. Optimized tensors without a module then count
+            as a model.
+        megatron: The objects of Megatron-Core, if the loop uses it. Nothing else is trained then.
 
     Attributes:
-        engines: The DeepSpeed engines among the models. Each brings its own optimizer and
-            scheduler.
-        megatron: The objects of Megatron-Core, which then are all that is trained.
+        engines: The DeepSpeed engines among the models. Each has its own optimizer and scheduler,
+            which are not in `optimizers` and `schedulers`.
+        parameters: The parameters of all `optimizers`.
         wrappers: The DDP wrappers.
-        is_wide: The loop's variables have no module with its optimizer. So the search has gone
-            into all objects, and tensors count as a model.
+        scaler, other_scalers: The first enabled `GradScaler`, and any further ones.
+        num_shares: Into how many shares `state_tensors` divides the tensors.
     """
 
     def __init__(
@@ -117,21 +131,23 @@ class TrainedObjects:
         }
 
         self._layers = [_layers_with_state(module) for module in self.models.values()]
+        # An estimate: a weight and a bias for each layer, and Adam's three tensors for each
+        # parameter.
         num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters)
         self.num_shares = max(1, math.ceil(num_tensors / MAX_SAMPLED))
 
     @functools.cached_property
     def torch_optimizers(self) -> list[Optimizer]:
-        """The optimizers, and those inside the engines."""
+        """All plain torch optimizers, including those inside DeepSpeed's and Megatron's."""
         if self.megatron is not None:
             return list(self.megatron.engine.optimizers)
         inner = (_innermost_optimizer(engine.optimizer) for engine in self.engines)
         return [*self.optimizers.values(), *inner]
 
     def engine_steps(self) -> int:
-        """Return the steps that the engines have counted.
+        """Return the number of steps that DeepSpeed and Megatron-Core have counted.
 
-        They include those after an overflow, in which no optimizer steps.
+        It includes the steps with an overflow, in which no torch optimizer steps.
         """
         count = 0 if self.megatron is None else self.megatron.global_steps
         for engine in self.engines:
@@ -139,8 +155,10 @@ class TrainedObjects:
         return count
 
     def is_update(self, optimizer: Optimizer) -> bool:
-        """Return False for an optimizer of something else, such as a probe or an
-        adversarial input.
+        """Return True if a step of this optimizer trains one of the models.
+
+        It is False for an optimizer of something else, such as a linear probe or an adversarial
+        input.
         """
         if id(optimizer) in self._optimizer_ids:
             return True
@@ -151,9 +169,10 @@ class TrainedObjects:
         )
 
     def untrained_state(self, referenced: Set[str] | None) -> SimpleNamespace:
-        """Return the other modules, and the tensors that are still in use.
+        """Return the untrained modules, loose tensors and libraries' objects that may hold state.
 
-        `referenced` is that of the newest capture.
+        `referenced` is `Capture.referenced` of the newest capture, or None if there is none yet.
+        Tensors that the script no longer uses are left out.
         """
         free = {
             path: self._graph.objects[path]
@@ -163,9 +182,10 @@ class TrainedObjects:
         return SimpleNamespace(**self._untrained_modules, **free, **self._library_objects)
 
     def state_tensors(self, share_index: int) -> list[Any]:
-        """Return the tensors of the models and the optimizers.
+        """Return one share of the tensors of the models and the optimizers, for a step's digest.
 
-        Of many, each of `num_shares` gets an even share.
+        Hashing all tensors of a large model at each step would be slow, so steps take turns with
+        the `num_shares` shares. The result may contain values that are no tensors.
         """
         share, found = slice(share_index, None, self.num_shares), list[Any]()
         for layers in self._layers:
@@ -185,7 +205,7 @@ class TrainedObjects:
         return found
 
     def discarded_tensors(self, referenced: Set[str] | None) -> list[Any]:
-        """Return the tensors that are no longer in use."""
+        """Return the set-up's loose tensors that the script no longer refers to."""
         return [
             self._graph.objects[path]
             for path in self._loose_tensor_paths
@@ -193,6 +213,7 @@ class TrainedObjects:
         ]
 
     def _is_in_use(self, path: str, referenced: Set[str] | None) -> bool:
+        """Return True if a variable refers to this tensor, or it is still in its first place."""
         if referenced is None or path in referenced:
             return True
         graph = self._graph
@@ -200,11 +221,13 @@ class TrainedObjects:
         return is_in_place and not graph.is_container_dropped(path, referenced)
 
     def _is_trained(self, module: nn.Module) -> bool:
+        """Return True for a model, or for a wrapper of one that adds no parameters."""
         parameters = set(map(id, module.parameters()))
         is_wrapper = any(model in set(module.modules()) for model in self.models.values())
         return is_wrapper and parameters <= self._trained_parameter_ids
 
     def _find_optimizers(self) -> dict[str, Optimizer]:
+        """Return the optimizers by path, apart from those inside an engine or another optimizer."""
         of_engines = {
             id(layer)
             for engine in self.engines
@@ -227,6 +250,7 @@ class TrainedObjects:
         }
 
     def _find_schedulers(self, optimizers: dict[str, Optimizer]) -> dict[str, Any]:
+        """Return the schedulers of torch, timm and DeepSpeed by path, except an engine's own."""
         ours = {
             id(member)
             for optimizer in optimizers.values()
@@ -243,7 +267,7 @@ class TrainedObjects:
                     and "sched" in type(value).__module__
                 )
             ):
-                continue  # any other is an ordinary object
+                continue  # any other scheduler is saved with the variables
             optimizer = unwrapped(vars(value).get("optimizer"))
             if (
                 id(value) not in of_engines
@@ -255,7 +279,7 @@ class TrainedObjects:
 
 
 def _module_of(tensors: Iterable[Any]) -> nn.Module:
-    """Stand in for the model of a loop that optimizes an image, an embedding or the like."""
+    """Return a module with these parameters, for a loop that optimizes an image or the like."""
     module = nn.Module()
     module._parameters.update((str(number), tensor) for number, tensor in enumerate(tensors))
     return module
@@ -273,9 +297,10 @@ def _innermost_optimizer(optimizer: Any) -> Optimizer:
 
 
 def _covering_modules(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, nn.Module]:
-    """Choose few and small modules that hold the optimized parameters.
+    """Choose few and small modules that together hold the optimized parameters.
 
-    Of two with the same parameters, the outer one is the wrapper.
+    `optimized` has the parameters' ids. If two modules have the same parameters, the outer one is
+    chosen, such as a DDP wrapper instead of the module in it.
     """
     parameters = {path: set(map(id, module.parameters())) for path, module in modules.items()}
     chosen = {}
@@ -296,11 +321,15 @@ def _covering_modules(modules: dict[str, nn.Module], optimized: set[int]) -> dic
 
 
 def _without_fabric(module: Any) -> Any:
+    """Return the module inside Lightning Fabric's wrapper, or else `module` itself."""
     return module._modules.get("_forward_module", module)
 
 
 def _is_still_at(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) -> bool:
-    if holder is None:  # a variable has a key, and a function's default has none
+    """Return True if `holder` still has this tensor or array under `key`."""
+    # A variable has a key, and may have been reassigned, so it counts only if it is referenced. A
+    # function's default value has no key, and stays.
+    if holder is None:
         return key is None
     if isinstance(holder, (*entries.SEQUENCES, tuple)):
         return key < len(holder) and holder[key] is value  # type: ignore[index]
@@ -309,7 +338,7 @@ def _is_still_at(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, An
 
 
 def _first_path_of_each(found: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Keep the first path of each object."""
+    """Return the objects by path. An object with several paths keeps only the first."""
     first: dict[int, tuple[str, Any]] = {}
     for path, value in found:
         first.setdefault(id(value), (path, value))
@@ -317,6 +346,7 @@ def _first_path_of_each(found: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _with_stored_keys(found: dict[str, Any]) -> dict[str, Any]:
+    """Replace paths with the keys that snapshots use: "" for one object, or else dotless paths."""
     if len(found) == 1:
         return {"": next(iter(found.values()))}
     return {path.replace(".", "_"): value for path, value in found.items()}

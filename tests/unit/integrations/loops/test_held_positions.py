@@ -191,3 +191,23 @@ def test_I13_a_position_that_leads_to_other_items_is_not_used(tmp_path, capfd, n
     again, said = prepared_by_last_restart(Script(tmp_path, ROWS + LACK_A_PART[name]), capfd)
     assert again >= 26
     assert "`batches(state)` does not continue" in said
+
+
+RETURNS_ITS_ITERATOR = """
+import gc, weakref
+def train(state):
+    loader = batches(state)
+    scratch = torch.zeros(4)
+    for step in range(3):
+        batch, state = next(loader)
+        update(batch)
+    return loader, weakref.ref(scratch)
+loader, scratch = train({"file": {"row": 0}})
+gc.collect()
+result = scratch() is None
+"""
+
+
+def test_an_iterator_that_outlives_its_training_keeps_no_other_variable_alive(tmp_path):
+    script = Script(tmp_path, ROWS + YIELDS_POSITION + RETURNS_ITS_ITERATOR)
+    assert script.attached() == script.plain()
