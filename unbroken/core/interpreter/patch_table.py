@@ -179,7 +179,7 @@ REMOVED_CODE = Declaration(
     "been removed.",
     RESTARTED,
     is_permanent=True,
-    registered_in="worker/job_files/hooks worker/recording",
+    registered_in="worker/job_files/code_hooks worker/recording",
 )
 
 OUTPUT_NAMES = Declaration(

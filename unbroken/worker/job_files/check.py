@@ -23,7 +23,6 @@ import msgspec
 
 from unbroken.core.launch.trial import PROGRESS, Trial
 from unbroken.worker.job_files.classify import Kind, is_of_kind
-from unbroken.worker.job_files.decide import Action, Operation, PathFacts, Start, before_change
 from unbroken.worker.job_files.versions import VersionStore, put_back
 
 
@@ -50,9 +49,7 @@ class ChangedFiles:
             if change is None:
                 above = filter(None, (self._read(str(parent)) for parent in Path(path).parents))
                 existed = os.path.lexists(path) and all(folder.existed for folder in above)
-                operation = Operation.OVERWRITE if destroys else Operation.WRITE
-                action = before_change(Start.CHECK, operation, PathFacts(existed))
-                if existed and not (action is Action.KEEP and self._keep(path)):
+                if existed and not (destroys and self._keep(path)):
                     return
                 change = Change(os.fsencode(path), existed)
             change.is_output |= is_output

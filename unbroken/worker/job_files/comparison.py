@@ -11,7 +11,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from unbroken.worker.job_files.classify import numbered, parents
-from unbroken.worker.job_files.decide import Action, Change, after_set_up
+from unbroken.worker.job_files.decide import Change, Repair, repair_for
 from unbroken.worker.job_files.versions import (
     BLOCK_BYTES,
     SMALL_BYTES,
@@ -27,7 +27,7 @@ from unbroken.worker.record.inputs import sampled_digest
 
 @dataclass
 class Comparison:
-    """Carries out `after_set_up`, and collects what the user must be told.
+    """Carries out `repair_for`, and collects what the user must be told.
 
     Attributes:
         is_job_running: Other nodes have trained meanwhile, so most changes are theirs.
@@ -69,26 +69,26 @@ class Comparison:
                 self.lost.append(kept.path)
             return
         change = change_of(kept)
-        action = after_set_up(
+        repair = repair_for(
             kept,
             change,
             is_open=kept.path in self.open_files,
             is_repeat=self.is_repeat,
             is_same_code=self.is_same_code and not (kept.is_input and self.may_convert_twice),
         )
-        if action is Action.PASS:
+        if repair is Repair.NONE:
             _restore_time(kept)
             return
         with contextlib.suppress(OSError):
-            if action is Action.STOP:
+            if repair is Repair.PUT_BACK_AND_STOP:
                 self.done_twice.append(kept.path)
-            if action in (Action.PUT_BACK, Action.STOP):
+            if repair in (Repair.PUT_BACK, Repair.PUT_BACK_AND_STOP):
                 self._put_back(kept, change)
                 return
         aside = set_aside(kept, kept.copy)
-        if action is Action.JOIN:
+        if repair is Repair.JOIN:
             _finish_gzip(aside)
-        if action is Action.JOIN and _can_be_continued(aside):
+        if repair is Repair.JOIN and _can_be_continued(aside):
             if kept.path not in self.seekable:
                 self.to_join[kept.path] = aside
             elif join(aside, kept.path):

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.worker.attached_link import Continuing
 from unbroken.worker.job_files.hooks import FileHooks
 from unbroken.worker.job_files.process import JobFiles
+from unbroken.worker.job_files.writes import do_nothing
 from unbroken.worker.record.current import launch_record, set_record
 from unbroken.worker.record.draws import Draws
 from unbroken.worker.record.launch_record import LaunchRecord, Process
@@ -50,7 +50,7 @@ def end() -> None:
 
 def before_native_write(file: Any) -> Callable[[], object]:
     """Record a file that a library is about to write outside Python. Call the result after that."""
-    return bool if _file_hooks is None else _file_hooks.writes.before_native(file)
+    return do_nothing if _file_hooks is None else _file_hooks.writes.before_native(file)
 
 
 def show_output(path: object) -> None:
@@ -64,9 +64,8 @@ def show_output(path: object) -> None:
 
 def put_back_log(path: str) -> None:
     """Call before such a log is continued. The repeated set-up may have removed it."""
-    if _files is not None and _files.is_replaying:
-        record = _files.record
-        record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
+    if _files is not None:
+        _files.put_back_early(path)
 
 
 def is_output(path: str) -> bool:

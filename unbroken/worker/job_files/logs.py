@@ -99,8 +99,9 @@ def merged(of_ranks: Iterable[Iterable[Length]], own: Iterable[Length] = ()) -> 
 class Logs:
     """The text files that one process appends to or keeps open."""
 
-    def __init__(self, storage: Storage, history: History) -> None:
+    def __init__(self, storage: Storage, history: History, *, is_replaying: bool) -> None:
         self._storage = storage
+        self._is_replaying = is_replaying
         self._logs: dict[str, _Log] = {}
         self._earlier: dict[str, list[Appended]] = {}
         for line in history.lines:
@@ -110,7 +111,7 @@ class Logs:
         self.tallies = Tallies(storage, self._own_earlier)
         self._before_set_up: dict[str, tuple[int, int]] = {}
         """The size and the tally of each log when repeated code opened it."""
-        self.unfollowed = _Log()
+        self.binary_files = _Log()
         """The job's binary files. They are never cut, but a kill must not lose their buffers."""
         self._to_write_anew: dict[str, IO[Any]] = {}
         self._is_read: set[str] = set()
@@ -136,7 +137,7 @@ class Logs:
     def has_any_to_resume(self) -> bool:
         return bool(self._own_earlier or self._before_set_up)
 
-    def is_known(self, path: str) -> bool:
+    def is_from_earlier_start(self, path: str) -> bool:
         return path in self._earlier
 
     def is_log(self, path: str) -> bool:
@@ -165,23 +166,14 @@ class Logs:
         self._is_read.add(path)
         self.tallies.expected.pop(path, None)
 
-    def continues(self, path: str, *, is_replaying: bool) -> bool:
+    def continues(self, path: str) -> bool:
         """Return True if opening this file must not empty it."""
         if path in self._reopened_later:  # the script opens its log at its first row
             self._reopened_later.discard(path)
             return True
-        return is_replaying and self.was_log(path)
+        return self._is_replaying and self.was_log(path)
 
-    def opened(
-        self,
-        path: str,
-        file: IO[Any],
-        section: int,
-        step: int,
-        *,
-        appends: bool,
-        is_replaying: bool,
-    ) -> None:
+    def opened(self, path: str, file: IO[Any], section: int, step: int, *, appends: bool) -> None:
         """Follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
@@ -195,7 +187,7 @@ class Logs:
         self._logs[path] = log
         if len(self._logs) > MAX_LOGS:
             self._forget_one()
-        if is_replaying and path in self._earlier:
+        if self._is_replaying and path in self._earlier:
             self._before_set_up.setdefault(path, (size, self.tallies.num_bytes(path)))
             log.recorded_section = 0
         elif appends:
@@ -206,10 +198,10 @@ class Logs:
                 log.recorded_section = section
                 self._storage.add(Appended(path, section, step, size, in_background))
 
-    def write_anew(self, path: str, file: IO[Any], *, now: bool) -> None:
+    def write_anew(self, path: str, file: IO[Any]) -> None:
         """Continue a log that cannot be written in place. Until then, `file` discards its text."""
         self._to_write_anew[path] = file
-        if now:
+        if not self._is_replaying:  # otherwise `resume` knows how much of it stays
             self._write_anew(path, os.path.getsize(path))
 
     def _write_anew(self, path: str, size: int) -> None:
@@ -245,7 +237,7 @@ class Logs:
 
     def lengths(self, section: int, step: int) -> list[Length]:
         """Measure the logs at a boundary."""
-        self.unfollowed.flush()
+        self.binary_files.flush()
         with contextlib.suppress(Exception):  # a shell may have sent it to a file
             sys.stdout.flush()
         lengths = []
@@ -273,6 +265,7 @@ class Logs:
             is_early: The logging of `step` is repeated too.
             repeats_steps: If False, only the lines of this set-up are cut.
         """
+        self._is_replaying = False
         lengths = {length.path: length for length in saved if length.inode or length.size}
         for path in {*self._own_earlier, *self._before_set_up, *self._to_write_anew}:
             log = self._logs.get(path) or _Log(recorded_section=0)

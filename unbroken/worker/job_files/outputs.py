@@ -170,6 +170,14 @@ class Outputs:
             for parent in parents(path)
         )
 
+    def rewritten_by_training(self) -> set[str]:
+        """Return the outputs of the first set-up that later code has written too."""
+        return {
+            path
+            for path, output in self.earlier.items()
+            if not output.section and self.is_from_later(path, 0)
+        }
+
     def holds_later(self, folder: str, section: int) -> bool:
         """Like `is_from_later`, for a path and all below it."""
         inside = folder + os.sep

@@ -30,7 +30,9 @@ from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.check import before_native_save
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.current import before_native_write, job_files
-from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
+from unbroken.worker.job_files.writes import do_nothing
+from unbroken.worker.link import LAUNCH_FILE, Ask, tell
+from unbroken.worker.start_reason import attempt
 
 OWN_CHECKPOINT = "UNBROKEN_OWN_CHECKPOINT"
 """Names a checkpoint of an earlier launch, which is guarded like one of an earlier attempt."""
@@ -207,8 +209,9 @@ def watch_restart() -> None:
     path = _list_path()
     if _files is not None or path is None:
         return
-    # In this order, because a single standby waits at the lookup.
-    is_restart = path.exists() and environment(ATTEMPT_VARIABLE, "0") != "0"
+    # In this order, because a single standby waits at the lookup of the attempt. `start_reason`
+    # cannot tell, because an unprotected loop has no run.
+    is_restart = path.exists() and attempt() > 0
     if not is_restart and not environment(OWN_CHECKPOINT):
         return
     launch = tell(Ask())
@@ -233,7 +236,7 @@ def _list_path() -> Path | None:
 
 def _watch(path: Path) -> OwnCheckpoints:
     global _files
-    _files = OwnCheckpoints(path, int(environment(ATTEMPT_VARIABLE, "0")))
+    _files = OwnCheckpoints(path, attempt())
     sys.addaudithook(_audit)
     return _files
 
@@ -264,7 +267,7 @@ def _report_calls(
     @functools.wraps(theirs, updated=())
     def reporting(*args: Any, **kwargs: Any) -> Any:
         target = args[position] if len(args) > position else kwargs.get("filename")
-        written: Callable[[], object] = bool
+        written: Callable[[], object] = do_nothing
         if method is OwnCheckpoints.saving:
             before_native_save(target)
             written = before_native_write(target)
@@ -272,7 +275,7 @@ def _report_calls(
         result = theirs(*args, **kwargs)
         if result is None:
             written()
-        elif written is not bool:  # a writer, which `torch.save` holds until the file is complete
+        elif written is not do_nothing:  # `torch.save` holds this writer until the file is complete
             weakref.finalize(result, written).atexit = False
         return result
 

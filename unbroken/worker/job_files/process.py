@@ -7,22 +7,24 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
+from typing import Any
 
 from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.core.launch.permissions import Permission
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.worker.attached_link import Repeating
-from unbroken.worker.job_files.classify import Kind, is_of_kind
-from unbroken.worker.job_files.decide import Start
+from unbroken.worker.attached_link import Continuing, Overwriting, Repeating
+from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.logs import Length, Logs
 from unbroken.worker.job_files.outputs import Outputs
 from unbroken.worker.job_files.own_saves import OwnSaves
 from unbroken.worker.job_files.phase import ProcessFacts, phase_of
 from unbroken.worker.job_files.repeats import Repeats
-from unbroken.worker.job_files.side_effects import SideEffects
-from unbroken.worker.job_files.undo import SavedFiles, Undo
+from unbroken.worker.job_files.side_effects import StandbyGuard
+from unbroken.worker.job_files.undo import MAX_READS, SavedFiles, Undo
 from unbroken.worker.job_files.unfinished import UnfinishedWrites
 from unbroken.worker.job_files.versions import Displaced
+from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Before, Started, is_training
 from unbroken.worker.record.launch_record import LaunchRecord, short_digest
 
@@ -49,16 +51,17 @@ class JobFiles:
 
     def __init__(self, record: LaunchRecord) -> None:
         self.record = record
-        self.has_stepped_without_run = False
         self._unprotected_section: int | None = None
         self._last_lost_step = 0
         self.is_finished = False
         self.on_view_change: Callable[[], None] = lambda: None
         self.after_replay = ExitStack()
-        self.effects = SideEffects()
+        self.standby_guard = StandbyGuard()
         self.own_saves = OwnSaves()
         self.versions: dict[str, str] = {}
         self.unseen: set[str] = set()
+        self.rewritten: set[str] = set()
+        self._announced: set[tuple[str, int]] = set()
         self.put_results_back: Callable[[], None] = lambda: None
         process = record.process
         self.unfinished = UnfinishedWrites(
@@ -77,7 +80,7 @@ class JobFiles:
             storage, history, is_changed=record.differs, named=self._named_paths()
         )
         self.repeats = Repeats(storage, history, self.outputs)
-        self.logs = Logs(storage, history)
+        self.logs = Logs(storage, history, is_replaying=self.is_replaying)
         self.undo = Undo(storage, history, self.outputs.is_created, self._is_exempt_from_undo)
         if record.has_outputs:
             self.outputs.hide(record.section)
@@ -124,16 +127,209 @@ class JobFiles:
         )
         return phase_of(facts)
 
-    @property
-    def start(self) -> Start:
-        return Start.RESTART if self.is_replaying else Start.FIRST
+    # Facts about a path, for the rules in `decide.py`. They depend on where the program is.
+
+    def is_hidden(self, path: str) -> bool:
+        """Return True if the first attempt of the present code did not find this path."""
+        return self.outputs.is_hidden(path, self.record.section)
+
+    def may_hide(self, path: str) -> bool:
+        """Like `is_hidden`, for a path that the job asks for by name, which may reveal a cache.
+
+        Nothing is hidden from a forked child, or once the run is open.
+        """
+        self.outputs.looked_for(path, self.record.section)
+        return self.is_hidden(path) and self.record.is_set_up()
+
+    def is_left_out_of_listing(self, path: str) -> bool:
+        """Return True if the listing of the folder above must not show this path."""
+        return self.outputs.is_left_out_of_listing(path, self.record.section)
+
+    def is_from_later(self, path: str) -> bool:
+        """Return True if an earlier start has written this path after the present code."""
+        return self.outputs.is_from_later(path, self.record.section)
+
+    def is_result(self, path: str) -> bool:
+        """Return True if repeated code would destroy a result by overwriting this file.
+
+        A run that is being restored still counts as the set-up before it.
+        """
+        section = self.record.section
+        set_up_section = section - 1 if is_training(section) else section
+        return self.is_replaying and self.outputs.is_from_later(path, set_up_section)
+
+    def holds_results(self, path: str) -> bool:
+        """Return True if repeated code would destroy a result by removing this file or folder."""
+        record = self.record
+        if path in self.rewritten:  # a temporary name, which the training has used too
+            return False
+        is_repeated = self.is_replaying and record.is_set_up()
+        return is_repeated and self.outputs.holds_later(path, record.section)
+
+    def is_spared_data(self, path: str) -> bool:
+        """Return True if the set-up runs again, and has left this file of the user's at first."""
+        record = self.record
+        is_wanted = record.is_changed or Permission.MOVES in record.process.allowed
+        is_checked = self._repeats_first_set_up and not is_wanted
+        return is_checked and self.repeats.is_spared_data(path)
+
+    def was_removed_here(self, path: str) -> bool:
+        """Return True if this missing path would be there, had the job not failed."""
+        return self.repeats.was_removed(path, self.record.moment)
+
+    def was_created_here(self, path: str) -> bool:
+        """Return True, once, if the first attempt of the present code has created this path."""
+        return self.repeats.was_created(path, self.record.moment)
+
+    def is_left_over_folder(self, path: str) -> bool:
+        """Return True if this folder exists only because the present code has run before."""
+        section, outputs = self.record.section, self.outputs
+        if not section:
+            return self.is_replaying and self.was_created_here(path)
+        is_repeated = outputs.is_new_to_process(path) and outputs.earlier[path].section == section
+        return (is_repeated and bool(os.listdir(path))) or self.was_created_here(path)
+
+    def may_be_input(self, path: str) -> bool:
+        """Return False for the files of the system and of libraries, and for the job's outputs."""
+        if not path or is_of_kind(path, Kind.SYSTEM, Kind.LIBRARY):
+            return False
+        return not self.outputs.is_own(path)
 
     @property
-    def is_surely_in_set_up(self) -> bool:
-        """An unknown framework trains without a run, and resumes from the files that it writes."""
+    def needs_view(self) -> bool:
+        """True if some path may have to look different from what is on the disk."""
         record = self.record
-        is_known = record.process.is_training_program() and not self.has_stepped_without_run
+        replays_inputs = record.inputs.is_restart and not record.section
+        differs = bool(self.outputs.hidden or self.versions or self.undo.unavailable)
+        return differs or replays_inputs or self.is_replaying or record.process.is_standby
+
+    @property
+    def _repeats_first_set_up(self) -> bool:
+        return self.is_replaying and not self.record.section
+
+    @property
+    def _is_surely_in_set_up(self) -> bool:
+        """False for an unknown framework, which trains without a run and resumes by itself."""
+        record = self.record
+        is_known = record.process.is_training_program() and self._unprotected_section is None
         return is_known and not record.section
+
+    # What the hooks report
+
+    def note_read(self, file: Any, path_of: Callable[[Any], str]) -> None:
+        """Note that the job opens a file for reading.
+
+        `path_of` makes its name absolute. That is put off, because a dataset may read many files.
+        """
+        record, logs = self.record, self.logs
+        if len(self.undo.reads) >= MAX_READS:
+            self.undo.reads.clear()
+        self.undo.reads.add(os.path.basename(file))
+        if self.unfinished.in_new_folders:  # a set-up reads a cache only once that is complete
+            record.call(self.unfinished.end_folders, parents(path_of(file)))
+        may_repeat_rows = self.is_replaying or logs.tallies.expected
+        if may_repeat_rows and logs.is_from_earlier_start(path := path_of(file)):
+            record.call(logs.read_again, path)
+
+    def recorded_input(self, file: Any, path_of: Callable[[Any], str]) -> bytes | None:
+        """Record a file that the job reads. Returns the content to read in its place, if any."""
+        record = self.record
+        is_new_input = record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))
+        if is_new_input or os.path.basename(file) in record.inputs.names:
+            return record.call(lambda: self._read_input(path_of(file)))
+        return None
+
+    def _read_input(self, path: str) -> bytes | None:
+        record = self.record
+        if not self.may_be_input(path):
+            return None
+        if path.endswith(".py") and record.inputs.is_held(path):  # as `inspect` reads a module
+            return record.inputs.read_code(path)
+        if os.getpid() != record.pid or job_caller() is None:
+            return None
+        return record.inputs.read_file(path, record.section)
+
+    def list_as_unfinished(self, path: str, *, is_native: bool) -> bool:
+        """List a file that is about to be written, if a restart would need its previous state.
+
+        Returns True if it is listed. The caller must then report the end of the write.
+        """
+        record = self.record
+        # An unprotected loop resumes from its own files, which must stay as they are.
+        if record.storage.is_paused or self._unprotected_section is not None:
+            return False
+        if is_training(record.section):  # a new file is undone with its step
+            return not is_native and os.path.exists(path) and self.unfinished.begin(path)
+        may_be_cache = self._is_surely_in_set_up and not self.is_replaying
+        new = list(filter(self.outputs.is_new_folder, parents(path))) if may_be_cache else []
+        is_new_log = is_of_kind(path, Kind.DESCRIPTION) and not (new or os.path.exists(path))
+        if is_new_log or is_of_kind(path, Kind.TRACKER):
+            return False
+        return self.unfinished.begin(path, new[-1] if new else "")
+
+    def announce_overwrite(self, path: str, *, in_place: bool, had_old_version: bool) -> None:
+        """Let the launcher keep a file that is about to be overwritten, once in each section.
+
+        Args:
+            path: The file.
+            in_place: False if another file is renamed to this path.
+            had_old_version: The job has been reading a kept version instead of the file.
+        """
+        record = self.record
+        if (path, record.section) in self._announced:
+            return
+        self._announced.add((path, record.section))
+        # A set-up may read the user's data, convert it, and write it to the same file.
+        is_input = record.inputs.was_read(path) and not self.outputs.is_own(path)
+        is_input = is_input and bool(record.section or self._is_surely_in_set_up)
+        if is_input:
+            self.unfinished.end_folders(self.unfinished.in_new_folders)
+        was_read = os.path.basename(path) in self.undo.reads and not had_old_version
+        is_users = not (self.outputs.is_created(path) or is_of_kind(path, Kind.DESCRIPTION))
+        overwriting = Overwriting(
+            os.path.realpath(path),
+            in_place,
+            input_of=record.process.private.name if is_input else "",
+            is_converted=was_read and is_users and self._repeats_first_set_up,
+            # The restored state takes the place of the script's own checkpoint.
+            is_unseen=path in self.unseen and not is_of_kind(path, Kind.CHECKPOINT),
+        )
+        record.process.ask(overwriting)
+
+    def announce_removal(self, path: str) -> None:
+        """Let the launcher keep a file that the code after a training has read and now removes.
+
+        If a later training fails, that code runs again, and needs the file.
+        """
+        record = self.record
+        is_after_training = bool(record.section) and record.is_set_up()
+        if is_after_training and os.path.basename(path) in self.undo.reads:
+            record.process.ask(Overwriting(os.path.realpath(path), False, is_removal=True))
+
+    def put_back_early(self, path: str) -> None:
+        """Have the launcher put back a file that the repeated set-up has removed, and needs now."""
+        if self.is_replaying:
+            record = self.record
+            record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
+
+    def kept_version(self, path: str) -> str:
+        """Return the path of the old version that the job must read in place of a file, or ""."""
+        version = self.versions.get(os.path.realpath(path), "") if job_caller() else ""
+        if version and not self.record.section:
+            self.unseen.add(path)
+        return version
+
+    def stop_showing_version(self, path: str) -> bool:
+        """Let the job read a file itself again. Returns True if it had a kept version instead."""
+        return bool(self.versions and self.versions.pop(os.path.realpath(path), ""))
+
+    def show_to_other_ranks(self, path: str) -> None:
+        """Spread the news that this rank has made a hidden output again. Others may wait for it."""
+        process = self.record.process
+        if process.is_standby:
+            self.standby_guard.recreated.append(path)
+        if process.has_other_nodes:
+            self.record.storage.share()
 
     # The set-up
 
@@ -157,7 +353,7 @@ class JobFiles:
         """Call when a hot standby has become a worker. The job has written more since it began."""
         shown = self.outputs.earlier.keys() - self.outputs.hidden
         # A peer may have been promoted before it has heard of them.
-        self.effects.recreated += shown
+        self.standby_guard.recreated += shown
         self.record.promoted(round_, rank)
         self._load()
         self.outputs.hidden -= shown
@@ -169,9 +365,9 @@ class JobFiles:
         Returns the outputs that the other standbys must stop hiding. Workers read them from the
         storage instead.
         """
-        self.effects.before_collective()
-        paths = self.effects.recreated
-        self.effects.recreated = []
+        self.standby_guard.before_collective()
+        paths = self.standby_guard.recreated
+        self.standby_guard.recreated = []
         if paths and self.record.process.has_other_nodes:
             self.record.call(self.record.storage.share)
         return paths
@@ -181,7 +377,6 @@ class JobFiles:
         self.outputs.hidden -= paths
 
     def stepped_without_run(self) -> None:
-        self.has_stepped_without_run = True
         self._unprotected_section = self.record.section
         self.unfinished.end_all()
         self.unfinished.put_back()

@@ -21,8 +21,9 @@ from typing import Any, NamedTuple
 
 from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Patch
+from unbroken.core.interpreter.phase import ProcessPhase
 from unbroken.worker.job_files.classify import Kind, is_of_kind
-from unbroken.worker.job_files.decide import Action, Operation, PathFacts, Start, before_change
+from unbroken.worker.job_files.decide import Action, Fact, Operation, action_for
 from unbroken.worker.record.callers import CACHES, calling_module, is_importing_library
 from unbroken.worker.standby.parking import Parking, parking
 
@@ -84,7 +85,7 @@ class PostponedWrite(NamedTuple):
     is_unchanged: Callable[[], bool]
 
 
-class SideEffects(ExitStack):
+class StandbyGuard(ExitStack):
     """The file hooks call `before_change`. `watch` adds hooks for processes and sockets.
 
     Attributes:
@@ -113,8 +114,9 @@ class SideEffects(ExitStack):
             or caller.startswith("datasets.")
             or is_importing_library()
         )
-        facts = PathFacts(exists(path), is_cache=is_cache)
-        return before_change(Start.STANDBY, Operation.WRITE, facts) is Action.WAIT
+        # A library's cache is made for several jobs at once, so a new entry disturbs nobody.
+        facts = {Fact.IN_USE: not is_cache or exists(path)}
+        return action_for(ProcessPhase.STANDBY, Operation.OVERWRITE, facts) is Action.WAIT
 
     def before_change(self, path: str) -> None:
         """Call before a path is created, written, renamed or removed."""
@@ -123,14 +125,14 @@ class SideEffects(ExitStack):
                 standby.wait(f"before it changes {path}")
             elif not exists(path + os.sep):  # an existing folder may hold anything
                 standby.allow(_locked_build(path) or path)
-        self.catch_up()
+        self.make_postponed_writes()
 
     def before_read(self, path: str) -> None:
         """Call before a file is read, if any write is postponed."""
         if any(path == one.path and not one.is_unchanged() for one in self.postponed):
             if (standby := parking()) is not None:
                 standby.wait(f"before it reads back {path}")
-            self.catch_up()
+            self.make_postponed_writes()
 
     def before_collective(self) -> None:
         """Other ranks may read a file once they have met its writer."""
@@ -138,9 +140,9 @@ class SideEffects(ExitStack):
             is_stale = one.is_complete() and not one.is_unchanged()
             if is_stale and (standby := parking()) is not None:
                 standby.wait(f"before other ranks may read its new {one.path}")
-        self.catch_up()
+        self.make_postponed_writes()
 
-    def catch_up(self) -> None:
+    def make_postponed_writes(self) -> None:
         """Make the postponed writes, if this process has been promoted.
 
         Only the script's thread may touch their open files.

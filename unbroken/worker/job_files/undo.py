@@ -31,7 +31,7 @@ from xxhash import xxh3_64_hexdigest
 
 from unbroken.core.log import logger
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
-from unbroken.worker.job_files.decide import at_snapshot
+from unbroken.worker.job_files.decide import states_at_snapshot
 from unbroken.worker.job_files.versions import STAND_IN, Displaced, below, status_of
 from unbroken.worker.record.credentials import has_credentials, is_credential_file
 from unbroken.worker.record.entries import Before, FileState
@@ -248,7 +248,7 @@ class Undo:
         """
         Displaced(store).put_back()  # the set-up may have expected another run
         changes = [(entry.path, entry.state) for entry in lost]
-        wanted = at_snapshot(saved.states, changes)
+        wanted = states_at_snapshot(saved.states, changes)
         for folder in [path for path, state in wanted.items() if state is None]:
             if is_of_kind(folder, Kind.CHECKPOINT):  # other ranks and native code write there too
                 wanted |= dict.fromkeys(below(folder))

@@ -35,7 +35,7 @@ COPIED_BYTES = 128 << 20
 STREAM_BYTES = 8 << 30
 """The total for files that the job keeps open. A set-up opens them again, and may empty them."""
 
-LENT_SUFFIX = ".unbroken-kept"
+ASIDE_SUFFIX = ".unbroken-kept"
 """Of a result while a set-up's own version has its name, such as the initial model as the best."""
 
 STAND_IN = "/proc/self/removed-before-the-restart"
@@ -362,17 +362,17 @@ def set_aside(kept: Kept, source: str) -> str:
     return target
 
 
-def _lent_name(path: str) -> str:
+def _aside_name(path: str) -> str:
     folder, name = os.path.split(path)
-    return os.path.join(folder, f".{name}{LENT_SUFFIX}")
+    return os.path.join(folder, f".{name}{ASIDE_SUFFIX}")
 
 
-def lend_name(path: str) -> None:
-    """Move a result beside its name, on any node, until `return_name`.
+def move_result_aside(path: str) -> None:
+    """Move a result beside its name, on any node, until `move_result_back`.
 
     If a file is there already, that is the result: another rank has moved it, or a killed set-up.
     """
-    kept = _lent_name(path)
+    kept = _aside_name(path)
     with contextlib.suppress(FileExistsError, FileNotFoundError):
         try:
             link_keeping_time(path, kept)
@@ -385,9 +385,9 @@ def lend_name(path: str) -> None:
             os.unlink(path)
 
 
-def return_name(path: str) -> None:
+def move_result_back(path: str) -> None:
     with contextlib.suppress(OSError):  # there is none, or another rank was first
-        os.replace(_lent_name(path), path)
+        os.replace(_aside_name(path), path)
 
 
 def starts_with(path: str, prefix: str) -> bool:

@@ -15,14 +15,16 @@ from typing import Any
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.patches import Declaration, Patch
+from unbroken.core.interpreter.phase import ProcessPhase
 from unbroken.core.launch.permissions import (
     Permission,
     allowing,
 )
 from unbroken.core.log import logger
-from unbroken.worker.attached_link import Clearing, Continuing
+from unbroken.worker.attached_link import Clearing
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.classify import Kind, is_of_kind, is_recordable
+from unbroken.worker.job_files.decide import Action, Fact, Operation, action_for
 from unbroken.worker.job_files.process import JobFiles
 from unbroken.worker.job_files.side_effects import exists
 from unbroken.worker.job_files.undo import status_from
@@ -42,7 +44,7 @@ UNAVAILABLE = (
 )
 
 
-def absent(path: Any) -> FileNotFoundError:
+def not_found(path: Any) -> FileNotFoundError:
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
 
 
@@ -64,7 +66,6 @@ class View(ExitStack):
 
     Attributes:
         aliases: For each output that this start has named after another time, its first name.
-        replaced: The files whose whole content is from this start's repeated code.
     """
 
     def __init__(self, files: JobFiles) -> None:
@@ -74,20 +75,11 @@ class View(ExitStack):
         self._is_hooked = False
         self._has_announced = False
         self.aliases: dict[str, str] = {}
-        self.replaced: set[str] = set()
         files.on_view_change = self._update_hooks
         self._update_hooks()
 
     def _update_hooks(self) -> None:
-        record, files = self._record, self._files
-        replays_inputs = record.inputs.is_restart and not record.section
-        is_needed = (
-            bool(files.outputs.hidden or self.aliases or files.versions)
-            or files.is_replaying
-            or bool(files.undo.unavailable)
-            or replays_inputs
-            or record.process.is_standby
-        )
+        is_needed = bool(self.aliases) or self._files.needs_view
         if is_needed and not self._is_hooked:
             hook_os(
                 self,
@@ -118,83 +110,99 @@ class View(ExitStack):
                 return first + path[len(alias) :]
         return path
 
-    def find(self, file: Any, *, for_reading: bool = False) -> Any:
-        """Return what to pass to the operating system.
+    def resolve(self, file: Any, operation: Operation) -> Any:
+        """Return what to pass to the operating system for a READ or a STAT of the job's.
 
-        Raises FileNotFoundError for a hidden path.
+        That is `file`, unless the job must get a kept version or the first start's name.
+
+        Raises:
+            FileNotFoundError: The path is hidden.
+            Refused: A repeated step reads a file whose old content is gone.
         """
         record, files = self._record, self._files
         if not self._is_hooked or record.is_inside:
             return file
         path = self.path_of(file)
-        if for_reading and path in files.undo.unavailable and job_caller() is not None:
+        is_cache = files.outputs.is_cache(path)
+        facts = {
+            Fact.CONTENT_LOST: path in files.undo.unavailable and job_caller() is not None,
+            Fact.IN_USE: is_cache and files.is_from_later(path),
+        }
+        action = self._action(operation, facts) if any(facts.values()) else Action.PASS
+        if action is Action.STOP:
             self._refuse_to_read(path)
-        if files.outputs.is_cache(path) and files.outputs.is_from_later(path, record.section):
+        elif action is Action.WAIT:
             wait_for_promotion(f"before it reads {path}, which the job still writes")
-        if files.is_replaying and files.outputs.is_cache(path) and not exists(path):
-            record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
+        if is_cache and not exists(path):  # the set-up has cleared the folder of a dataset's cache
+            files.put_back_early(path)
+
         if not (files.outputs.hidden or self.aliases or files.versions):
             return file
-        if files.versions and (version := record.call(self._version_of, path)):
+        if files.versions and (version := record.call(files.kept_version, path)):
             return version
-        # A cache that is visible may need a file beside it that looks like a description of the
-        # run.
-        is_read_file = for_reading and not files.outputs.is_folder(path)
-        may_be_cache = is_read_file and not files.outputs.is_from_later(path, record.section)
-        if not may_be_cache and record.call(self.is_hidden, path):
-            record.call(self._announce, path)
+        # A set-up's own file can be read even if it is hidden: a visible cache may need a file
+        # beside it whose name looks like a description of the run.
+        is_read_file = operation is Operation.READ and not files.outputs.is_folder(path)
+        may_be_cache = is_read_file and not files.is_from_later(path)
+        is_hidden = not may_be_cache and record.call(self._is_hidden, path)
+        if is_hidden and self._action(operation, {Fact.HIDDEN: True}) is Action.APPEAR_ABSENT:
+            record.call(self._warn_of_hidden_checkpoint, path)
             files.unseen.add(path)
-            raise absent(file)
+            raise not_found(file)
         return path if path in self.aliases.values() else file
+
+    def resolve_for_open(self, file: Any) -> Any:
+        """Like `resolve`. A standby also waits before it reads a write that it has postponed."""
+        guard = self._files.standby_guard
+        if guard.postponed:
+            guard.before_read(self.path_of(file))
+        return self.resolve(file, Operation.READ)
+
+    def _action(self, operation: Operation, facts: dict[Fact, bool]) -> Action:
+        return action_for(self._files.phase, operation, facts)
 
     def _refuse_to_read(self, path: str) -> None:
         if Permission.LOST not in self._record.process.allowed:
             with uncatchable():
                 raise Refused(UNAVAILABLE.format(path=path, allowing=allowing(Permission.LOST)))
 
-    def _version_of(self, path: str) -> str:
-        record, files = self._record, self._files
-        version = files.versions.get(os.path.realpath(path), "") if job_caller() else ""
-        if version and not record.section:
-            files.unseen.add(path)
-        return version
+    def _warn_of_hidden_checkpoint(self, path: str) -> None:
+        """Say once why a later launch does not find a checkpoint.
 
-    def _announce(self, path: str) -> None:
-        """A script that resumes by itself looks just like a person who wants to go back."""
-        record, files = self._record, self._files
+        A script that resumes by itself looks just like a person who wants to go back.
+        """
+        record = self._record
         if self._has_announced or record.storage.rank or not record.history.is_new_launch:
             return
         variables = (os.path.abspath(os.fsdecode(value)) for value in os.environb.values())
         may_be_checkpoint = is_of_kind(path, Kind.CHECKPOINT) or path in variables
-        if may_be_checkpoint and files.outputs.is_from_later(path, record.section):
+        if may_be_checkpoint and self._files.is_from_later(path):
             self._has_announced = True
             logger.warning(HIDDEN.format(path=path))
 
-    def before_change(
+    def hold_standby(
         self, file: Any, dir_fd: int | None = None, *, if_exists: bool | None = None
     ) -> None:
-        """See `SideEffects`.
+        """In a hot standby, wait for the promotion before a change that the job would notice.
 
-        With `if_exists`, the call changes nothing unless the path does, or does not, exist.
+        Args:
+            file: The path that is about to change.
+            dir_fd: The folder that the path is relative to.
+            if_exists: The call changes nothing unless the path does, or does not, exist.
         """
-        record, files = self._record, self._files
-        if record.is_inside or not (record.process.is_standby or files.effects.postponed):
+        guard = self._files.standby_guard
+        if self._record.is_inside:
             return
-        path = self.path_of(file, dir_fd)
-        if if_exists is None or exists(path) == if_exists:
-            files.effects.before_change(path)
+        if self._files.phase is ProcessPhase.STANDBY or guard.postponed:
+            path = self.path_of(file, dir_fd)
+            if if_exists is None or exists(path) == if_exists:
+                guard.before_change(path)
 
-    def is_hidden(self, path: str) -> bool:
-        record, files = self._record, self._files
-        files.outputs.looked_for(path, record.section)
-        if (
-            not files.outputs.is_hidden(path, record.section)
-            or not record.is_set_up()
-            or job_caller() is None
-        ):
+    def _is_hidden(self, path: str) -> bool:
+        if not self._files.may_hide(path) or job_caller() is None:
             return False
         self._catch_up()
-        return files.outputs.is_hidden(path, record.section)
+        return self._files.is_hidden(path)
 
     def _catch_up(self) -> None:
         """Show what other ranks have created again in this round.
@@ -218,29 +226,28 @@ class View(ExitStack):
         of_round = [line.entry for line in lines if line.round == record.storage.round]
         return {entry.path for entry in of_round if isinstance(entry, Output)}
 
-    def holds_result(self, path: str) -> bool:
-        """Return True if a path that the set-up clears holds results. At first, it held none."""
-        record, files = self._record, self._files
-        is_set_up = files.is_replaying and record.is_set_up()
-        # A replaced one may be a temporary name that training has used too.
-        is_replaced = path in self.replaced
-        return is_set_up and not is_replaced and files.outputs.holds_later(path, record.section)
+    def hide_instead_of_removing(self, path: str) -> None:
+        """Let a path with results appear removed.
 
-    def hide_instead(self, path: str) -> None:
+        The launcher takes out what the set-up has added meanwhile, as the removal would have done.
+        """
         self._files.outputs.hide_tree(path)
-        if os.path.isdir(path) and not self._record.process.is_standby:
+        if os.path.isdir(path) and self._files.phase is not ProcessPhase.STANDBY:
             self._record.process.ask(Clearing(os.path.realpath(path)))
 
     def _stat(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("dir_fd") is not None:
             return original(path, *args, **kwargs)
         unavailable = self._files.undo.unavailable
-        is_jobs = unavailable and not self._record.is_inside
-        if is_jobs and (state := unavailable.get(self.path_of(path))):
-            return status_from(state)
+        if unavailable and not self._record.is_inside:
+            absolute = self.path_of(path)
+            facts = {Fact.CONTENT_LOST: absolute in unavailable}
+            if self._action(Operation.STAT, facts) is Action.SHOW_OLD_STATUS:
+                return status_from(unavailable[absolute])
         try:
-            return original(self.find(path), *args, **kwargs)
+            return original(self.resolve(path, Operation.STAT), *args, **kwargs)
         except FileNotFoundError:
+            # A person has removed a settings file, which the restart reads from the record.
             copy = (
                 self._record.call(self._record.inputs.copy_of_removed, self.path_of(path))
                 if self._record.is_set_up()
@@ -278,9 +285,9 @@ class View(ExitStack):
         """Return the names to leave out. Raises FileNotFoundError if the folder is hidden."""
         record = self._record
         folder = self.path_of("." if file is None else file)
-        is_hidden = bool(self._files.outputs.hidden) and record.call(self.is_hidden, folder)
-        if is_hidden:
-            raise absent(folder if file is None else file)
+        is_hidden = bool(self._files.outputs.hidden) and record.call(self._is_hidden, folder)
+        if is_hidden and self._action(Operation.LIST, {Fact.HIDDEN: True}) is Action.APPEAR_ABSENT:
+            raise not_found(folder if file is None else file)
         return record.call(self._left_out, folder) or set()
 
     def _left_out(self, folder: str) -> set[str]:
@@ -296,7 +303,7 @@ class View(ExitStack):
             return {
                 name
                 for name in os.listdir(folder)
-                if files.outputs.is_left_out_of_listing(os.path.join(folder, name), record.section)
+                if files.is_left_out_of_listing(os.path.join(folder, name))
             }
         return set()
 

@@ -98,7 +98,7 @@ class LaunchRecord:
     All of them go through `call`.
 
     Attributes:
-        section: See `entries`.
+        section: 0 before the first training, 1 in that training, 2 after it, and so on.
         completed: Returns the number of finished steps.
         on_rank: Called when a hot standby learns its rank.
         differs: This launch has other arguments or files than the one before.
@@ -166,6 +166,10 @@ class LaunchRecord:
     @property
     def moment(self) -> Moment:
         return self.section, self.completed()
+
+    def first_name_part(self, call: str, text: str) -> str | None:
+        """Return what the first start's set-up got in place of this time or random name, if any."""
+        return self.call(self.timestamps.formatted, call, text) if self.is_set_up() else None
 
     def reads(self) -> Reads:
         """Include the parent's, which passes its settings to a rank as arguments."""
