@@ -201,10 +201,9 @@ class Resume:
     def is_saved_level(self, depth: int, level: Level) -> bool:
         """Return True if `level` is the loop that was running at this depth at the snapshot."""
         levels = self.position.levels
-        return depth < len(levels) and (levels[depth].key, levels[depth].ordinal) == (
-            level.site.key,
-            level.ordinal,
-        )
+        if depth >= len(levels):
+            return False
+        return levels[depth].key == level.site.key and levels[depth].ordinal == level.ordinal
 
     def is_innermost_depth(self, depth: int) -> bool:
         """Return True if the snapshot was taken in the level at this depth."""
@@ -227,9 +226,8 @@ class Resume:
         """
         goal: Any = None if level.cursor is None else level.cursor.goal
         for other in self._goals if goal else ():
-            if other.get("count_before") == goal["count"] and other["loaders"][0]["saved"][
-                "length"
-            ] == len(numbers):
+            had_same_count = other.get("count_before") == goal["count"]
+            if had_same_count and other["loaders"][0]["saved"]["length"] == len(numbers):
                 goal["count"] = other["count"]
                 return
 

@@ -128,8 +128,8 @@ def end_accumulation(graph: LoopGraph) -> None:
 def _is_convertible(goal: dict[str, Any]) -> bool:
     """Return True if a cursor's position is a plain number of batches from a single loader.
 
-    The cursor may have read whole passes before the current one, but no wrapper may have buffered,
-    split or kept batches.
+    The cursor may have read whole passes before the current one, and a prefetcher may be one batch
+    ahead. No wrapper may have split batches, or be holding more than that one.
     """
     if len(goal["loaders"]) > 1:
         return False
@@ -167,10 +167,10 @@ def _convert_cursor(
         exact = tracker.positioner.resplit(saved["place"], saved["number"] - 1, done, change)
     else:
         saved["place"]["epoch_order"] = {}
-    lengths = {"batches": saved.get("batches") or -1}, {"batches": length or -1}
-    done = SplitChange(
-        {**change.before, **lengths[0]}, {**change.now, **lengths[1]}, exact
-    ).batches(done)
+    # For `SplitChange`, an unknown number of batches is -1.
+    before = {**change.before, "batches": saved.get("batches") or -1}
+    now = {**change.now, "batches": length or -1}
+    done = SplitChange(before, now, exact).batches(done)
     if done in (0, length):
         ahead = 0
 

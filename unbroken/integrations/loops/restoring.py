@@ -1,8 +1,10 @@
 """Decode what `saving` has stored into the variables and objects of a restarted script.
 
 The restarted script has run its set-up, so its objects exist with their initial contents. They are
-updated in place, which keeps all references to them valid. In this module, `live` always means the
-value that this process currently has, and `node` the stored form of a value.
+updated in place, which keeps all references to them valid.
+
+As in the base class `Decoder`, a `node` is the stored form of a value, and an argument named `live`
+is the value that this process has in that place before the restore.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ class Restorer(InitialEntriesDecoder):
         super().__init__(graph, saved["tensors"], device)
         self.initial_entries = graph.initial_entries
         self._setup_variables = graph.variables
-        self._is_left_to_script = graph.selected.leaves
+        self._is_excluded = graph.selected.leaves
         self._make_undo = graph.make_undo
         self._saved = saved
         self._goals = goals
@@ -96,9 +98,11 @@ class Restorer(InitialEntriesDecoder):
             self._restore_variables(depth, nodes, live)
             for depth, (nodes, live) in enumerate(zip(data["frames"], frames, strict=False))
         ]
+        # An older snapshot lacks the attributes of dict and list subclasses, so those are not
+        # reset.
         unsaved = () if self.has_container_attributes else graph.container_attributes
         for path, holder in graph.holders.items():
-            if not self._is_left_to_script(path) and path not in unsaved:
+            if not self._is_excluded(path) and path not in unsaved:
                 self._restore_holder(path, holder, data["changes"].get(path))
         self.missing += [path for path in data["changes"] if path not in graph.holders]
 
@@ -113,11 +117,7 @@ class Restorer(InitialEntriesDecoder):
     def restore_states(self) -> None:
         """Restore the random generators, input files and buffers."""
         for path, state in self._saved["data"]["states"].items():
-            if (
-                state is not None
-                and path in self.graph.with_state
-                and not self._is_left_to_script(path)
-            ):
+            if state is not None and path in self.graph.with_state and not self._is_excluded(path):
                 put_state(self.graph.with_state[path], state)
 
     def differences(self, frames: list[dict[str, Any]]) -> list[str]:
@@ -141,7 +141,7 @@ class Restorer(InitialEntriesDecoder):
             if not is_dead and not comparison.is_equal(node, encoder.variable(path, value)):
                 found.append(path)
         for path, (how, content, *_) in self._saved["data"]["changes"].items():
-            if how == "items" and path in graph.holders and not self._is_left_to_script(path):
+            if how == "items" and path in graph.holders and not self._is_excluded(path):
                 value = graph.objects[path]
                 now = encoder.items(path, value)
                 if not comparison.has_equal_items(content, now, is_set=isinstance(value, set)):
@@ -156,7 +156,7 @@ class Restorer(InitialEntriesDecoder):
         for nodes, live in zip(self._saved["data"]["frames"], frames, strict=False):
             for name, node in nodes.items():
                 match node:
-                    case ["cursor", *_, None | str()] if not self._is_left_to_script(name):
+                    case ["cursor", *_, None | str()] if not self._is_excluded(name):
                         with contextlib.suppress(Missing):  # `_restore_entries` reports it
                             self.value(node, live.get(name, ABSENT))
 
@@ -187,9 +187,8 @@ class Restorer(InitialEntriesDecoder):
             try:
                 key = self.value(key_node, ABSENT)
                 name = f"{path}.{key_node}" if path else key_node
-                if self._is_left_to_script(name) or self._is_left_to_script(
-                    path + label_of(key, 0)
-                ):
+                # The user may have excluded this entry in `UNBROKEN_VARIABLES`.
+                if self._is_excluded(name) or self._is_excluded(path + label_of(key, 0)):
                     found |= {key: live[key]} if key in live else {}
                     continue
                 found[key] = self.value(node, live.get(key, ABSENT))

@@ -16,7 +16,8 @@ debuggers show the original source. These are all the changes:
     loss = value            ->    loss = value; hooks.assigned_loss(loss)
 
 `line` is the line of the loop, and `number` is the condition's index in the loop's `Site.exits`.
-The last change is made only in a loop that assigns `loss` in several places.
+The last change is made only in a loop that assigns `loss` in several places. A call of `iter` that
+is only a part of the assigned expression gets `hooks.iterator_in_loop` instead.
 """
 
 from __future__ import annotations

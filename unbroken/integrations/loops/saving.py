@@ -335,9 +335,8 @@ class _LoaderProbe(LoopEncoder):
         return not self._num_unsavable and num_bytes < LARGE_BYTES
 
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
-        self._num_items += _ITEMS_PER_OBJECT + (
-            len(value) if isinstance(value, list | tuple | dict | set) else 0
-        )
+        num_own_items = len(value) if isinstance(value, list | tuple | dict | set) else 0
+        self._num_items += _ITEMS_PER_OBJECT + num_own_items
         # A restart cannot look up a class that was defined inside a function, unless the set-up
         # holds it.
         is_nameless = "<locals>" in type(value).__qualname__ and not self.graph.path_of(type(value))

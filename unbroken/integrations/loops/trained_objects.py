@@ -291,9 +291,8 @@ def _layers_with_state(module: nn.Module) -> list[nn.Module]:
 
 def _innermost_optimizer(optimizer: Any) -> Optimizer:
     """Return the torch optimizer inside DeepSpeed's."""
-    return [layer for layer in layers_of(optimizer, "optimizer") if isinstance(layer, Optimizer)][
-        -1
-    ]
+    layers = layers_of(optimizer, "optimizer")
+    return [layer for layer in layers if isinstance(layer, Optimizer)][-1]
 
 
 def _covering_modules(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, nn.Module]:
