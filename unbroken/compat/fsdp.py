@@ -93,7 +93,7 @@ def _wrap_foreach_reduce() -> None:
 
         collectives = SimpleNamespace(reduce_scatter_tensor=reduce_scatter_tensor)
         with Patch(
-            declared.FSDP_REDUCTION,
+            declared.FSDP_COLLECTIVES,
             _fsdp_collectives,
             dist=collectives,
             _get_gradient_divide_factors=lambda *_: (None, None, *operations),

@@ -59,7 +59,7 @@ def tolerant_iterator(loader: Any) -> Any:
         except Exception as error:  # noqa: BLE001  (raised when the batch is used)
             return FailedBatch(error, indices)
 
-    iterator._dataset_fetcher.fetch = tolerant
+    Patch(declared.FAILED_FETCHES, iterator._dataset_fetcher, fetch=tolerant)
     return iterator
 
 
@@ -81,4 +81,4 @@ def tolerate_in_worker() -> None:
                 )
             )
 
-    Patch(declared.FETCHES, fetching._MapDatasetFetcher, fetch=tolerant)
+    Patch(declared.FAILED_FETCHES, fetching._MapDatasetFetcher, fetch=tolerant)

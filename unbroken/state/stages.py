@@ -17,6 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.core.errors import LayoutMismatch
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
 from unbroken.state.flatten import ALIAS, Item
@@ -134,7 +136,7 @@ def undo_shape_inference(stage: Any, streams: RngState) -> None:
     """
 
     def prepare(*args: Any, **kwargs: Any) -> Any:
-        del stage._prepare_forward_infra
+        patch.undo()
         random_state = streams.read()
         buffers = {name: buffer.clone() for name, buffer in stage.submod.named_buffers()}
         result = stage._prepare_forward_infra(*args, **kwargs)
@@ -145,7 +147,7 @@ def undo_shape_inference(stage: Any, streams: RngState) -> None:
                 buffer.data.copy_(buffers[name])
         return result
 
-    stage._prepare_forward_infra = prepare
+    patch = Patch(declared.SHAPE_INFERENCE, stage, may_add=True, _prepare_forward_infra=prepare)
 
 
 def _keys(indices: Iterable[int]) -> list[str]:

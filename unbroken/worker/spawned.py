@@ -58,7 +58,7 @@ def support_spawned_ranks() -> None:
         is_rank = getattr(target, "__module__", "") == "torch.multiprocessing.spawn"
         # Loader workers and pools are daemons.
         if target is not None and (is_rank or not process.daemon):
-            process._target = _Child(target, launchers_port, is_rank)
+            Patch(declared.SPAWNED_RANKS, process, _target=_Child(target, launchers_port, is_rank))
         if is_rank:
             record = launch_record()
             reads = record and record.call(record.reads)

@@ -16,13 +16,14 @@ from unbroken.core.interpreter.phase import ProcessPhase as Phase
 ALWAYS = tuple(Phase)
 SET_UP = (Phase.FIRST_SET_UP, Phase.REPEATED_SET_UP, Phase.STANDBY)
 STEPS = (Phase.TRAINING, Phase.REPEATED_STEPS)
-AROUND_STEPS = (*SET_UP, *STEPS)
+AROUND_STEPS = (*SET_UP, *STEPS, Phase.AFTER_TRAINING)
+"""After one training, a program may set up the next."""
 OUTSIDE_STEPS = (*SET_UP, Phase.AFTER_TRAINING)
 FROM_TRAINING = (*STEPS, Phase.AFTER_TRAINING)
 UNTIL_RUN_OPENS = (*SET_UP, Phase.UNPROTECTED)
 RESTARTED = tuple(phase for phase in Phase if phase is not Phase.FIRST_SET_UP)
-STANDING_BY = (Phase.STANDBY, Phase.REPEATED_SET_UP)
-"""A promoted standby finishes its set-up as a restart does."""
+STANDING_BY = (Phase.STANDBY, Phase.REPEATED_SET_UP, Phase.UNPROTECTED)
+"""A promoted standby finishes its set-up as a restart does, and keeps these until a run opens."""
 NO_JOB = ()
 
 # Every worker
@@ -39,7 +40,7 @@ LOST_MOUNTS = Declaration(
 SPAWNED_RANKS = Declaration(
     Feature.WORKER,
     "multiprocessing.process.BaseProcess.start torch.multiprocessing.spawn.ProcessContext.join "
-    "torch.distributed.rendezvous._create_c10d_store",
+    "torch.distributed.rendezvous._create_c10d_store <process>._target",
     "Let a script start its own ranks: they get their store and the stop signals, and the loss "
     "of one fails the script.",
     ALWAYS,
@@ -70,14 +71,14 @@ STACK_DUMPS = Declaration(
     "Write all stacks after a crash, and when the launcher asks for them in a hang.",
     ALWAYS,
     is_permanent=True,
-    registered_in="worker/last_words core/host/os integrations/ray/actors",
+    registered_in="worker/last_words integrations/ray/actors",
 )
 
 EXIT_CODES = Declaration(
     Feature.WORKER,
     "sys.excepthook",
-    "Print an error of unbroken with its remedy, and exit with its code. Other errors go to the "
-    "earlier hook.",
+    "Once a run has opened or a library is too old, print an error of unbroken with its remedy, "
+    "and exit with its code. Other errors go to the earlier hook.",
     ALWAYS,
     is_permanent=True,
     registered_in="worker/exitcode core/interpreter/floors",
@@ -133,8 +134,8 @@ IMPORT_LOG = Declaration(
 EARLY_VARIABLES = Declaration(
     Feature.FORK_SERVER,
     "builtins.__import__ os._Environ.__getitem__",
-    "Start a new interpreter if the script sets a variable that a preloaded library has read at "
-    "its import.",
+    "Note the variables that libraries read while the server imports them. At a worker's first "
+    "import of such a library, start a new interpreter if the script has set one of them.",
     ALWAYS,
 )
 
@@ -150,8 +151,8 @@ FILE_OPENS = Declaration(
 
 FILE_CHANGES = Declaration(
     Feature.RECORD,
-    "{os,pathlib._NormalAccessor}.{open,mkdir,rename,replace,symlink,link,remove,unlink,rmdir} "
-    "shutil.rmtree",
+    "{os,pathlib._NormalAccessor}.{mkdir,rename,replace,symlink,link,unlink,rmdir} "
+    "os.{open,remove} shutil.rmtree",
     "Record the outputs of an attached job, and keep a repeated set-up or step from destroying "
     "them.",
     ALWAYS,
@@ -159,7 +160,8 @@ FILE_CHANGES = Declaration(
 
 FILE_VIEW = Declaration(
     Feature.RECORD,
-    "{os,pathlib._NormalAccessor}.{stat,lstat,access,listdir,scandir,fwalk,utime}",
+    "os.{stat,lstat,access,listdir,scandir,fwalk,utime} "
+    "pathlib._NormalAccessor.{stat,listdir,scandir}",
     "Show repeated code the files as its first attempt found them. A first start has none of "
     "these.",
     RESTARTED,
@@ -174,19 +176,36 @@ RECORDED_CODE = Declaration(
 
 REMOVED_CODE = Declaration(
     Feature.RECORD,
-    "sys.meta_path sys.addaudithook",
-    "In a restart, run the recorded script if it has been edited, and find a module that has "
-    "been removed.",
+    "sys.meta_path",
+    "In a restart, find a recorded module whose file has been removed.",
+    RESTARTED,
+    registered_in="worker/job_files/code_hooks",
+)
+
+EDITED_SCRIPT = Declaration(
+    Feature.RECORD,
+    "sys.addaudithook",
+    "In a restart of an attached command, run the recorded script if it has been edited.",
     RESTARTED,
     is_permanent=True,
-    registered_in="worker/job_files/code_hooks worker/recording",
+    registered_in="worker/recording",
+)
+
+SHELL_FOLDERS = Declaration(
+    Feature.RECORD,
+    "PATH",
+    "Give an attached shell script that continues a run a `mkdir` command which accepts a folder "
+    "that has files already.",
+    RESTARTED,
+    is_permanent=True,
+    registered_in="worker/recording",
 )
 
 OUTPUT_NAMES = Declaration(
     Feature.RECORD,
     "time.strftime uuid.uuid4",
-    "Give a restart's set-up the first start's values, because output folders are named after "
-    "them.",
+    "In an attached job, give a restart's set-up the first start's values, because output "
+    "folders are named after them.",
     ALWAYS,
 )
 
@@ -228,7 +247,7 @@ UNFINISHED_FILES = Declaration(
 
 IMPORT_HOOK = Declaration(
     Feature.ATTACH,
-    "sys.meta_path",
+    "sys.meta_path <module_loader>.{exec_module,get_code}",
     "Apply the patches of a library when the job imports it. A `sitecustomize` on `PYTHONPATH` "
     "installs this finder.",
     ALWAYS,
@@ -246,11 +265,20 @@ PLACEHOLDER = Declaration(
     registered_in="worker/attach/placeholder",
 )
 
+USED_UP_INPUT = Declaration(
+    Feature.ATTACH,
+    "sys.stdin",
+    "Stop such a restart if it reads a pipe that the first start has emptied.",
+    ALWAYS,
+    is_permanent=True,
+    registered_in="worker/attach/placeholder",
+)
+
 HEAD_START = Declaration(
     Feature.ATTACH,
     "atexit.register",
-    "End the fork server that a command has started early, if it has launched no workers after "
-    "all.",
+    "End the fork server that a command such as torchrun has started early, if it launches no "
+    "workers after all.",
     ALWAYS,
     is_permanent=True,
     registered_in="worker/head_start",
@@ -259,7 +287,8 @@ HEAD_START = Declaration(
 INNER_LAUNCHERS = Declaration(
     Feature.ATTACH,
     "torch.distributed.run.run deepspeed.launcher.{launch.main,runner.EXPORT_ENVS}",
-    "Run our launcher in place of torchrun's and DeepSpeed's.",
+    "Run our launcher in place of torchrun's and DeepSpeed's. Have the `deepspeed` command pass "
+    "the `UNBROKEN_` variables to its other nodes.",
     ALWAYS,
     is_permanent=True,
 )
@@ -296,7 +325,8 @@ OWN_SAVES_FIRST = Declaration(
 NATIVE_SAVES = Declaration(
     Feature.ATTACH,
     "torch.serialization._open_zipfile_writer safetensors.torch.{serialize_file,safe_open}",
-    "Record the checkpoints that these libraries open outside Python.",
+    "Note the checkpoints that these libraries write or read outside Python, so that a restart "
+    "does not destroy them.",
     ALWAYS,
     is_permanent=True,
 )
@@ -305,7 +335,7 @@ FIRST_STEP = Declaration(
     Feature.ATTACH,
     "torch.autograd.backward torch.optim.Optimizer._optimizer_step_code "
     "keras.src.optimizers.base_optimizer.BaseOptimizer.apply",
-    "Warn if the job trains without protection. Each removes itself at its first calls.",
+    "Warn if the job trains without protection. Each removes itself within its first steps.",
     ALWAYS,
 )
 
@@ -331,8 +361,10 @@ LOG_FILES = Declaration(
 
 TRACKERS = Declaration(
     Feature.ATTACH,
-    "wandb.init mlflow.MlflowClient.{create_run,log_metric,log_param,log_batch}",
-    "Continue the same tracker run after a restart, with each step once.",
+    "wandb.init <wandb_run>._log <wandb_config>._sanitize "
+    "mlflow.MlflowClient.{create_run,log_metric,log_param,log_batch}",
+    "Continue the same tracker run after a restart, with each step once. A repeated set-up may "
+    "log its settings again.",
     ALWAYS,
     is_permanent=True,
 )
@@ -358,7 +390,7 @@ RAY_PROCESSES = Declaration(
 PRETRAINED_ENTRY = Declaration(
     Feature.ATTACH,
     "transformers.PreTrainedModel.from_pretrained",
-    "Apply the next row under ZeRO 3, on tested versions only.",
+    "Apply the next row while a model loads under ZeRO 3, on tested versions only.",
     ALWAYS,
     is_permanent=True,
 )
@@ -374,15 +406,27 @@ ZERO3_LOADING = Declaration(
     ALWAYS,
 )
 
+WEIGHT_SYNC_ENTRY = Declaration(
+    Feature.ATTACH,
+    "<accelerator>.prepare",
+    "Apply the next row if all ranks are certain to be restored, on tested versions only.",
+    ALWAYS,
+)
+
 WEIGHT_SYNC = Declaration(
     Feature.ATTACH,
-    "<accelerator>.prepare "
     "torch.nn.{parallel.distributed._sync_module_states,Parameter.__repr__} "
-    "deepspeed.{DeepSpeedEngine._broadcast_model,zero.Init._zero_init_param,comm.broadcast,"
-    "comm.all_gather_into_tensor} "
+    "deepspeed.{DeepSpeedEngine._broadcast_model,zero.Init._zero_init_param} "
     "deepspeed.runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3.create_reduce_and_remove_grad_hooks",
-    "While a Trainer wraps its model, skip the broadcasts of weights that the restore "
-    "overwrites. On tested versions only.",
+    "While a restarted Trainer wraps its model, skip the broadcasts of weights that the restore "
+    "overwrites.",
+    OUTSIDE_STEPS,
+)
+
+SKIPPED_COLLECTIVES = Declaration(
+    Feature.ATTACH,
+    "deepspeed.comm.{broadcast,all_gather_into_tensor}",
+    "Do nothing while one of DeepSpeed's methods above would send weights that nobody needs.",
     OUTSIDE_STEPS,
 )
 
@@ -444,7 +488,7 @@ TRAINER_LOOP = Declaration(
     Feature.RUN,
     "<trainer>.{_run_epoch,_unbroken_epochs,get_batch_samples,training_step,_load_rng_state,"
     "_evaluate,get_train_dataloader,get_eval_dataloader,_maybe_log_save_evaluate,"
-    "_load_best_model} <callback_handler>.on_epoch_begin "
+    "_load_best_model} <callback_handler>.on_epoch_begin <args>.gradient_accumulation_steps "
     "transformers.TrainerControl.should_training_stop",
     "Follow the steps, evaluations and stops of a Hugging Face Trainer, and position its data.",
     AROUND_STEPS,
@@ -455,6 +499,7 @@ LIGHTNING_LOOP = Declaration(
     "<trainer>.save_checkpoint <connector>.{resume_start,log_metrics} <loop>.{run,setup_data,"
     "_load_combined_loader_states,on_run_start,on_run_end,on_advance_start,on_advance_end,"
     "advance,_on_before_fetch,_on_after_fetch,_should_check_val_fx} <callback>.file_exists "
+    "<fetcher>.{_start_profiler,_stop_profiler} "
     "{lightning.pytorch,pytorch_lightning}.Trainer.should_stop",
     "Follow the steps, validations and stops of Lightning's Trainer, position its data, and let "
     "a repeated step replace its own checkpoint.",
@@ -465,16 +510,17 @@ LIGHTNING_SNAPSHOT = Declaration(
     Feature.RUN,
     "<connector>._get_lightning_module_state_dict <strategy>.optimizer_state "
     "{<module>,<callback>}.on_save_checkpoint",
-    "While a snapshot reads Lightning's state, gather nothing and call no hook twice.",
-    STEPS,
+    "While a snapshot or a restore reads Lightning's state, gather nothing and call no hook twice.",
+    AROUND_STEPS,
 )
 
 MEGATRON_LOOP = Declaration(
     Feature.RUN,
     "megatron.training.training.{setup_model_and_optimizer,load_checkpoint,train,train_step,"
-    "training_log,evaluate,checkpoint_and_decide_exit,normalize_callbacks} <callbacks>.trigger",
-    "Follow the steps, evaluations and exits of Megatron-LM, and restore the run in place of an "
-    "older checkpoint.",
+    "training_log,evaluate,checkpoint_and_decide_exit,normalize_callbacks} <callbacks>.trigger "
+    "<data_iterator>.iterable",
+    "Follow the steps, batches, evaluations and exits of Megatron-LM, and restore the run in "
+    "place of an older checkpoint.",
     ALWAYS,
 )
 
@@ -513,8 +559,16 @@ GRADIENT_NORM = Declaration(
 
 UNEVEN_INPUTS = Declaration(
     Feature.RUN,
-    "torch.distributed.algorithms.Join.{__enter__,__exit__,notify_join_context}",
+    "torch.distributed.algorithms.Join.{__enter__,__exit__}",
     "Leave out our collectives while a rank waits in `Join`.",
+    FROM_TRAINING,
+    is_permanent=True,
+)
+
+JOINED_RANKS = Declaration(
+    Feature.RUN,
+    "torch.distributed.algorithms.Join.notify_join_context",
+    "Inside a `Join` block, read how many ranks still have data.",
     FROM_TRAINING,
 )
 
@@ -522,33 +576,33 @@ FETCHES = Declaration(
     Feature.RUN,
     "torch.utils.data._utils.fetch.{_MapDatasetFetcher.fetch,_IterableDatasetFetcher.fetch,"
     "_IterableDatasetFetcher.__init__}",
-    "See what a fetch changes in its dataset, and deliver a fetch's error with its batch.",
-    FROM_TRAINING,
+    "See what a fetch changes in its dataset, so that a restart can restore it.",
+    ALWAYS,
     is_permanent=True,
 )
 
 LOADER_ITERATORS = Declaration(
     Feature.RUN,
-    "<loader>.{_get_iterator,worker_init_fn,collate_fn}",
+    "<loader>.{_get_iterator,worker_init_fn,collate_fn,sampler,batch_sampler,generator}",
     "Start a loader at its restored position, and save and restore the random state and the "
     "dataset in each of its workers.",
-    STEPS,
+    ALWAYS,
     registered_in="data/workers data/framework data/positioned integrations/loops/passes",
 )
 
 ADDED_GROUPS = Declaration(
     Feature.RUN,
     "<optimizer>.add_param_group",
-    "After going back, let the script add a group that the optimizer has already.",
-    STEPS,
+    "While a restart repeats its start-up hooks, let them add a group that is restored already.",
+    AROUND_STEPS,
     registered_in="training/rewind",
 )
 
 FETCHED_FILES = Declaration(
     Feature.RUN,
     "sys.addaudithook",
-    "Note the file that a dataset has opened last, to name it in an error.",
-    FROM_TRAINING,
+    "Note the files that a fetch opens. A dataset's cache is restored only if they still exist.",
+    ALWAYS,
     is_permanent=True,
     registered_in="data/fetch_watch",
 )
@@ -565,7 +619,7 @@ FP8_SCALES = Declaration(
     Feature.RUN,
     "transformer_engine.pytorch.{module.base,ops.op}.{pickle,should_load_extra_state_pickle}",
     "Load Transformer Engine's scales as data, without unpickling them.",
-    FROM_TRAINING,
+    ALWAYS,
     is_permanent=True,
 )
 
@@ -574,7 +628,7 @@ OPTIMIZER_HOOKS = Declaration(
     "register_optimizer_step_{pre,post}_hook register_step_{pre,post}_hook",
     "See each update, scale its learning rate if asked, and hold it until a snapshot has left "
     "the device.",
-    FROM_TRAINING,
+    ALWAYS,
     registered_in="training/optimizer_hooks training/batch_scaling snapshot/capture/device_copy "
     "integrations/unprotected_run",
 )
@@ -583,8 +637,22 @@ BUCKET_ORDER = Declaration(
     Feature.RUN,
     "register_post_accumulate_grad_hook",
     "In the first step, record the order of DDP's gradients, which decides the bits of their sum.",
-    STEPS,
+    AROUND_STEPS,
     registered_in="training/own_loops/ddp_buckets",
+)
+
+BUCKET_REPLAY = Declaration(
+    Feature.RUN,
+    "<ddp>._run_ddp_forward",
+    "At a restart, give DDP that order again in a pass that computes nothing.",
+    AROUND_STEPS,
+)
+
+SHAPE_INFERENCE = Declaration(
+    Feature.RUN,
+    "<stage>._prepare_forward_infra",
+    "At a restart, undo the draws and the changed buffers of a pipeline's extra first pass.",
+    AROUND_STEPS,
 )
 
 LAZY_MODULES = Declaration(
@@ -598,11 +666,26 @@ LAZY_MODULES = Declaration(
 RECOMPUTED_PRODUCTS = Declaration(
     Feature.RUN,
     "torch.library.Library",
-    "Compute matrix products twice if `UNBROKEN_VERIFY` has a share. A hot standby uses the same "
-    "interface to wait for its peers before a collective.",
+    "Compute matrix products twice if `UNBROKEN_VERIFY` has a share.",
     ALWAYS,
     is_permanent=True,
     registered_in="compat/kernels",
+)
+
+INJECTED_FLIPS = Declaration(
+    Feature.RUN,
+    "register_hook",
+    "Flip a bit of a gradient if `UNBROKEN_FAULTS` asks for it, to test the checks.",
+    STEPS,
+    registered_in="training/integrity/flips",
+)
+
+COMPILE_CACHES = Declaration(
+    Feature.RUN,
+    "register_start_callback",
+    "Before `torch.compile` first compiles, fill this host's caches from the run folder.",
+    AROUND_STEPS,
+    registered_in="compat/compilers",
 )
 
 STOP_SIGNALS = Declaration(
@@ -610,8 +693,16 @@ STOP_SIGNALS = Declaration(
     "signal.signal",
     "Finish and commit the step at SIGTERM, SIGUSR1 or Ctrl-C. The script's own handler still "
     "runs. Loader workers ignore these signals.",
-    FROM_TRAINING,
-    registered_in="worker/preempt worker/interrupt core/host/os integrations/leaving",
+    AROUND_STEPS,
+    registered_in="worker/preempt worker/interrupt core/host/os",
+)
+
+WATCHDOG_SIGNALS = Declaration(
+    Feature.RUN,
+    "faulthandler.register libc.signal",
+    "Let the watchdog read the stacks of a rank that hangs, and then end it.",
+    AROUND_STEPS,
+    registered_in="core/host/os",
 )
 
 BACKEND_ABORTS = Declaration(
@@ -626,8 +717,7 @@ LAST_WRITE = Declaration(
     Feature.RUN,
     "atexit.register",
     "Close the run and its process groups, and wait until the last checkpoint is durable.",
-    FROM_TRAINING,
-    is_permanent=True,
+    ALWAYS,
     registered_in="training/session/session training/session/ending "
     "training/collectives/exchange integrations/dcp/session diagnosis/gloo_abort",
 )
@@ -674,13 +764,22 @@ SKIPPED_STEP = Declaration(
     STEPS,
 )
 
+FAILED_FETCHES = Declaration(
+    Feature.SKIP,
+    "torch.utils.data._utils.fetch._MapDatasetFetcher.fetch <fetcher>.fetch",
+    "Deliver a fetch's error in the place of its batch, so that the loader can go on.",
+    ALWAYS,
+    is_permanent=True,
+)
+
 # Hot standbys
 
 STANDBY_VARIABLES = Declaration(
     Feature.STANDBY,
     "os._Environ.__getitem__",
-    "Wait at the lookup of a variable that is not known before the promotion.",
-    STANDING_BY,
+    "Wait at the lookup of a variable that is not known before the promotion, and note the "
+    "others, which decide the ranks that the standby can replace.",
+    (Phase.STANDBY,),
 )
 
 STANDBY_EFFECTS = Declaration(
@@ -731,26 +830,36 @@ STANDBY_GROUPS = Declaration(
     STANDING_BY,
 )
 
-# `Run`
+STANDBY_COLLECTIVES = Declaration(
+    Feature.STANDBY,
+    "torch.library.Library",
+    "Enter a collective only when all of its standbys have arrived. After the set-up, the "
+    "dispatcher passes over these kernels.",
+    RESTARTED,
+    is_permanent=True,
+    registered_in="compat/kernels",
+)
+
+# The async and shadow policies
 
 REPLACEMENT_SET_UP = Declaration(
-    Feature.OWN_LOOP,
+    Feature.POLICY,
     "torch.distributed.{init_process_group,barrier,rendezvous._create_c10d_store} "
     "torch.nn.parallel.DistributedDataParallel.__init__ "
     "torch.nn.parallel.distributed.{_verify_param_shape_across_processes,_sync_module_states}",
-    "Under the async and shadow policies, let a replacement run its set-up while the other ranks "
-    "train.",
+    "Let the replacement of a rank run its set-up alone, while the other ranks train.",
     SET_UP,
 )
 
+# `Run`
+
 UNIT_HOOKS = Declaration(
     Feature.OWN_LOOP,
-    "register_post_accumulate_grad_hook register_step_{pre,post}_hook register_hook",
-    "Reduce and hash each unit's gradients as they arrive, and apply the update once. "
-    "`UNBROKEN_FAULTS` flips a gradient's bit in the same way.",
+    "register_post_accumulate_grad_hook register_step_{pre,post}_hook",
+    "Reduce and hash each unit's gradients as they arrive, and apply the update once.",
     STEPS,
     registered_in="training/run_loop/step/overlap training/run_loop/step/optimizers "
-    "training/run_loop/verification/tap training/integrity/flips",
+    "training/run_loop/verification/tap",
 )
 
 LAZY_SEEDS = Declaration(
@@ -762,11 +871,25 @@ LAZY_SEEDS = Declaration(
 
 FSDP_REDUCTION = Declaration(
     Feature.OWN_LOOP,
-    "torch.distributed.fsdp._fully_shard.{_fsdp_param_group.foreach_reduce,"
-    "_fsdp_collectives.dist,_fsdp_collectives._get_gradient_divide_factors}",
-    "Reduce FSDP2's gradients in a fixed order, on versions of torch without an interface for "
-    "that.",
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group.foreach_reduce",
+    "Before torch 2.9, apply the next row while FSDP2 reduces the gradients of the run's model.",
     FROM_TRAINING,
+    is_permanent=True,
+)
+
+FSDP_COLLECTIVES = Declaration(
+    Feature.OWN_LOOP,
+    "torch.distributed.fsdp._fully_shard._fsdp_collectives.{dist,_get_gradient_divide_factors}",
+    "Sum FSDP2's gradients in a fixed order.",
+    STEPS,
+)
+
+FSDP_REDUCE_SCATTER = Declaration(
+    Feature.OWN_LOOP,
+    "set_custom_reduce_scatter",
+    "From torch 2.9, do the same through FSDP2's own interface.",
+    STEPS,
+    registered_in="compat/fsdp",
 )
 
 # Single commands
@@ -793,6 +916,15 @@ LEAVING_SAVE = Declaration(
     "<args>.{save_only_model,save_total_limit,push_to_hub}",
     "Let `unbroken leave` save a whole checkpoint of the Trainer, without removing another.",
     STEPS,
+)
+
+LEAVING_SIGNAL = Declaration(
+    Feature.COMMAND,
+    "signal.signal",
+    "Let `unbroken leave` wait for the launcher's stop after that save.",
+    FROM_TRAINING,
+    is_permanent=True,
+    registered_in="integrations/leaving",
 )
 
 EXPORTED_ENUMS = Declaration(

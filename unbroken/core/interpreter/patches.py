@@ -30,15 +30,20 @@ _applied: dict[Patch, None] = {}
 class Feature(Enum):
     """A group of patches that are turned off together. Each value has a title and the switch."""
 
-    WORKER = "Every worker", "Start the job without `unbroken run`."
+    WORKER = "Every worker", "Start the job without `unbroken run`, and do not import unbroken."
     FORK_SERVER = "The fork server", 'Pass `--preload ""`.'
-    RECORD = "The launch record", "Pass `--launch-record off`."
+    RECORD = "The launch record", "Set `UNBROKEN_LAUNCH_RECORD=off`."
     ATTACH = "Attaching", "Leave `--attach` out."
     LOOPS = "Loops without a trainer", "Leave `--loops` out."
     RUN = "An open run", "Leave `--attach` out, and do not call unbroken from the program."
     RESIZE = "Another number of ranks", "Resume on as many ranks as the run began with."
-    SKIP = "Skipping bad steps", "Leave `UNBROKEN_SKIP_BAD_STEPS` at 0, and its rules unset."
-    STANDBY = "Hot standbys", "Leave `--standby hot` out, and pass `--health-prepare-s 0`."
+    SKIP = (
+        "Skipping bad steps",
+        "Set neither `UNBROKEN_SKIP_BAD_STEPS` nor a rule in `UNBROKEN_ANOMALIES` that drops data. "
+        "A run that has skipped a step keeps them.",
+    )
+    STANDBY = "Hot standbys", "Leave `--standby` out, and set `UNBROKEN_HEALTH_PREPARE_S=0`."
+    POLICY = "The async and shadow policies", "Leave `--policy` out."
     OWN_LOOP = "`Run`", "Only a program that creates a `Run` gets these."
     COMMAND = "Single commands", "Only the command that is named applies these."
 
@@ -170,6 +175,13 @@ def _with_switch(
     The callable has the type of `replacement`: a class binds only a function, and torch's
     schedulers read `optimizer.step.__func__`.
     """
+    if isinstance(replacement, functools.partial):
+        # A partial can be changed in place. Without a wrapper, a deep copy of its owner gets copies
+        # of its arguments. The attribute keeps Python from merging it into another partial.
+        vars(replacement)["is_patch"] = True
+        state = original, (), None, None  # the function, its arguments and keywords, and `__dict__`
+        return replacement, functools.partial(replacement.__setstate__, state)  # type: ignore[attr-defined]
+
     is_method = isinstance(replacement, MethodType)
     target = replacement
 
@@ -188,8 +200,6 @@ def _with_switch(
 
     if isinstance(replacement, MethodType):
         return MethodType(switch, replacement.__self__), switch_off
-    if isinstance(replacement, functools.partial):
-        return functools.partial(switch), switch_off
     return switch, switch_off
 
 

@@ -109,7 +109,7 @@ def skipping_weight_sync(
 
     with contextlib.ExitStack() as patch:
         patch.enter_context(
-            Patch(declared.WEIGHT_SYNC, trainer.accelerator, prepare=prepare_for_restore)
+            Patch(declared.WEIGHT_SYNC_ENTRY, trainer.accelerator, prepare=prepare_for_restore)
         )
         yield
 
@@ -253,7 +253,7 @@ def without_collective(method: Callable[..., Any], name: str) -> Callable[..., A
 
     @functools.wraps(method)
     def local_method(*args: Any, **given: Any) -> Any:
-        with Patch(declared.WEIGHT_SYNC, comm, **{name: skip}):
+        with Patch(declared.SKIPPED_COLLECTIVES, comm, **{name: skip}):
             return method(*args, **given)
 
     return local_method

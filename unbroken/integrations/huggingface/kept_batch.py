@@ -175,7 +175,7 @@ class TrainerBatch:
         plan = KeptBatch.choose(self._stored, given).plan
         # It decides the order of `group_by_length`.
         with Patch(
-            declared.TRAINER_BATCH,
+            declared.TRAINER_LOOP,
             self._trainer.args,
             gradient_accumulation_steps=plan.accumulation,
         ):

@@ -22,13 +22,14 @@ from typing import TYPE_CHECKING, Any
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
 from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSetup
 from unbroken.integrations.best_model import restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
-from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
+from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks, length_of
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.lightning.kept_batch import LightningBatch
@@ -689,12 +690,13 @@ class FittedLoop(Adapter):
 
 def _read_up_to(fetcher: Any, num: int) -> None:
     """Skip batches by reading them."""
-    profilers = fetcher._start_profiler, fetcher._stop_profiler
-    fetcher._start_profiler = fetcher._stop_profiler = lambda: None
     fetcher.fetched -= num
-    for _ in range(num):
-        next(fetcher)
-    fetcher._start_profiler, fetcher._stop_profiler = profilers
+    # These two call `_on_before_fetch` and `_on_after_fetch`, which would begin a step.
+    with Patch(
+        declared.LIGHTNING_LOOP, fetcher, _start_profiler=do_nothing, _stop_profiler=do_nothing
+    ):
+        for _ in range(num):
+            next(fetcher)
 
 
 def _refuse(trainer: Any, lacks: list[str]) -> None:

@@ -42,8 +42,15 @@ class _FileExists:
     def __init__(self, original: Any, asked: set[str]) -> None:
         self._original = original
         self._asked = asked
+        self._is_on = True
+
+    def switch_off(self) -> None:
+        """Only call the original from now on, because `Patch.undo` cannot remove this object."""
+        self._is_on = False
 
     def __call__(self, filepath: Any, trainer: Any) -> bool:
+        if not self._is_on:
+            return bool(self._original(filepath, trainer))
         path = os.path.abspath(filepath)
         is_first_use = path not in self._asked
         self._asked.add(path)

@@ -15,6 +15,8 @@ from torch import nn
 from typing_extensions import Self
 
 from unbroken.core.codec.digest import text_digest
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.adapter import Origin, Roots
 from unbroken.state.megatron.records import FLOPS, SAMPLE_COUNTERS, TRACKER_FILE
 
@@ -193,15 +195,17 @@ class RecordedBatches:
         listed = iterators if isinstance(iterators, list) else [iterators]
         self._sources = [(outer, outer.iterable) for outer in listed if hasattr(outer, "iterable")]
         self._fetched: list[list[Any]] = [[] for _ in self._sources]
+        self._patches = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         for (outer, source), fetched in zip(self._sources, self._fetched, strict=True):
-            outer.iterable = _Recording(source, fetched)
+            self._patches.enter_context(
+                Patch(declared.MEGATRON_LOOP, outer, iterable=_Recording(source, fetched))
+            )
         return self
 
     def __exit__(self, *_: object) -> None:
-        for outer, source in self._sources:
-            outer.iterable = source
+        self._patches.close()
 
     def forget(self) -> None:
         """Drop what has been fetched."""

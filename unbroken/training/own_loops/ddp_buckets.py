@@ -16,6 +16,8 @@ from typing import Any, TypeGuard
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from unbroken.core.interpreter import patch_table as declared
+from unbroken.core.interpreter.patches import Patch
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.kinds import Kind, kind_of
 
@@ -99,14 +101,13 @@ class BucketOrder:
             }
             return
         self._order = saved.tolist()
-        self._ddp._run_ddp_forward = self._zero_loss
         # Or this pass would replace the restored buffers by the first rank's.
         self._ddp.require_forward_param_sync = False
-        try:
-            with torch.enable_grad():
-                self._ddp.forward(None).backward()
-        finally:
-            del self._ddp._run_ddp_forward
+        with (
+            Patch(declared.BUCKET_REPLAY, self._ddp, _run_ddp_forward=self._zero_loss),
+            torch.enable_grad(),
+        ):
+            self._ddp.forward(None).backward()
         self._ddp.zero_grad()
 
     def _zero_loss(self, _: None) -> torch.Tensor:

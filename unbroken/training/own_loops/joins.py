@@ -102,7 +102,7 @@ def _wrap_join() -> None:
         if join._enable and _watchers:
             in_block.enter_context(
                 Patch(
-                    declared.UNEVEN_INPUTS, kind, notify_join_context=staticmethod(notify_and_keep)
+                    declared.JOINED_RANKS, kind, notify_join_context=staticmethod(notify_and_keep)
                 )
             )
             for watcher in _watchers:

@@ -73,7 +73,7 @@ def _leave_out_logged_rows(run: Any) -> None:
         if not REPEATING.is_set() and not _wandb.call(lambda: is_logged(data)):
             log(data=data, **others)
 
-    run._log = log_new
+    Patch(declared.TRACKERS, run, _log=log_new)
 
 
 def _step_of(row: Mapping[str, Any]) -> int | None:
@@ -85,10 +85,10 @@ def _allow_changes(config: Any) -> None:
     the script sets again.
     """
     sanitize = config._sanitize
-    object.__setattr__(
+    Patch(
+        declared.TRACKERS,
         config,
-        "_sanitize",
-        lambda key, value, *_, **__: sanitize(key, value, allow_val_change=True),
+        _sanitize=lambda key, value, *_, **__: sanitize(key, value, allow_val_change=True),
     )
 
 

@@ -25,9 +25,11 @@ TABLE_BEGINS = "<!-- The rest is written from unbroken/core/interpreter/patch_ta
 HOOK_CALL = re.compile(
     r"\b(sys\.(?:addaudithook|setprofile|settrace)|signal\.signal|os\.register_at_fork"
     r"|faulthandler\.(?:enable|register)|torch\.library\.Library"
-    r"|mallopt|prctl|_set_terminate|_?register_(?:\w+_)?hook)\("
+    r"|mallopt|prctl|libc\.signal|_set_terminate|set_custom_reduce_scatter"
+    r"|_?register_(?:\w+_)?(?:hook|callback))\("
     r"|\b(atexit\.register|register_post_accumulate_grad_hook)\b(?![\"`])"
-    r"|\b(sys\.(?:meta_path|path_hooks))\.(?:insert|append)|\b(sys\.\w*hook) = "
+    r"|\b(sys\.(?:meta_path|path_hooks))\.(?:insert|append)|\b(sys\.(?:\w*hook|std\w+)) = "
+    r"|\bos\.environ\[\"(PATH)\"\] = "
     r"|\((Torch\w+Mode)\):"
     r"|\bvars\([\w.]+\)(?:\[\"(\w+)\"\] = |\.setdefault\(\"(\w+)\", )(?:partial|self\._|method)"
 )

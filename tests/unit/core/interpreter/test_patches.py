@@ -1,5 +1,7 @@
 """A patch checks its target, is recorded and can be undone."""
 
+import copy
+import pickle
 from functools import partial
 from types import MethodType, ModuleType, SimpleNamespace
 
@@ -85,6 +87,32 @@ def test_a_library_that_puts_our_function_back_after_our_undo_gets_the_plain_one
     assert owner.value is print
     monkeypatch.undo()
     assert owner.value(7) == ["plain", 7]
+
+
+def test_a_later_partial_of_ours_no_longer_reaches_us_either():
+    """Python would merge the two partials, and so keep our function."""
+    owner = SimpleNamespace(value=plain)
+    with Patch(ROW, owner, value=partial(ours, None)):
+        owner.value = partial(owner.value, 7)
+    assert owner.value() == ["plain", 7]
+
+
+@pytest.mark.parametrize("copied", [copy.deepcopy, lambda one: pickle.loads(pickle.dumps(one))])
+def test_a_copy_of_a_patched_object_works_on_itself(copied):
+    """A script may copy a model whose lazy modules have not been initialised yet."""
+    owner = SimpleNamespace(value=plain)
+    with Patch(ROW, owner, value=partial(ours, owner)):
+        twin = copied(owner)
+    assert twin.value()[1] is twin
+
+
+def test_a_patched_function_can_be_compiled_in_one_graph():
+    """A compiled update may clip its gradients."""
+    owner = ModuleType("library")
+    owner.value = plain
+    with Patch(ROW, owner, value=lambda x: x + 1):
+        compiled = torch.compile(lambda x: owner.value(x) * 2, fullgraph=True, backend="eager")
+        assert compiled(torch.ones(())) == 4
 
 
 def test_a_traceback_shows_no_frame_of_the_patch():
