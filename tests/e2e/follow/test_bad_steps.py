@@ -3,6 +3,7 @@ those steps.
 """
 
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -168,3 +169,32 @@ def test_an_unchanged_trainer_job_on_three_ranks_finishes_by_itself(tmp_path):
     assert [path.name for path in sorted(job.run.glob("runs/main/skipped/*.npz"))][:3] == [
         f"{s:012d}-rank-2.npz" for s in (3, 5, 8)
     ]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_the_trainer_does_not_unscale_the_gradients_of_a_skipped_step(
+    directory, tmp_path, monkeypatch
+):
+    """No update follows, so under float16 the GradScaler would refuse to unscale the next step."""
+    from unbroken.integrations.huggingface import UnbrokenCallback
+
+    def train(data, directory, **options):
+        unscale.reset_mock()
+        bad_data.with_trainer(data, str(tmp_path / "out"), [UnbrokenCallback(directory, **options)])
+
+    monkeypatch.setattr("accelerate.Accelerator.unscale_gradients", unscale := mock.Mock())
+    restarted(train, Samples({1: "memory"}, steps=2), directory, skip_bad_steps=1)
+    assert unscale.call_count == 1
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_lightnings_hooks_see_no_batch_of_a_skipped_step(directory, monkeypatch):
+    batches = []
+
+    def transfer(module, batch, *_):
+        batches.append(batch)
+        return batch
+
+    monkeypatch.setattr("lightning.LightningModule.transfer_batch_to_device", transfer)
+    restarted(bad_data.with_lightning, Samples({1: "memory"}, steps=2), directory, skip_bad_steps=1)
+    assert list(skipped(directory)) == [1] and None not in batches

@@ -46,7 +46,7 @@ class Regression(torch.nn.Module):
         return {"loss": (self.layers(x) - x.sum(1, keepdim=True)).square().mean()}
 
 
-def train_trainer(out, run=None, *, crash_after=None, resume=None, steps=10):
+def train_trainer(out, run=None, *, crash_after=None, resume=None, steps=10, **more):
     class Crashing(transformers.TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
             if state.global_step == crash_after:
@@ -66,6 +66,7 @@ def train_trainer(out, run=None, *, crash_after=None, resume=None, steps=10):
         use_cpu=True,
         disable_tqdm=True,
         report_to="none",
+        **more,
     )
     data = [{"x": row, "labels": 0} for row in ROWS]
     ours = [huggingface.UnbrokenCallback(run, lose_at_most="1 step")] if run else []
@@ -241,3 +242,17 @@ def test_with_max_steps_lightnings_own_checkpoint_of_an_epochs_end_is_not_exact(
     train = functools.partial(train_lightning, is_random=True, base=KeepsRandomState)
     whole = train(tmp_path / "whole")
     assert train(tmp_path / "own", resume=tmp_path / "whole/step=8.ckpt") != whole
+
+
+def test_the_trainers_settings_neither_thin_the_checkpoint_nor_push_it_nor_remove_another(
+    directory, tmp_path, leave, monkeypatch
+):
+    monkeypatch.setattr(transformers.Trainer, "init_hf_repo", lambda *_, **__: None)
+    for upload in ("push_to_hub", "_push_from_checkpoint"):
+        monkeypatch.setattr(transformers.Trainer, upload, lambda *_, **__: pytest.fail("pushed"))
+    settings = {"save_only_model": True, "save_total_limit": 1, "push_to_hub": True}
+    with pytest.raises(Crash):
+        train_trainer(tmp_path / "out", directory, crash_after=2, **settings)
+    (older := tmp_path / "out" / "checkpoint-1").mkdir()
+    saved = leave(train_trainer, **settings)
+    assert older.exists() and Path(saved.path, "optimizer.pt").exists()

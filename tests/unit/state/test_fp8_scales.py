@@ -17,7 +17,7 @@ from torch import nn
 from unbroken.integrations.megatron_state import ModuleState
 
 import unbroken
-from unbroken.state.fp8_scales import OPT_IN_VARIABLE
+from unbroken.state.fp8_scales import OPT_IN_VARIABLE, allow_loading
 from unbroken.state.megatron.views import BlockWeights
 
 RECIPES, BASE = "transformer_engine.common.recipe", "transformer_engine.pytorch.module.base"
@@ -123,6 +123,16 @@ def test_a_resume_ends_in_the_bits_of_plain_pytorch_and_unpickles_nothing(
     train(tmp_path, 2)
     assert torch.equal(train(tmp_path, 4), train(None, 4))
     assert not unpickled and OPT_IN_VARIABLE not in capsys.readouterr().err
+
+
+def test_the_fusible_operations_load_their_scales_in_the_same_way(monkeypatch, unpickled):
+    operations = sys.modules[BASE]
+    monkeypatch.delitem(sys.modules, BASE)
+    monkeypatch.setitem(sys.modules, "transformer_engine.pytorch.ops.op", operations)
+    allow_loading()
+    data = pickle.dumps({"recipe": DelayedScaling()})
+    assert operations.should_load_extra_state_pickle(data, "BasicLinear")
+    assert (operations.pickle.loads(data), unpickled) == ({"recipe": DelayedScaling()}, [])
 
 
 def test_megatron_gets_its_recipe_and_history_back(unpickled):

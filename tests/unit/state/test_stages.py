@@ -9,7 +9,7 @@ from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.errors import LayoutMismatch
 from unbroken.state.portable import state_dicts, write_torch
 from unbroken.state.rng import RngState
-from unbroken.state.stages import Stages
+from unbroken.state.stages import Stages, undo_shape_inference
 from unbroken.state.training_state import Parts, TrainingState
 from unbroken.state.tree import flatten, view
 
@@ -73,3 +73,17 @@ def test_stages_start_from_the_whole_models_weights(tmp_path):
 def test_another_grouping_of_stages_is_refused():
     with pytest.raises(LayoutMismatch, match=r"stages \[0, 1\] of 4"):
         rank(model(0), 0, 1).restore(checkpoint(model(0)), own_streams=False)
+
+
+def test_the_pass_that_infers_a_resumed_stages_shapes_leaves_no_trace():
+    class Stage:
+        submod = torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.Dropout())
+
+        def _prepare_forward_infra(self):
+            return self.submod(torch.ones(2, 4)).shape
+
+    stage, before = Stage(), torch.get_rng_state()
+    undo_shape_inference(stage, RngState(0, torch.device("cpu")))
+    assert stage._prepare_forward_infra() == (2, 4)
+    assert torch.equal(torch.get_rng_state(), before) and not stage.submod[0].running_mean.any()
+    assert vars(stage) == {}

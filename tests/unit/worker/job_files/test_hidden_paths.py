@@ -19,6 +19,7 @@ VIEWS = {
     "stat": lambda path: bool(os.stat(path)),
     "lstat": lambda path: bool(os.lstat(path)),
     "access": lambda path: os.access(path, os.R_OK),
+    "utime": lambda path: os.utime(path),
     "exists": os.path.exists,
     "lexists": os.path.lexists,
     "isdir": os.path.isdir,

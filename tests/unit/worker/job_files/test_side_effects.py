@@ -1,5 +1,6 @@
 """A hot standby's set-up leaves the running job's files, programs and ports alone."""
 
+import multiprocessing
 import os
 import shutil
 import socket
@@ -51,8 +52,13 @@ EFFECTS = {
     "rename": lambda: os.rename("data", "old"),
     "copy": lambda: shutil.copy("data/notes.txt", "data/tokens.bin"),
     "a link": lambda: os.symlink("data", "latest"),
+    "a hard link": lambda: os.link("data/tokens.bin", "latest"),
+    "replace": lambda: os.replace("data/notes.txt", "data/tokens.bin"),
+    "unlink": lambda: Path("data/tokens.bin").unlink(),
+    "rmdir": lambda: os.rmdir("data"),
     "a program": lambda: subprocess.run(["rm", "-r", "data"], check=True),
     "a shell": lambda: os.system("rm -r data"),
+    "a process": lambda: multiprocessing.Process(target=shutil.rmtree, args=["data"]).start(),
     "a connection": connect,
     "a port": listen,
     "reading back": read_back,

@@ -5,6 +5,7 @@ import inspect
 import os
 import random
 import secrets
+import subprocess
 import sys
 import tempfile
 import uuid
@@ -20,6 +21,7 @@ from unbroken.core.launch.permissions import Permission
 from unbroken.worker.forkserver.imports import fingerprint
 from unbroken.worker.record import inputs
 from unbroken.worker.record.credentials import has_credentials
+from unbroken.worker.recording import recorded_command
 
 
 def write(value):
@@ -153,6 +155,27 @@ def draws():
         np.random.RandomState().rand(),
         torch.seed(),
     ]
+
+
+def test_a_script_that_asks_for_a_new_seed_gets_the_same_one_at_a_restart(job):
+    drawn = set()
+    for _ in range(2):
+        with job.start():
+            random.seed()
+            drawn.add(random.random())
+            job.train()
+    assert len(drawn) == 1
+
+
+@pytest.mark.long
+def test_a_shell_script_that_continues_a_run_may_create_its_output_folder_again(job, monkeypatch):
+    monkeypatch.setenv("PATH", os.environ["PATH"])
+    Path("job.sh").write_text("set -e; mkdir out; touch out/result")
+    for launch in ("first", "second"):
+        with job.start(launch=launch):
+            command = recorded_command(["sh", "job.sh"])
+            job.train()
+        subprocess.run(command, check=True)
 
 
 def test_unseeded_draws_repeat_on_each_rank_and_secrets_do_not(job):

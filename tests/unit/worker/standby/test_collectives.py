@@ -64,3 +64,15 @@ def test_a_standby_counts_as_waiting_only_until_its_peers_arrive(links, monkeypa
         gate._parking.is_promoted.wait = pause
         gate._wait_for_peers("meeting", 2)
     assert were_parked == [False, True] and not links.parked
+
+
+def test_a_process_group_is_created_only_after_all_its_standbys_have_arrived(monkeypatch):
+    """Its constructor would time out while a peer waits at an earlier line."""
+    events = []
+    c10d = dist.distributed_c10d
+    monkeypatch.setattr(c10d, "_new_process_group_helper", lambda *_: events.append("created"))
+    with standing_by() as standby:
+        gate = CollectiveGate(standby, lambda: None)
+        gate._wait_for_peers = lambda key, size: events.append(f"{size} have arrived")
+        c10d._new_process_group_helper(3, 0, [0, 1, 2])
+    assert events == ["3 have arrived", "created"]

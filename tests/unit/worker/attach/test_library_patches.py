@@ -1,0 +1,205 @@
+"""What the patches of `--attach` give a job, for the cases that no attached job of the tests has.
+
+Libraries that are not installed, or that are slow to import, are look-alikes here.
+"""
+
+import sys
+from collections import Counter
+from types import ModuleType, SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from unbroken.agent import write_gate
+from unbroken.core.interpreter.patches import applied_patches
+from unbroken.core.launch.attachment import ATTACHMENT, Attachment
+from unbroken.core.ports import SystemClock
+from unbroken.integrations import verl, without_trainer
+from unbroken.worker.attach import import_hooks, remembered, trackers, trainings
+from unbroken.worker.link import ATTEMPT_VARIABLE
+
+
+@pytest.fixture(autouse=True)
+def undone_afterwards():
+    before = applied_patches()
+    yield
+    for patch in reversed(applied_patches()):
+        if patch not in before:
+            patch.undo()
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Return a function that begins a first start, or with `has_run` a restart."""
+
+    def start_process(*, has_run):
+        attachment = Attachment(directory=str(tmp_path / "run"), is_rank=True)
+        monkeypatch.setenv(ATTACHMENT, attachment.encoded())
+        monkeypatch.setattr(trainings, "_last_number", None)
+        monkeypatch.setattr(trainings, "has_run", lambda _: has_run)
+        monkeypatch.setattr(remembered, "_times_asked", Counter())
+        monkeypatch.setattr(trackers, "_continued", {})
+
+    return start_process
+
+
+def imported(name, **members):
+    """Return a module with these members, patched as at its import."""
+    module = ModuleType(name)
+    vars(module).update(members)
+    target = import_hooks.PATCHES[name]
+    getattr(import_hooks.module_of(target), target.partition(":")[2])(module)
+    return module
+
+
+def class_with(**methods):
+    return type("LookAlike", (), methods)
+
+
+@pytest.mark.parametrize(
+    ("name", "path"),
+    [
+        ("transformers.trainer", "Trainer._save_checkpoint"),
+        ("transformers.trainer", "Trainer.save_model"),
+        ("transformers.modeling_utils", "PreTrainedModel.save_pretrained"),
+        ("lightning.pytorch.trainer.trainer", "Trainer.save_checkpoint"),
+        ("pytorch_lightning.trainer.trainer", "Trainer.save_checkpoint"),
+        ("megatron.training.training", "save_checkpoint"),
+    ],
+)
+def test_our_writes_pause_while_the_stack_saves(tmp_path, monkeypatch, name, path):
+    gate = write_gate.WriteGate(SystemClock())
+    gate.path = str(tmp_path / "saving")
+    monkeypatch.setattr(write_gate, "_lock_paths", {gate.path})
+    owner, _, method = path.rpartition(".")
+    members = dict.fromkeys(["train", "fit", "_fit_impl", "pretrain"], print)
+    members |= {"from_pretrained": classmethod(print), method: gate._is_script_saving}
+    kind = class_with(**members)
+    module = imported(
+        name, Trainer=kind, PreTrainedModel=kind, is_deepspeed_zero3_enabled=bool, **members
+    )
+    is_paused_during_save = getattr(kind if owner else module, method)()
+    assert is_paused_during_save and not gate._is_script_saving()
+
+
+def test_the_deepspeed_command_passes_our_variables_to_its_other_nodes():
+    runner = imported("deepspeed.launcher.runner", EXPORT_ENVS=["PYTHON"])
+    assert all(name.startswith(tuple(runner.EXPORT_ENVS)) for name in (ATTACHMENT, "PYTHONPATH"))
+
+
+def test_keras_is_told_once_that_it_gets_no_snapshots(monkeypatch):
+    warnings = []
+    monkeypatch.setattr(without_trainer, "_warn_if_unprotected", warnings.append)
+    kind = class_with(apply=lambda self, gradients: gradients)
+    imported("keras.src.optimizers.base_optimizer", BaseOptimizer=kind)
+    assert [kind().apply(step) for step in (1, 2)] == [1, 2]
+    assert warnings == [without_trainer.KERAS]
+
+
+def test_an_error_that_hydra_catches_is_left_for_the_report(monkeypatch):
+    from hydra._internal.utils import run_and_report
+    from hydra.errors import CompactHydraException
+
+    monkeypatch.delenv("HYDRA_FULL_ERROR", raising=False)
+    monkeypatch.setattr("hydra._internal.utils.is_under_debugger", bool)
+    monkeypatch.setattr(sys, "last_value", None, raising=False)
+    error = CompactHydraException("no such option")
+    utils = imported("hydra._internal.utils", run_and_report=run_and_report)
+    with pytest.raises(SystemExit):
+        utils.run_and_report(mock.Mock(side_effect=error))
+    assert sys.last_value is error
+
+
+def test_a_restart_of_verl_waits_for_the_gpus_of_a_lost_node(monkeypatch):
+    monkeypatch.setenv(ATTEMPT_VARIABLE, "1")
+    monkeypatch.setattr(verl, "nearest_training", object)
+    monkeypatch.setattr(verl, "SystemClock", mock.Mock())
+    check = mock.Mock(side_effect=[ValueError("4 GPUs are too few"), None])
+    kind = class_with(_check_resource_available=lambda self: check())
+    imported("verl.single_controller.ray.base", ResourcePoolManager=kind)
+    kind()._check_resource_available()
+    assert check.call_count == 2
+
+
+def test_a_restart_may_give_wandb_another_start_time(start):
+    from wandb.sdk.wandb_config import Config
+
+    config = Config()
+    run = SimpleNamespace(id="first", disabled=False, config=config, summary={}, _log=print)
+    wandb = imported("wandb", init=lambda **_: run)
+    for has_run, time in ((False, "9:00"), (True, "9:30")):
+        start(has_run=has_run)
+        wandb.init().config.started = time
+    assert config.started == "9:30"
+
+
+def test_mlflow_gets_each_single_metric_and_parameter_once(start):
+    metrics, parameters = [], {}
+
+    class MlflowClient:
+        def create_run(self):
+            info = SimpleNamespace(run_id="first", lifecycle_stage="active")
+            logged = SimpleNamespace(params=parameters, metrics={one.key for one in metrics})
+            return SimpleNamespace(info=info, data=logged)
+
+        def get_run(self, run_id, describe=create_run):
+            return describe(self)
+
+        def get_metric_history(self, run_id, key):
+            return metrics
+
+        def log_metric(self, run_id, key, value, step=None):
+            metrics.append(SimpleNamespace(key=key, step=step))
+
+        def log_param(self, run_id, key, value):
+            assert parameters.setdefault(key, value) == value, "MLflow refuses another value"
+
+        def log_batch(self, run_id):
+            pass
+
+        def update_run(self, run_id, status):
+            pass
+
+    imported("mlflow.tracking.client", MlflowClient=MlflowClient)
+    for has_run, time, steps in ((False, "9:00", (1, 2)), (True, "9:30", (2, 3))):
+        start(has_run=has_run)
+        client = MlflowClient()
+        run_id = client.create_run().info.run_id
+        client.log_param(run_id, "started", time)
+        for step in steps:
+            client.log_metric(run_id, "loss", 0.5, step)
+    assert [metric.step for metric in metrics] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("name", ["torch.utils.tensorboard.writer", "tensorboardX.writer"])
+def test_tensorboard_gets_each_step_once(tmp_path, start, name):
+    """tensorboardX has the same classes as torch."""
+    from torch.utils.tensorboard import summary, writer
+
+    added = []
+
+    class FileWriter(writer.FileWriter):
+        def add_summary(self, values, step):
+            added.append(step)
+            super().add_summary(values, step)
+
+    imported(name, FileWriter=FileWriter, event_pb2=writer.event_pb2)
+    for has_run, steps in ((False, (1, 2)), (True, (2, 3))):
+        start(has_run=has_run)
+        log = FileWriter(tmp_path / "events")
+        for step in steps:
+            log.add_summary(summary.scalar("loss", 0.5), step)
+        log.close()
+    assert added == [1, 2, 3]
+
+
+@pytest.mark.parametrize("package", ["lightning.fabric", "lightning_fabric"])
+@pytest.mark.parametrize("module", ["csv_logs", "tensorboard"])
+def test_a_fabric_logger_keeps_its_first_version(start, package, module):
+    next_version = iter([4, 5]).__next__
+    kind = class_with(_get_next_version=lambda self: next_version())
+    writer = class_with(**dict.fromkeys(["_check_log_dir_exists", "log_metrics", "save"], print))
+    imported(f"{package}.loggers.{module}", TensorBoardLogger=kind, _ExperimentWriter=writer)
+    for has_run in (False, True):
+        start(has_run=has_run)
+        assert kind()._get_next_version() == 4
