@@ -56,7 +56,7 @@ _LIGHTNING: Names = {
     """,
     ".loops:_TrainingEpochLoop": """
         _results _should_check_val_fx _on_before_fetch _on_after_fetch _is_training_done
-        _should_accumulate _update_learning_rates _warning_cache
+        _should_accumulate _update_learning_rates
     """,
     ".loops:_EvaluationLoop": "_combined_loader _last_val_dl_reload_epoch",
     ".loops.optimization:_AutomaticOptimization": "_training_step",

@@ -757,9 +757,9 @@ LIGHTNING_BATCH = Declaration(
 SKIPPED_STEP = Declaration(
     Feature.SKIP,
     "{<optimizer>,<scheduler>}.step <accelerator>.clip_grad_norm_ "
-    "<trainer>.{training_step,_track_num_input_tokens,callbacks} "
+    "<trainer>.{training_step,callbacks} "
     "<module>.{_on_before_batch_transfer,on_train_batch_end} <strategy>.batch_to_device "
-    "<loop>.update_lr_schedulers <warnings>.warn",
+    "<loop>.update_lr_schedulers",
     "For one step, let the loop count the step without computing or updating anything.",
     STEPS,
 )

@@ -487,13 +487,7 @@ class TrainerLoop(Adapter):
         zero = torch.zeros((), device=trainer.args.device)
         loss = zero + _recent_loss(trainer) / num_batches
         self._skipping.enter_context(
-            Patch(
-                declared.SKIPPED_STEP,
-                trainer,
-                may_add=True,
-                training_step=lambda *_, **__: loss,
-                _track_num_input_tokens=do_nothing,
-            )
+            Patch(declared.SKIPPED_STEP, trainer, training_step=lambda *_, **__: loss)
         )
         self._skipping.enter_context(
             Patch(declared.SKIPPED_STEP, trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero)

@@ -43,7 +43,6 @@ class SkippedStep:
             (trainer.strategy, {"batch_to_device": do_nothing}),
             (trainer, {"callbacks": []}),
             (loop, {"update_lr_schedulers": update_epoch_schedulers}),
-            (loop._warning_cache, {"warn": do_nothing}),
         ):
             self._hidden.enter_context(
                 Patch(declared.SKIPPED_STEP, owner, may_add=True, **attributes)
