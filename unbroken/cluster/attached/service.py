@@ -176,7 +176,7 @@ class AttachedCommand:
             for backup in self._inputs.values():
                 backup.remove()
             if "_keeper" in vars(self):
-                is_running = self._keeper.is_keeping and self._is_job_running()
+                is_running = self._keeper.has_full_backup and self._is_job_running()
                 self._keeper.close(is_finished=is_finished, is_job_running=is_running)
             for number, note in self._runs.notes().items():
                 if note.has_one_node:  # otherwise the other nodes may be repeating those steps
@@ -316,9 +316,9 @@ class AttachedCommand:
         return Answer(versions={kept.path: kept.copy for kept in files if kept.is_whole})
 
     def _keep(self) -> None:
-        if not self._keeper.is_keeping:
+        if not self._keeper.has_full_backup:
             idle = [number for number in self._runs.notes() if number not in self._live]
-            self._keeper.keep(self._files_of(idle), self._open_files())
+            self._keeper.back_up(self._files_of(idle), self._open_files())
 
     def _opened(self, pid: int, request: messages.RunOpened) -> Answer:
         keeper = self._keeper
@@ -326,10 +326,10 @@ class AttachedCommand:
         self._live.pop(number, None)
         self._write_note(pid, request)
         if not request.is_repeat:
-            keeper.forget_end(number)
+            keeper.forget_training_outputs(number)
             return self._resumed(pid, request, is_repeat=False)
         keeper.put_back_removed()
-        if not keeper.has_end(number, request.step):
+        if not keeper.has_training_outputs(number, request.step):
             return Answer()
         self._awaited.pop(number, None)
         has_later = self._numbering.comes_later(request.placeholder, number)
@@ -365,7 +365,7 @@ class AttachedCommand:
     def _resumed(self, pid: int, request: messages.AboutRun, *, is_repeat: bool) -> Answer:
         self._live[request.number] = request.placeholder
         answer = self._settle(pid, request, is_repeat=is_repeat)
-        self._keeper.release()
+        self._keeper.drop_large_links()
         return answer
 
     def _settle(self, pid: int, request: messages.AboutRun, *, is_repeat: bool) -> Answer:
@@ -386,7 +386,7 @@ class AttachedCommand:
     def _finished(self, request: messages.RunFinished) -> None:
         number = request.number
         self._live.pop(number, None)
-        if not self._keeper.has_end(number, request.step):
+        if not self._keeper.has_training_outputs(number, request.step):
             since_s = self._runs.notes()[number].opened_s
             self._keeper.back_up_training_outputs(
                 number, request.step, self._files_of([number]), since_s

@@ -12,8 +12,9 @@ class ProcessPhase(Enum):
     through `REPEATED_SET_UP` and `REPEATED_STEPS` instead of the first.
 
     Attributes:
-        FIRST_SET_UP: The code before the training runs for the first time.
-        REPEATED_SET_UP: A restart runs that code again, so its outputs exist already.
+        FIRST_SET_UP: The code before the training runs, and no earlier start has got past it.
+        REPEATED_SET_UP: A restart runs code again that a training has followed, so its outputs
+            exist already. That includes the finished trainings before the interrupted one.
         STANDBY: A hot standby runs that code ahead of time, while the job is still training.
         TRAINING: The program computes steps that no earlier start has computed.
         REPEATED_STEPS: A restart computes the steps that were lost in the failure.

@@ -1,17 +1,63 @@
-"""The files of an attached job, at its first start, a restart, a hot standby and `unbroken check`.
+"""Keep the files of an attached job right when its code runs a second time.
 
-1. A repeated step finds the outputs as its first attempt did (`undo.py`).
-2. A repeated set-up does no one-off work on the user's data twice (`repeats.py`), takes no
-   half-written cache for a whole one (`unfinished.py`) and destroys no result (`keeper.py`, I27).
+Take this script, which is killed in step 95 and has a snapshot of step 90:
 
-Where we cannot ensure one of these, the job stops and names the file.
+    shutil.rmtree("out", ignore_errors=True)
+    os.mkdir("out")
+    log = open("out/train.log", "w")
+    for step in range(1, 101):
+        ...
+        print(step, loss, file=log)
+        if step % 46 == 0:
+            torch.save(model.state_dict(), f"out/step-{step}.pt")
 
-    what happened      the entries of the launch record (`record/entries.py`)
-    what a path is     `classify.py`, pure
-    what to do         `decide.py`, pure
-    old versions       `versions.py`
+1. At the first start, `hooks.py` sees each of these calls. `outputs.py` adds the paths to the
+   *launch record*, a list that outlives the process. Each snapshot stores the log's length.
+2. The restart runs the script from its first line. Before that, the launcher backs up the job's
+   files (`keeper.py`), in case that a shell or native code destroys them.
+3. The restart is now in the phase `REPEATED_SET_UP` (`phase.py`). By the table in `decide.py`,
+   `rmtree` only hides `out` (`view.py`), `mkdir` succeeds, and the log stays (`writes.py`).
+4. The run is restored. The launcher compares the files with its backup (`comparison.py`). The log
+   is cut back to step 90 (`logs.py`), and `step-92.pt` is moved aside (`undo.py`).
+5. Steps 91 to 95 run again, and find the files as their first attempt did.
 
-In a worker, `hooks.py` reports Python's calls to the `JobFiles` of `process.py`. Start reading
-there. The launcher runs `keeper.py`, which also covers native code and child processes, but only in
-the job's own output folders.
+Where a restart cannot be made right, the job stops and names the file (I27).
+
+The *set-up* is the code before a training. The *lost steps* are those after the restored snapshot.
+An *output* is a path that the job has written, and a *result* is an output of a training or of
+later code. A *section* counts where the program is: 0 before its first training, 1 in it, 2 after
+it, and so on. A *hot standby* is a process that runs the set-up ahead of time, and is *promoted* to
+a worker after a failure.
+
+In a worker:
+
+    current          installs the rest, and is the entry for other packages
+    process          `JobFiles`, which holds the parts below and follows the run
+    hooks            the replacements of `open`, `os.rename` and the like
+    code_hooks       the job's own modules, as they were at the first start
+    writes, view     what happens before a change, and what a read sees
+    outputs          the recorded outputs, and which of them are hidden
+    logs, tallies    text logs, and who has written which of their bytes
+    undo             takes back the changes of the lost steps
+    repeats          lets repeated code remove or create a path once more
+    unfinished       takes back a write that a failure has interrupted
+    background       saves that outlive their step
+    locks            lock files whose holder has died
+    side_effects     makes a hot standby wait before it disturbs the job
+    own_saves        notices the script's own checkpoints, so that the run takes one too
+    own_checkpoints  guards the checkpoints of a loop that has no snapshots
+    check            puts the files back after `unbroken check`
+    keeper_client    tells the launcher where the training is
+
+In the launcher:
+
+    keeper           backs the files up while code is repeated
+    known_files      which files that covers
+    comparison       repairs what the repeated code has changed
+
+Shared:
+
+    phase, decide    the phase of a process, and the rules for each phase (pure)
+    classify         what a path's name suggests (pure)
+    versions         folders with old versions of files
 """

@@ -1,5 +1,8 @@
 """Under `unbroken check`, list the files that an attached program changes, and put them back after.
 
+`unbroken check` runs the user's command a few times for a few steps. Each such run is a *trial*. It
+must not cost the user the `out/best.pt` of a real training.
+
 The program writes where it always does. Before it empties, replaces or removes an earlier file, a
 copy is kept. An earlier file that it appends to or changes in place may be another job's too, so it
 stays as it is.
@@ -27,7 +30,12 @@ from unbroken.worker.job_files.versions import VersionStore, put_back
 
 
 class Change(msgspec.Struct):
-    """One path. It `is_output` if training or a restart's set-up has written it, unlike a cache."""
+    """One path that a trial has changed.
+
+    Attributes:
+        existed: It was there before the first trial.
+        is_output: A training or a restart's set-up has written it, so it is no cache.
+    """
 
     path: bytes
     existed: bool
@@ -42,7 +50,13 @@ class ChangedFiles:
         self._store = VersionStore(folder)
 
     def before_change(self, path: str, *, destroys: bool, is_output: bool) -> None:
-        """Call before a path is created or written, or with `destroys` before it is lost."""
+        """List a path that is about to change.
+
+        Args:
+            path: The file or folder.
+            destroys: Its content is about to be lost, so a copy is kept first.
+            is_output: See `Change`.
+        """
         with open(self._folder / "lock", "ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             change = self._read(path)
@@ -57,13 +71,16 @@ class ChangedFiles:
             self._entry(path, "new").replace(self._entry(path, "change"))
 
     def changes(self) -> dict[str, Change]:
-        """Return them by path, each folder after its content."""
+        """Return the changes by path, each folder after its content."""
         entries = (entry.read_bytes() for entry in self._folder.glob("*.change"))
         found = (msgspec.msgpack.decode(entry, type=Change) for entry in entries)
         return dict(sorted(((os.fsdecode(one.path), one) for one in found), reverse=True))
 
     def put_back(self, *, keeps_caches: bool) -> None:
-        """Undo the changes and remove the list. A new folder stays if it has unlisted files."""
+        """Undo the changes and remove the list. A new folder stays if it has unlisted files.
+
+        With `keeps_caches`, the new files that only the first set-up has written stay too.
+        """
         changes = self.changes()
         for path, change in changes.items():
             if not change.existed and (change.is_output or not keeps_caches or _is_folder(path)):
@@ -78,7 +95,7 @@ class ChangedFiles:
         shutil.rmtree(self._folder)
 
     def _keep(self, path: str) -> bool:
-        """Returns False for a pipe or a device."""
+        """Copy a file. Returns False for a pipe or a device, which cannot be put back."""
         if not os.path.isfile(path) and not os.path.islink(path):
             return os.path.isdir(path)
         if not self._store.add_copy(self._store.entry(path)):
@@ -106,6 +123,7 @@ class _Watcher:
         self._busy_threads: set[int] = set()
 
     def audit(self, event: str, args: tuple[Any, ...]) -> None:
+        """Handle one of Python's audit events."""
         match event:
             case "open" if args[2] & (os.O_WRONLY | os.O_RDWR):
                 self.writing(args[0], destroys=bool(args[2] & os.O_TRUNC))
@@ -125,10 +143,12 @@ class _Watcher:
                     self._note(new + path[len(old) :], destroys=True)
 
     def writing(self, file: Any, *, destroys: bool) -> None:
+        """List a file that is about to be written. A descriptor is ignored."""
         if isinstance(file, str | bytes | os.PathLike):
             self._note(os.path.realpath(os.fsdecode(file)), destroys=destroys)
 
     def _note(self, path: str, *, destroys: bool) -> None:
+        """List a path, unless it is ours, a library's or a device."""
         thread = threading.get_ident()
         if (
             thread in self._busy_threads
@@ -152,7 +172,7 @@ _watcher: _Watcher | None = None
 
 
 def watch_files(trial: Trial, has_trained: Callable[[], bool]) -> None:
-    """Call when a process starts. Idempotent."""
+    """Install the audit hook of a trial's process. Idempotent."""
     global _watcher
     if _watcher is None and trial.files:
         _watcher = _Watcher(trial, has_trained)
@@ -167,7 +187,7 @@ def before_native_save(file: Any) -> None:
 
 
 def _located(name: Any, folder_fd: int | None) -> str:
-    """Resolve all links but the last."""
+    """Return the absolute path of an event's name, with all links resolved but the last."""
     has_folder = folder_fd is not None and folder_fd >= 0
     path = Path(f"/proc/self/fd/{folder_fd}" if has_folder else "", os.fsdecode(name))
     return os.path.join(os.path.realpath(path.parent), path.name)

@@ -1,4 +1,9 @@
-"""Compare the job's files with their kept versions after a repeated set-up, and act on that."""
+"""Compare the job's files with the launcher's backup after a repeated set-up, and repair them.
+
+For example, the set-up has removed `out/best.pt` through a shell, and native code has begun
+`out/train.log` anew. `change_of` finds REMOVED and REWRITTEN. By `decide.repair_for`, the
+checkpoint is then put back, and the log gets its old rows in front of the new ones.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +32,20 @@ from unbroken.worker.record.inputs import sampled_digest
 
 @dataclass
 class Comparison:
-    """Carries out `repair_for`, and collects what the user must be told.
+    """One comparison: its circumstances, and then what the user must be told.
 
     Attributes:
+        is_repeat: All code that has run since the backup had run before it too.
+        is_same_code: The command has not been edited since.
+        may_convert_twice: The user allows the set-up to rewrite its input again.
         is_job_running: Other nodes have trained meanwhile, so most changes are theirs.
-        open_files: What the job's processes are writing.
-        seekable: Those of them whose writer can be told to continue at the end.
+        open_files: The files that the job's processes are writing.
+        seekable: The open files whose writer can be told to continue at the end.
+        put_back: The files that have their old version again.
+        joined: The logs that have their old rows in front again.
         set_aside: For each of the job's paths, where its other version is.
-        to_join: The files among those that get their old bytes once their writer has exited.
+        to_join: The logs that get their old rows once their writer has exited, each with the file
+            that has those rows.
         lost: The job's files that were destroyed and could not be kept.
         done_twice: The user's files that the set-up has converted in place a second time.
     """
@@ -53,7 +64,11 @@ class Comparison:
     done_twice: list[str] = field(default_factory=list)
 
     def settle(self, kept: Kept) -> None:
-        """Raises OSError if the old version is still needed in the backup."""
+        """Repair one file that differs from the backup, and note the outcome.
+
+        Raises OSError if the old version could not be moved out of the backup, which must then
+        stay.
+        """
         is_ours = kept.path in self.open_files
         if (
             self.is_job_running
@@ -61,7 +76,7 @@ class Comparison:
             and (os.path.lexists(kept.path) or has_successor(kept))
         ):
             return
-        if not kept.is_whole:
+        if not kept.is_whole:  # the backup had only a hard link, which has changed with the file
             is_intact = bool(kept.sample) and sampled_digest(kept.path, kept.size) == kept.sample
             now = status_of(kept.path)
             has_grown = now is not None and now.st_size > kept.size and not kept.sample
@@ -97,6 +112,7 @@ class Comparison:
         self.set_aside[kept.path] = aside
 
     def _put_back(self, kept: Kept, change: Change) -> None:
+        """Put the old version back. A new version with bytes of its own is set aside first."""
         if change is Change.REWRITTEN:
             self.set_aside[kept.path] = set_aside(kept, kept.path)
         put_back(kept)
@@ -104,6 +120,7 @@ class Comparison:
 
 
 def change_of(kept: Kept) -> Change:
+    """Return how a file differs from its kept version, which must be whole."""
     if not os.path.lexists(kept.path):
         return Change.REMOVED
     if os.path.islink(kept.path) and os.path.islink(kept.copy):
@@ -149,7 +166,10 @@ def has_successor(kept: Kept) -> bool:
 
 
 def _restore_time(kept: Kept) -> None:
-    """A file that was written again with the same bytes is still the same version."""
+    """Give a file its old time if it was written again with the same bytes.
+
+    Versions are told apart by size and time, so the file would otherwise count as a new one.
+    """
     with contextlib.suppress(OSError):
         status = os.lstat(kept.path)
         if kept.is_own and status.st_size == kept.size:
@@ -157,6 +177,7 @@ def _restore_time(kept: Kept) -> None:
 
 
 def _has_no_new_line(kept: Kept) -> bool:
+    """Return True if a text file has only lines that its old version has too, such as a header."""
     if os.path.getsize(kept.path) > SMALL_BYTES or not _is_text(kept.copy):
         return False
     with open(kept.path, "rb") as new, open(kept.copy, "rb") as old:

@@ -1,10 +1,23 @@
-"""Keep the job's files while its code is repeated (I27).
+"""Back up the job's files in the launcher while the job's code is repeated, and repair them (I27).
 
-    a set-up is about to be repeated     back up the job's files
-    it opens a finished training's run   show the files as they were at that training's end
-    the interrupted training goes on     compare, put back, and drop the backup
+The hooks in a worker see only Python's calls. A restart's set-up may also run `os.system("rm -rf
+out")`, or let native code empty a database. So the launcher keeps two kinds of backup.
 
-No backup of the first kind exists while the job trains, so a file that is deleted then is gone.
+The *full backup* has all the job's files, and exists only during a repeated set-up:
+
+1. `back_up` copies or links the files, before the script starts again.
+2. `settle` compares them with the backup once the interrupted training goes on. It puts back what
+   the set-up has destroyed, and deletes the backup.
+
+No full backup exists while the job trains, so a checkpoint that is deleted then frees its space.
+
+The *training outputs* are what one finished training has written. Suppose that a script trains
+three folds, evaluates `best.pt` after each, and fails in the third. The restart evaluates the first
+fold again, and must read the first fold's `best.pt`:
+
+1. `back_up_training_outputs` keeps that version when the first training finishes.
+2. `restore_training_outputs` puts it in place when the restart passes that training.
+3. `settle` puts the newest version back.
 """
 
 from __future__ import annotations
@@ -69,11 +82,12 @@ OVERWRITTEN = (
 
 
 class FileKeeper:
-    """The backups of one launcher.
+    """The backups of one launcher. `cluster/attached/service.py` calls it for the workers.
 
     Args:
-        store: Their folder, below the first run folder.
+        store: The folder for all backups, below the first run folder.
         skipped: The folders that are not the job's. The caller may add more.
+        say: Prints a message for the user.
     """
 
     def __init__(self, store: str, skipped: set[str], say: Callable[[str], None]) -> None:
@@ -82,24 +96,34 @@ class FileKeeper:
         self._say = say
         self._backup: VersionStore | None = None
         self._lock = contextlib.ExitStack()
-        self._is_repeat = False
-        """Whether the backup has all files. Otherwise it has those that `_shown` displaces."""
+        self._is_full = False
+        """False if the backup only has the files that old versions have replaced."""
         self._in_use: Collection[str] = ()
-        self._shown: dict[str, Kept] = {}
+        self._in_place: dict[str, Kept] = {}
+        """The old versions that `restore_training_outputs` has put in place, by path."""
         self._to_join: dict[str, str] = {}
+        """For each log that was begun anew and is still open, the file with its old rows."""
         self._restored: set[str] = set()
-        self._ends = {
+        """The files that were put back before `settle`, which reports them."""
+        self._training_outputs = {
             os.path.basename(folder): VersionStore(folder) for folder in self._folders("after-*")
         }
 
-    # Around repeated code
+    # The full backup
 
     @property
-    def is_keeping(self) -> bool:
-        return self._backup is not None and self._is_repeat
+    def has_full_backup(self) -> bool:
+        """True between `back_up` and `settle`."""
+        return self._backup is not None and self._is_full
 
-    def keep(self, files: KnownFiles, in_use: Collection[str]) -> None:
-        """Back up the job's files, apart from those that its waiting processes have `in_use`."""
+    def back_up(self, files: KnownFiles, in_use: Collection[str]) -> None:
+        """Make the full backup. Call before a set-up is repeated.
+
+        Args:
+            files: The job's files, from its launch records.
+            in_use: Files that are left out, because a process of the job still writes them, such as
+                the log of a shell script that waits for the training.
+        """
         self.settle(Comparison(is_repeat=False, open_files=in_use))
         self._settle_abandoned()
         self._join_closed(in_use)
@@ -107,41 +131,49 @@ class FileKeeper:
         for path in in_use:
             found.pop(path, None)
         backup = self._backup = VersionStore(self._new_folder())
-        self._is_repeat = True
+        self._is_full = True
         self._in_use = in_use
-        self._hold(backup)
+        self._lock_backup(backup)
+        # No set-up overwrites a checkpoint that only the steps create, so a link is enough.
         only_linked = [
             path
             for path in found
             if path not in files.logs and any(map(files.is_from_steps, (path, *parents(path))))
         ]
-        failed = backup.add(map(_sampled, _described(backup, found, files)), only_linked)
+        failed = backup.add(map(_with_digest, _described(backup, found, files)), only_linked)
         if results := [kept.path for kept in failed if kept.is_result]:
-            self._say(NOT_KEPT.format(files=_some(results)))
+            self._say(NOT_KEPT.format(files=_first_and_count(results)))
         if not files.is_complete:
             self._say(f"WARNING: only {MAX_FILES:,} files are kept while the set-up runs again")
 
     def put_back_removed(self) -> None:
-        """Call when a run is opened. Its trainer may need its own checkpoints."""
-        if self._backup is not None and self._is_repeat:
-            for kept in _changed(self._backup):
+        """Put back the job's own files that the set-up has removed, without waiting for `settle`.
+
+        Call when a run is opened. Its trainer may need its own checkpoints for the restore.
+        """
+        if self._backup is not None and self._is_full:
+            for kept in _changed_files(self._backup):
                 if kept.is_own and kept.is_whole and not os.path.lexists(kept.path):
                     self._restore(kept)
 
     def put_back_log(self, path: str) -> None:
-        """Call before the set-up opens a log that it is going to continue."""
+        """Put back one file that the set-up has removed or emptied, and is about to continue."""
         kept = None if self._backup is None else self._backup.files.get(path)
         if kept is not None and not kept.is_at(path) and kept.is_whole:
             comparison = Comparison()
             comparison.settle(kept)
             self._restored.update(comparison.put_back)
-            self._name(comparison.set_aside)
+            self._report_set_aside(comparison.set_aside)
 
     def remove_new(self, folder: str) -> None:
-        """Take the files that are newer than the backup, such as a shell's, out of a folder."""
+        """Set aside the files in a folder that are newer than the backup.
+
+        Call when a repeated `shutil.rmtree` only hides the folder. It would have removed what the
+        repeated shell script has just written there.
+        """
         backup = self._backup
         index = backup and status_of(os.path.join(backup.folder, INDEX))
-        if backup is None or not index or not self._is_repeat:
+        if backup is None or not index or not self._is_full:
             return
         for path in glob.glob(os.path.join(glob.escape(folder), "*")):
             status = status_of(path)
@@ -151,29 +183,44 @@ class FileKeeper:
                 remove(path)
 
     def settle(self, comparison: Comparison) -> None:
-        """Compare, put back and drop the backup. Raises Refused if a result is lost."""
+        """Compare the files with the backup, repair them, and delete the backup.
+
+        Raises:
+            Refused: A result is lost, or the set-up has converted the user's data a second time.
+        """
         backup = self._backup
         if backup is None:
             return
         self._backup = None
-        comparison.is_repeat &= self._is_repeat
-        for path, shown in self._shown.items():
+        comparison.is_repeat &= self._is_full
+        # First take back `restore_training_outputs`. A file without a backup had been removed.
+        for path, shown in self._in_place.items():
             if shown.is_at(path) and path in backup.files:
                 put_back(backup.files[path])
             elif shown.is_at(path) and comparison.is_repeat:
                 remove(path)
-        self._shown = {}
+        self._in_place = {}
         with self._lock:
             self._compare(backup, comparison)
         if comparison.lost:
-            raise Refused(LOST.format(files=_some(comparison.lost)))
+            raise Refused(LOST.format(files=_first_and_count(comparison.lost)))
         if comparison.done_twice:
             advice = allowing(Permission.REWRITES)
-            raise Refused(DONE_TWICE.format(files=_some(comparison.done_twice), allowing=advice))
+            raise Refused(
+                DONE_TWICE.format(files=_first_and_count(comparison.done_twice), allowing=advice)
+            )
 
     def before_overwrite(self, path: str, *, in_place: bool) -> None:
-        """Save a version that has only a hard link, or none, from a write that Python has seen."""
-        backups = [*self._ends.values(), *filter(None, [self._backup])]
+        """Secure the kept versions of a file that Python is about to overwrite.
+
+        A large version has no copy. It gets a hard link, and the job then writes to a new inode.
+
+        Args:
+            path: The file.
+            in_place: False if another file is renamed to this path, which leaves the old inode
+                alone.
+        """
+        backups = [*self._training_outputs.values(), *filter(None, [self._backup])]
         versions = [backup.files[path] for backup in backups if path in backup.files]
         for kept in versions:
             has_place = make_private(os.path.dirname(kept.copy))
@@ -183,78 +230,90 @@ class FileKeeper:
             detach(path)
 
     def note_input(self, path: str) -> None:
-        """Call if the repeated set-up has read what the first one made of the user's file."""
+        """Note that the repeated set-up has read the user's file, and is about to write it anew.
+
+        If the content then differs, the file was converted twice, and `settle` stops the job.
+        """
         if self._backup is not None and path in self._backup.files:
             self._backup.files[path] = replace(self._backup.files[path], is_input=True)
 
     def before_removal(self, path: str) -> None:
-        """Copy a finished training's large file, which the code after it has read and removes."""
-        for kept in self._versions():
+        """Copy a large training output that later code has read, and is about to remove."""
+        for kept in self._training_versions():
             is_wanted = kept.path == path and kept.is_at(path) and not kept.is_whole
             if is_wanted and self._has_room_for(kept) and make_private(os.path.dirname(kept.copy)):
                 keep_copy(kept)
 
     def set_aside(self, path: str) -> bool:
-        """Keep and name a file that is about to go. Returns False if that is impossible."""
+        """Keep a copy of a file for good, and tell the user where. Returns False if that fails."""
         backup = VersionStore(self._new_folder())
         kept = backup.describe(path, os.lstat(path), is_stream=True)
         is_kept = not backup.add([kept])
         if is_kept:
-            self._name({path: set_aside(kept, kept.copy)})
+            self._report_set_aside({path: set_aside(kept, kept.copy)})
         backup.remove()
         return is_kept
 
     def close(self, *, is_finished: bool, is_job_running: bool = False) -> None:
-        """Call after the command's last process."""
+        """Settle the backup, and free what no restart can need. Call after the last process.
+
+        Args:
+            is_finished: The command has succeeded.
+            is_job_running: Other nodes are training, so most changes since the backup are theirs.
+        """
         try:
             self.settle(Comparison(is_repeat=not is_finished, is_job_running=is_job_running))
         except Refused as loss:
             self._say(f"WARNING: {loss}")
         self._join_closed(())
-        self.release()
-        if is_finished:
-            for kept in self._versions():
+        self.drop_large_links()
+        if is_finished:  # only small, overwritten versions stay, for a later launch of the command
+            for kept in self._training_versions():
                 if kept.size > SMALL_BYTES or kept.is_at(kept.path):
                     remove(kept.copy)
-        for backup in self._ends.values():
+        for backup in self._training_outputs.values():
             backup.remove_empty_folders()
 
     def _compare(self, backup: VersionStore, comparison: Comparison) -> None:
-        for kept in _changed(backup):
+        """Repair each changed file, delete the backup, and tell the user what was done."""
+        for kept in _changed_files(backup):
+            # Another job in this folder may have replaced its checkpoint with a later one.
             if kept.is_own or not has_successor(kept):
                 comparison.settle(kept)
         backup.remove()
         self._to_join |= comparison.to_join
         if restored := {*self._restored, *comparison.put_back, *comparison.joined}:
-            self._say(f"put back {_some(restored)}, which repeated code had removed or overwritten")
+            named = _first_and_count(restored)
+            self._say(f"put back {named}, which repeated code had removed or overwritten")
         self._restored = set()
-        self._name(comparison.set_aside)
+        self._report_set_aside(comparison.set_aside)
 
     def _restore(self, kept: Kept) -> None:
         with contextlib.suppress(OSError):  # `settle` then sets it aside
             put_back(kept)
             self._restored.add(kept.path)
 
-    def _name(self, set_aside: dict[str, str]) -> None:
+    def _report_set_aside(self, set_aside: dict[str, str]) -> None:
         for path, aside in list(set_aside.items())[:MAX_NAMED]:
             self._say(OTHER_VERSION.format(path=path, aside=aside))
         if len(set_aside) > MAX_NAMED:
             self._say(f"{len(set_aside) - MAX_NAMED} more files are kept in the same folder")
 
     def _join_closed(self, in_use: Collection[str]) -> None:
+        """Put the old rows in front of each log that was begun anew, once its writer has exited."""
         for path in self._to_join.keys() - set(in_use):
             if join(self._to_join.pop(path), path):
                 self._say(f"put the earlier lines back into {path}")
 
-    def _hold(self, backup: VersionStore) -> None:
-        """Tell the launchers of other nodes that this backup is not abandoned."""
+    def _lock_backup(self, backup: VersionStore) -> None:
+        """Lock the backup's index, so that other nodes' launchers see that it has an owner."""
         make_private(backup.folder)
         with contextlib.suppress(OSError):
             index = self._lock.enter_context(open(os.path.join(backup.folder, INDEX), "ab"))  # noqa: SIM115
             try_lock(index.fileno(), required=False)
 
     def _settle_abandoned(self) -> None:
-        """Finish the work of a launcher that was killed."""
+        """Settle each backup whose launcher was killed, and whose index is therefore unlocked."""
         for folder in self._folders("repeat-*"):
             with contextlib.suppress(OSError), open(os.path.join(folder, INDEX), "rb+") as index:
                 if (
@@ -269,30 +328,47 @@ class FileKeeper:
     def _folders(self, pattern: str) -> list[str]:
         return sorted(glob.glob(os.path.join(glob.escape(self._store), pattern)))
 
-    # The files at the end of each training
+    # The outputs of each finished training
 
-    def has_end(self, number: int, step: int) -> bool:
-        return _end_name(number, step) in self._ends
+    def has_training_outputs(self, number: int, step: int) -> bool:
+        """Return True if the training with this number has finished at this step."""
+        return _outputs_name(number, step) in self._training_outputs
 
     def back_up_training_outputs(
         self, number: int, step: int, files: KnownFiles, since_s: float
     ) -> None:
-        """Back up what a training has written, because the code after it may be repeated."""
-        self.forget_end(number)
+        """Back up what a finished training has written, because the code after it may be repeated.
+
+        Args:
+            number: The training's number in the command.
+            step: Its last step.
+            files: Its files, from its launch record.
+            since_s: When it began. Older files are not its outputs.
+        """
+        self.forget_training_outputs(number)
         found = files.find({self._store, *self._skipped}, since_s)
-        for path in files.streams - files.logs:
+        for path in files.streams - files.logs:  # such as a database, which never goes back
             found.pop(path, None)
-        name = _end_name(number, step)
-        backup = self._ends[name] = VersionStore(os.path.join(self._store, name), is_lasting=True)
+        name = _outputs_name(number, step)
+        backup = self._training_outputs[name] = VersionStore(
+            os.path.join(self._store, name), is_lasting=True
+        )
         backup.add(_described(backup, found, files))
 
-    def forget_end(self, number: int) -> None:
-        for name in [name for name in self._ends if name.startswith(f"after-{number}-")]:
-            self._ends.pop(name).remove()
+    def forget_training_outputs(self, number: int) -> None:
+        """Delete the backup of a training's outputs, because that training runs anew."""
+        for name in [
+            name for name in self._training_outputs if name.startswith(f"after-{number}-")
+        ]:
+            self._training_outputs.pop(name).remove()
 
-    def release(self) -> None:
-        """Call before a training. A large version stays only if the job has no name for it."""
-        for kept in self._versions():
+    def drop_large_links(self) -> None:
+        """Drop our links to large files that still exist, so that deleting them frees space.
+
+        A large version that the job has overwritten stays, if there is room. Call before a
+        training.
+        """
+        for kept in self._training_versions():
             status = status_of(kept.copy)
             if kept.size <= SMALL_BYTES or status is None:
                 continue
@@ -302,15 +378,21 @@ class FileKeeper:
     def restore_training_outputs(
         self, number: int, step: int, in_use: Collection[str], *, is_strict: bool
     ) -> dict[str, str]:
-        """Put the job's files as they were when this training ended, until `settle`.
+        """Put the job's files as they were when a training ended, until `settle`.
+
+        Args:
+            number, step: The training, and its last step.
+            in_use: The files that the job has open. A log among them stays as it is.
+            is_strict: Refuse to go on without a version that was overwritten and not kept.
 
         Returns:
-            For the changed files that may be another job's, the copies that Python must read.
+            For each changed file that stays, because it may be another job's, the path of the old
+                version. The worker's `open` then reads that version instead.
 
         Raises:
-            Refused: With `is_strict`, if a version has been overwritten and was not kept.
+            Refused: With `is_strict`, if such a version is missing.
         """
-        end = self._ends[_end_name(number, step)]
+        end = self._training_outputs[_outputs_name(number, step)]
         changed = [kept for kept in end.files.values() if not kept.is_at(kept.path)]
         changed = [kept for kept in changed if not (kept.is_stream and kept.path in in_use)]
         for kept in changed:
@@ -326,12 +408,16 @@ class FileKeeper:
         ]
         if missing and is_strict:
             advice = allowing(Permission.OVERWRITTEN)
-            raise Refused(OVERWRITTEN.format(files=_some(missing), allowing=advice))
+            raise Refused(OVERWRITTEN.format(files=_first_and_count(missing), allowing=advice))
         usable = [kept for kept in changed if kept.is_whole and change_of(kept) is not Change.NONE]
-        return {kept.path: kept.copy for kept in usable if not (kept.is_own and self._show(kept))}
+        return {
+            kept.path: kept.copy
+            for kept in usable
+            if not (kept.is_own and self._put_in_place(kept))
+        }
 
     def _find_renamed(self, kept: Kept) -> str:
-        """Return where a version is now, among the job's files or beside its old name, or ""."""
+        """Return where the job has moved a version, as from `best.pt` to `fold-1.pt`, or ""."""
         known = () if self._backup is None else self._backup.files.values()
         beside = glob.iglob(os.path.join(glob.escape(os.path.dirname(kept.path)), "*"))
         for path in itertools.chain((one.path for one in known if one.inode == kept.inode), beside):
@@ -340,28 +426,34 @@ class FileKeeper:
                 return path
         return ""
 
-    def _show(self, version: Kept) -> bool:
+    def _put_in_place(self, version: Kept) -> bool:
+        """Replace a file with an old version. Returns False if the present one cannot be kept."""
         if self._backup is None:
             self._backup = VersionStore(self._new_folder())
-            self._is_repeat = False
+            self._is_full = False
         backup = self._backup
         path = version.path
         if status := status_of(path):
-            if path not in backup.files and not self._is_repeat:
+            if path not in backup.files and not self._is_full:
                 backup.add([backup.describe(path, status, is_own=True, is_result=True)])
             if path in backup.files and not backup.files[path].is_whole:
                 return False
-            if path not in backup.files and path not in self._shown and not self.set_aside(path):
+            if path not in backup.files and path not in self._in_place and not self.set_aside(path):
                 return False
         put_back(version)
-        self._shown[path] = version
+        self._in_place[path] = version
         return True
 
-    def _versions(self) -> list[Kept]:
-        return [kept for backup in self._ends.values() for kept in backup.files.values()]
+    def _training_versions(self) -> list[Kept]:
+        return [
+            kept for backup in self._training_outputs.values() for kept in backup.files.values()
+        ]
 
     def _has_room_for(self, kept: Kept) -> bool:
-        large = [one for one in self._versions() if one.size > SMALL_BYTES and one is not kept]
+        """Return True if the large versions, with this one, fit into a tenth of the free space."""
+        large = [
+            one for one in self._training_versions() if one.size > SMALL_BYTES and one is not kept
+        ]
         held = sum(one.size for one in large if one.is_whole and not one.is_linked)
         return held + kept.size <= spare_bytes(os.path.dirname(kept.copy))
 
@@ -374,13 +466,14 @@ def detach(path: str) -> None:
     os.chmod(path, mode)
 
 
-def _end_name(number: int, step: int) -> str:
+def _outputs_name(number: int, step: int) -> str:
     return f"after-{number}-{step}"
 
 
 def _described(
     backup: VersionStore, found: dict[str, os.stat_result], files: KnownFiles
 ) -> list[Kept]:
+    """Return an index entry for each file that was found, with what the job has done to it."""
     return [
         backup.describe(
             path,
@@ -393,14 +486,21 @@ def _described(
     ]
 
 
-def _sampled(kept: Kept) -> Kept:
-    """A hard link cannot show whether native code has written the same bytes again."""
+def _with_digest(kept: Kept) -> Kept:
+    """Add a digest to the entry of a large result, which is kept only as a hard link.
+
+    If native code writes the file again, only the digest shows whether the bytes are the same.
+    """
     is_needed = kept.is_result and kept.size > SMALL_BYTES
     return replace(kept, sample=sampled_digest(kept.path)) if is_needed else kept
 
 
-def _changed(backup: VersionStore) -> list[Kept]:
-    """Return the files that differ. One that went with a recorded file beside it is the job's."""
+def _changed_files(backup: VersionStore) -> list[Kept]:
+    """Return the entries of the files that differ from the backup.
+
+    A file that was removed together with a recorded output of its folder counts as the job's own
+    from now on, as after `rm -rf out`.
+    """
     changed = [kept for kept in backup.files.values() if not kept.is_at(kept.path)]
     removed = [kept for kept in changed if not os.path.lexists(kept.path)]
     emptied = {os.path.dirname(kept.path) for kept in removed if kept.is_own}
@@ -411,11 +511,15 @@ def _changed(backup: VersionStore) -> list[Kept]:
 
 
 def put_back_displaced(store: str, say: Callable[[str], None]) -> None:
-    """Call after a job's last process, which may have died in its repeated steps."""
+    """Put back the files of lost steps that the job did not live to write again.
+
+    Call after a job's last process, which may have died in its repeated steps.
+    """
     for folder in glob.glob(os.path.join(glob.escape(store), "lost-*")):
         Displaced(folder, say).put_back()
 
 
-def _some(paths: Iterable[str]) -> str:
+def _first_and_count(paths: Iterable[str]) -> str:
+    """Return a text such as "out/a.pt and 3 more"."""
     first, *rest = sorted(paths)
     return f"{first} and {len(rest):,} more" if rest else first

@@ -1,9 +1,14 @@
-"""Continue the job's text logs, with each step once.
+"""Continue the job's text logs after a restart, with each step once.
 
-A snapshot holds the length of each log. A restart's set-up appends to the file instead of emptying
-it, so its errors stay on record. Once the state is restored, the file is cut to that length, but
-only if `tallies.py` shows that the job wrote every byte after it. The text that is cut goes to the
-run folder first.
+Suppose that `train.log` has rows up to step 95, and the job resumes from step 90:
+
+1. The snapshot of step 90 holds the log's length.
+2. The restart's set-up opens the log with mode "w". It appends instead, so the rows stay, and so do
+   the errors of a set-up that fails.
+3. Once the state is restored, the file is cut to the snapshot's length. The text that is cut goes
+   to the run folder first.
+
+The file is cut only if `tallies.py` shows that the job wrote every byte after that length.
 """
 
 from __future__ import annotations
@@ -32,11 +37,13 @@ MAX_CUT_BYTES = 64 << 20
 
 
 class Length(Struct, frozen=True, array_like=True):
-    """A log in a snapshot.
+    """The size of one log in a snapshot. It is stored: see docs/format.md.
 
     Attributes:
         inode: Tells the file from one that has the same path on another node.
+        is_open: The script had the file open at the snapshot.
         has_other_writer: Another process may write while this rank cuts, so it must not.
+        num_ranks: How many ranks have measured this file.
     """
 
     path: str
@@ -49,24 +56,24 @@ class Length(Struct, frozen=True, array_like=True):
 
 @dataclass
 class _Log:
+    """The file objects through which this process writes one log."""
+
     files: weakref.WeakSet[IO[Any]] = field(default_factory=weakref.WeakSet)
     recorded_section: int = -1
     """-1 until the file is known to be a log."""
 
     def add(self, file: IO[Any]) -> None:
+        """Add a file object, and forget the closed ones."""
         # Another thread's `flush` may be reading the old set.
         self.files = weakref.WeakSet([*(one for one in self.files if not one.closed), file])
 
     @property
     def is_exclusive(self) -> bool:
-        """A script that empties a file, and keeps writing at its own offset, cannot share it."""
+        """True if the log is open with mode "w". Such a writer cannot share it with another job."""
         return any("w" in file.mode and not file.closed for file in list(self.files))
 
     def flush(self) -> list[int]:
-        """Write what is buffered, which a kill would lose.
-
-        Returns the position of each open file.
-        """
+        """Write the buffers of all logs."""
         positions = []
         for file in list(self.files):
             # It is closed, or the script will meet this error itself.
@@ -77,9 +84,9 @@ class _Log:
 
 
 def merged(of_ranks: Iterable[Iterable[Length]], own: Iterable[Length] = ()) -> list[Length]:
-    """Join the ranks' lengths. The last rank to reach the boundary has seen the rows of all.
+    """Join the ranks' lengths. The largest counts: the last rank has seen the rows of all.
 
-    Of several files with one path, that of this rank's `own` lengths comes last.
+    If several nodes have different files under one path, this rank's `own` file comes last.
     """
     lengths: dict[tuple[str, int], Length] = {}
     for length in (length for of_rank in of_ranks for length in of_rank):
@@ -97,13 +104,20 @@ def merged(of_ranks: Iterable[Iterable[Length]], own: Iterable[Length] = ()) -> 
 
 
 class Logs:
-    """The text files that one process appends to or keeps open."""
+    """The text files that one process appends to or keeps open.
+
+    Args:
+        storage: Takes this process's new entries.
+        history: The entries of the earlier starts.
+        is_replaying: The process repeats code that has written these logs before, until `resume`.
+    """
 
     def __init__(self, storage: Storage, history: History, *, is_replaying: bool) -> None:
         self._storage = storage
         self._is_replaying = is_replaying
         self._logs: dict[str, _Log] = {}
         self._earlier: dict[str, list[Appended]] = {}
+        """For each log of the earlier starts, the offsets at which they began to append."""
         for line in history.lines:
             self._read(line.entry)
         self._own_earlier = {entry.path for entry in history.entries(Appended, rank=storage.rank)}
@@ -118,14 +132,17 @@ class Logs:
         self.cut: dict[str, str] = {}
         """For each log that has lost the rows of repeated steps, where they are."""
         self._reopened_later: set[str] = set()
+        """The logs that were open at the snapshot, and that the restart has not opened yet."""
 
     def _read(self, entry: Entry) -> None:
+        """Add an entry of an earlier start to `_earlier`."""
         if isinstance(entry, Appended):
             kept = self._earlier.setdefault(entry.path, [])
             while kept and kept[-1].offset >= entry.offset:  # those rows have been cut
                 kept.pop()
             kept.append(entry)
         elif isinstance(entry, Opened) and entry.is_branch and entry.is_new:
+            # A branch counts its own steps, so it repeats none of the rows so far.
             for kept in self._earlier.values():
                 kept[:] = [structs.replace(older, step=-1) for older in kept]
 
@@ -135,9 +152,11 @@ class Logs:
 
     @property
     def has_any_to_resume(self) -> bool:
+        """True if `resume` may cut a log."""
         return bool(self._own_earlier or self._before_set_up)
 
     def is_from_earlier_start(self, path: str) -> bool:
+        """Return True if an earlier start has used this file as a log, in any section."""
         return path in self._earlier
 
     def is_log(self, path: str) -> bool:
@@ -147,9 +166,11 @@ class Logs:
         )
 
     def read_again(self, path: str) -> None:
-        """A script that has seen its rows, as of a cache, will not write them again.
+        """Note that repeated code reads a log. Its rows then stay after the restart.
 
-        If only set-ups add to the file, it is data, and this one must not see its rows twice.
+        A script that has seen its rows, as in a cache of results, will not write them again. If
+        only set-ups add to the file, it is data. The rows that this set-up has added are then cut
+        at once, so that it does not read them twice.
         """
         found = _status(path)
         if (
@@ -174,7 +195,7 @@ class Logs:
         return self._is_replaying and self.was_log(path)
 
     def opened(self, path: str, file: IO[Any], section: int, step: int, *, appends: bool) -> None:
-        """Follow a text file that the job has opened for writing."""
+        """Begin to follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
         is_rewritten = not appends or self.tallies.has_shrunk(path, size)
@@ -199,12 +220,17 @@ class Logs:
                 self._storage.add(Appended(path, section, step, size, in_background))
 
     def write_anew(self, path: str, file: IO[Any]) -> None:
-        """Continue a log that cannot be written in place. Until then, `file` discards its text."""
+        """Continue a log that cannot be written in place, as in a mounted bucket.
+
+        The log is written again from its start, once its length is known. Until then, `file`
+        discards its text.
+        """
         self._to_write_anew[path] = file
         if not self._is_replaying:  # otherwise `resume` knows how much of it stays
             self._write_anew(path, os.path.getsize(path))
 
     def _write_anew(self, path: str, size: int) -> None:
+        """Write the first `size` bytes of a log again, and connect the script's file to it."""
         file = self._to_write_anew.pop(path)
         with open(path, "rb") as old:
             text = old.read()
@@ -225,6 +251,7 @@ class Logs:
         file.flush()
 
     def _forget_one(self) -> None:
+        """Stop following one file: preferably one that was written whole and is closed."""
         closed = [
             path for path, log in list(self._logs.items()) if all(file.closed for file in log.files)
         ]
@@ -236,7 +263,7 @@ class Logs:
         self.tallies.forget(path)
 
     def lengths(self, section: int, step: int) -> list[Length]:
-        """Measure the logs at a boundary."""
+        """Flush all files, and return the lengths of the logs for a snapshot."""
         self.binary_files.flush()
         with contextlib.suppress(Exception):  # a shell may have sent it to a file
             sys.stdout.flush()
@@ -258,10 +285,11 @@ class Logs:
     def resume(
         self, saved: list[Length], section: int, step: int, *, is_early: bool, repeats_steps: bool
     ) -> None:
-        """Cut the logs to where they were at the restored step.
+        """Cut the logs to where they were at the restored step, and end the replay.
 
         Args:
             saved: The `merged` lengths of the snapshot.
+            section, step: The restored training and its step.
             is_early: The logging of `step` is repeated too.
             repeats_steps: If False, only the lines of this set-up are cut.
         """
@@ -276,6 +304,7 @@ class Logs:
                 continue
             length = lengths.get(path)
             is_exclusive = log.is_exclusive or path in self._to_write_anew
+            # Bytes below `floor` may be another writer's. The repeated rows begin at `start`.
             floor = 0 if is_exclusive else self.tallies.own_from(path, found.st_size)
             size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
             later = [entry.offset for entry in self._earlier[path] if entry.section > section]
@@ -310,12 +339,13 @@ class Logs:
             log.flush()
 
     def _size_without_set_up(self, path: str, size: int, floor: int) -> int:
-        """Leave out the lines that repeated code has added, if they are all the job's."""
+        """Return a log's size without the repeated set-up's lines, if all are the job's."""
         before, counted = self._before_set_up.get(path, (size, 0))
         is_own = floor <= before or size - before == self.tallies.num_bytes(path) - counted
         return before if is_own else size
 
     def _is_appended_again(self, path: str, step: int) -> bool:
+        """Return False if a cut could lose rows, as the script has rewritten or read the log."""
         is_rewritten = self._rewritten.get(path, -1) >= step
         return not (is_rewritten or path in self._is_read)
 
@@ -333,7 +363,10 @@ class Logs:
         return [entry.offset for entry in entries if entry.step >= step]
 
     def _cut(self, path: str, size: int, old_size: int, *, may_remove: bool) -> str:
-        """Return where the text is kept, or "" if some rows will be there twice."""
+        """Cut a log to `size`, and return where the rest is kept.
+
+        Returns "" if it was not cut, so that some rows will be there twice.
+        """
         if not 0 < old_size - size <= MAX_CUT_BYTES:
             return ""
         with contextlib.suppress(OSError), open(path, "rb+") as file:

@@ -1,11 +1,16 @@
 """Record the paths that the job creates, and decide which of them a restart's set-up must not see.
 
-A program that refuses an existing folder, numbers a new one or resumes by itself then does what it
-did at first. The files stay where they are, so a kill loses none. Moving them away would need fewer
-hooks, but a hot standby runs its set-up while the job still uses them.
+A program may refuse an existing folder, number a new one `run-2`, or resume from its own last
+checkpoint. With its outputs hidden, it does what it did at first. The files stay where they are, so
+a kill loses none. Moving them away would need fewer hooks, but a hot standby runs its set-up while
+the job still uses them.
 
-What training has written is hidden. What only the set-up has written stays visible, because it may
-be a cache, unless it describes the run.
+What a training has written is hidden. What only the set-up has written stays visible, because it
+may be a cache, such as a tokenised data set. The exception is a *description* of the run, such as
+`args.json` or a log, which no set-up takes for a cache.
+
+A *section* counts where the program is: 0 before its first training, 1 in it, 2 after it, and so
+on.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
 MAX_OUTPUTS = 10_000
-"""Of one rank in one start. A folder that training creates counts once, whatever it holds."""
+"""The limit for one rank in one start. A folder that a step creates counts once in all."""
 
 MAX_ALIKE = 256
 """A set-up that creates more files with one suffix, or folders in one parent, unpacks data.
@@ -38,14 +43,16 @@ class Outputs:
     """The outputs of one process, and of the starts before it.
 
     Args:
+        storage: Takes this process's new entries.
+        history: The entries of the earlier starts.
         is_changed: This launch has other arguments or files than the last. It may ask for one of
-            the earlier checkpoints.
-        named: The paths that its new arguments and its variables name.
+            the earlier checkpoints, so their results are not hidden.
+        named: The paths that this launch's new arguments and its variables name.
 
     Attributes:
         earlier: The first entry of each path that an earlier start has written.
         hidden: The paths that appear absent.
-        listed_folders: The folders that contain them.
+        listed_folders: The folders whose listings must leave something out.
     """
 
     def __init__(
@@ -53,10 +60,11 @@ class Outputs:
     ) -> None:
         self._storage = storage
         self._has_trained = bool(history.last_section)
-        # It may have refused an output folder that looked like a cache.
+        # The last set-up has failed. It may have refused an output folder that looked like a cache.
         self._hides_caches = self._has_trained and history.has_failed_set_up
         self._named = named
         self._of_step_0: set[str] = set()
+        """Checkpoints of the initial state. A set-up that saw one would resume from it."""
         self._shown: set[str] = set()
         self._above_shown: set[str] = set()
         """Folders that exist for the job, although the rest of their contents may be hidden."""
@@ -71,13 +79,16 @@ class Outputs:
         self._recorded: set[tuple[str, int]] = set()
         self._num_alike: Counter[str] = Counter()
         self._lowest_hidden: dict[str, list[int]] = {}
+        """For each family of names, such as `out/step-0`, the lowest numbers that are hidden."""
         self._read(history, is_changed=is_changed)
 
     def _read(self, history: History, *, is_changed: bool) -> None:
+        """Collect the outputs of the earlier starts, and the last section that wrote each."""
         cleared = {(entry.path, entry.section) for entry in history.entries(Removed)}
         for line in history.lines:
             entry = line.entry
             if isinstance(entry, Output):
+                # The set-up has removed the user's folder and made it again, and will do so again.
                 if entry.is_folder and (entry.path, entry.section) in cleared:
                     entry = structs.replace(entry, existed=True)
                 self.earlier.setdefault(entry.path, entry)
@@ -93,6 +104,7 @@ class Outputs:
             self._inherit()
 
     def _inherit(self) -> None:
+        """Leave the results so far visible, because a launch with another command follows."""
         self._inherited = {path for path, output in self.earlier.items() if output.section}
 
     # Recording
@@ -100,7 +112,7 @@ class Outputs:
     def written(
         self, path: str, section: int, step: int, *, existed: bool, is_folder: bool = False
     ) -> None:
-        """Record that the job creates or replaces a path."""
+        """Record that the job creates or replaces a path. The path is no longer hidden."""
         self.hidden.discard(path)
         if (path, section) in self._recorded or len(self._recorded) >= MAX_OUTPUTS:
             return
@@ -139,12 +151,15 @@ class Outputs:
         return path in self._own and self._own[path].is_folder
 
     def paths(self) -> list[str]:
+        """Return the recorded outputs of all starts."""
         return [*self.earlier, *self._own]
 
     def is_folder(self, path: str) -> bool:
+        """Return True if an earlier start has created this path as a folder."""
         return path in self.earlier and self.earlier[path].is_folder
 
     def is_cache(self, path: str) -> bool:
+        """Return True if a dataset has written this path in an earlier start."""
         return path in self.earlier and self.earlier[path].is_cache
 
     def is_inherited(self, path: str) -> bool:
@@ -188,7 +203,11 @@ class Outputs:
     # Hiding
 
     def hide(self, section: int) -> None:
-        """Hide what did not exist yet when the first start began this set-up."""
+        """Choose the hidden paths for the code of this section. Call when a set-up begins.
+
+        They are the results of later sections, a saved initial state, the folders that hold no
+        cache, and the descriptions of the run.
+        """
         created = {
             path: output
             for path, output in self.earlier.items()
@@ -246,9 +265,11 @@ class Outputs:
         self.hidden -= {path, *(one for one in self.hidden if one.startswith(path + os.sep))}
 
     def is_shown(self, path: str) -> bool:
+        """Return True for a path at or below one that `show` was called for."""
         return bool(self._shown) and not self._shown.isdisjoint((path, *parents(path)))
 
     def _holds_cache(self, folder: str) -> bool:
+        """Return True if a folder has any visible entry that is no description of the run."""
         with contextlib.suppress(OSError), os.scandir(folder) as entries:
             return any(
                 entry.path not in self.hidden
@@ -258,7 +279,10 @@ class Outputs:
         return False
 
     def is_hidden(self, path: str, section: int) -> bool:
-        """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
+        """Return True if this path appears absent to the code of this section.
+
+        A cache or a stop file inside a hidden output folder can still be found by its name.
+        """
         if path in self._above_shown:
             return False
         if path in self.hidden:
@@ -280,16 +304,19 @@ class Outputs:
             self._show_checkpoint(path, section)
 
     def _show_checkpoint(self, path: str, section: int) -> None:
-        """A script that knows the step of an earlier launch's checkpoint was told to go there."""
+        """Show an earlier launch's checkpoint that the script asks for by its step.
+
+        The script cannot have found that name in a listing, so a person has told it to go there.
+        """
         for checkpoint in (one for one in (path, *parents(path)) if is_of_kind(one, Kind.ONE_STEP)):
             recorded = [one for one in (checkpoint, *parents(checkpoint)) if one in self.earlier]
             if self.is_from_later(checkpoint, section) and self._of_other_launches >= set(recorded):
                 self.show(checkpoint)
 
     def _show_cache(self, path: str, section: int) -> None:
-        """A set-up that finds its cache does not build it.
+        """Show the folders above a cache that the set-up asks for, and the files beside it.
 
-        Show what building would have created: its folders, and the files beside it.
+        A set-up that finds its cache does not build it, and so does not create those again.
         """
         output = self.earlier.get(path)
         if (
@@ -313,8 +340,11 @@ class Outputs:
         )
 
     def is_left_out_of_listing(self, path: str, section: int) -> bool:
-        """Higher numbers than a hidden one are newer too: another job's `version_3`, or the
-        checkpoint of a rank that is not read.
+        """Return True if the listing of the folder above must not show this path.
+
+        A path with a higher number than a hidden one is newer too, and is left out although it is
+        not recorded: another job's `version_3`, or the checkpoint of a rank whose record was not
+        read.
         """
         if self.is_hidden(path, section):
             return True
@@ -324,8 +354,9 @@ class Outputs:
         return family in self._lowest_hidden and numbers > self._lowest_hidden[family]
 
     def named_after_other_time(self, path: str) -> str:
-        """Return the hidden path that differs from a new one only in a time, or "" unless exactly
-        one does.
+        """Return the hidden path whose name differs from a new one only in a time.
+
+        Returns "" unless exactly one path does.
         """
         folder, name = os.path.split(path)
         if without_time(name) == name:

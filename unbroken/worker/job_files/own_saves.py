@@ -1,8 +1,9 @@
-"""Notice that the job has saved a checkpoint of its own during a training.
+"""Notice that the script has saved a checkpoint of its own, so that the run takes one too.
 
-A later launch does not see that checkpoint, so the run needs one that is as new. A name alone could
-be that of a status file or of a tensor for debugging, so the files must also be large enough to
-hold the weights. That keeps the bytes of our checkpoints in proportion to the job's own.
+A later launch does not see the script's `last.pt`, and continues from the run's newest checkpoint.
+That must not be older than the script's. A name alone could belong to a status file or to a tensor
+for debugging, so the files must also be large enough to hold the weights. That keeps the bytes of
+our checkpoints in proportion to the job's own.
 """
 
 from __future__ import annotations
@@ -11,19 +12,20 @@ import os
 import stat
 
 MIN_SHARE = 0.25
-"""Of the trained weights' bytes. A job may save them in a narrower type."""
+"""A save has this share of the trained weights' bytes. A job may use half precision."""
 
 MAX_FILES = 1024
 
 
 class OwnSaves:
-    """The files that may be checkpoints, and that this process has written since the run's last."""
+    """The possible checkpoints that this process has written since the run's last one."""
 
     def __init__(self) -> None:
         self._sizes: dict[str, int | None] = {}
         self._has_saved = False
 
     def writing(self, path: str) -> None:
+        """Note a file that is about to be written. `is_newer` measures it later."""
         if len(self._sizes) < MAX_FILES:
             self._sizes[path] = None
 
@@ -48,12 +50,13 @@ class OwnSaves:
         return self._has_saved
 
     def forget(self) -> None:
-        """Call when the run takes a checkpoint."""
+        """Start counting anew. Call when the run takes a checkpoint."""
         self._sizes.clear()
         self._has_saved = False
 
 
 def _size_of(path: str) -> int:
+    """Return the size of a regular file, or 0 for any other path."""
     try:
         status = os.lstat(path)
     except OSError:

@@ -1,7 +1,10 @@
-"""Know what the first attempt of repeated code has removed and created.
+"""Let repeated code remove or create a path that its first attempt has removed or created already.
 
-The code before and after a training is not undone. When it runs again, it may remove a file that is
-gone or create a link that is there, and gets success. So does a step that `undo.py` cannot cover.
+A set-up may unpack `data.tar` and then call `os.remove("data.tar")`. At a restart the file is gone,
+and the same call would fail. The code before and after a training is not undone, so such a call
+gets success instead. So does a call in a repeated step that `undo.py` could not prepare for.
+
+A *moment* is a section of the program, and the number of finished steps.
 """
 
 from __future__ import annotations
@@ -11,14 +14,17 @@ import os
 from unbroken.worker.job_files.classify import parents
 from unbroken.worker.job_files.outputs import MAX_OUTPUTS, Outputs
 from unbroken.worker.job_files.versions import CLOCK_SKEW_S, status_of
-from unbroken.worker.record.entries import Output, Removed, Started
+from unbroken.worker.record.entries import Output, Removed, Started, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.launch_record import Moment
 from unbroken.worker.record.storage import Storage
 
 
 class Repeats:
-    """What the earlier starts have removed and created. Each is excused once."""
+    """What the earlier starts have removed and created.
+
+    Each path is excused once. A second removal in the same start fails, as it would without us.
+    """
 
     def __init__(self, storage: Storage, history: History, outputs: Outputs) -> None:
         self._storage = storage
@@ -31,6 +37,7 @@ class Repeats:
         of_set_up = {entry for entry in history.entries(Removed) if not entry.section}
         self._removed |= of_set_up
         self._thinned = {os.path.dirname(entry.path) for entry in of_set_up}
+        """The folders from which the first set-up has removed or moved any of the user's files."""
         self._began_s = min((entry.time_s for entry in history.entries(Started)), default=0.0)
 
     def is_spared_data(self, path: str) -> bool:
@@ -45,7 +52,7 @@ class Repeats:
         return is_older and not self._outputs.is_own(path)
 
     def removed(self, path: str, moment: Moment) -> None:
-        """Call after a removal, or after a rename for its source."""
+        """Record a removal, or the source of a rename. The job's own outputs need no entry."""
         if path not in self._has_removed and len(self._has_removed) < MAX_OUTPUTS:
             self._has_removed.add(path)
             if not self._outputs.is_own(path):
@@ -57,18 +64,21 @@ class Repeats:
         if path in self._has_removed:
             return False
         written = [outputs.earlier[one] for one in (path, *parents(path)) if one in outputs.earlier]
+        # The job's own file was there at this moment if earlier code wrote it, or if a training
+        # made its folder, whose contents are not recorded.
         is_older = any(
-            (output.section, output.step) <= moment and (output.path == path or output.section % 2)
+            (output.section, output.step) <= moment
+            and (output.path == path or is_training(output.section))
             for output in written
         )
-        return (is_older and moment[0] > 0) or Removed(path, *moment) in self._removed
+        return (is_older and moment.section > 0) or Removed(path, *moment) in self._removed
 
     def was_created(self, path: str, moment: Moment) -> bool:
         """Return True if this existing path would not be there yet, had the job not failed."""
         if path in self._has_created:
             return False
         # What is inside a folder that a step has made is not recorded.
-        candidates = (path, *parents(path)) if moment[0] % 2 else (path,)
+        candidates = (path, *parents(path)) if is_training(moment.section) else (path,)
         if not any((one, moment) in self._created for one in candidates):
             return False
         self._has_created.add(path)

@@ -1,8 +1,11 @@
-"""Make a hot standby wait before it changes something that the running job uses: a file, a tracker,
-a port.
+"""Make a hot standby wait before it changes something that the running job uses.
+
+A hot standby runs the script's set-up while the job is still training, so that it can take a failed
+worker's place at once. That is its *promotion*. Until then, it must not remove `out`, begin a
+second tracker run or take the job's port, so it waits at such a call.
 
 Its set-up may still use the caches of libraries and its own temporary files, and run programs that
-only read. `Writes` also lets it log. What these hooks cannot see is held by
+only read. `Writes` also lets it log, by postponing the text. What these hooks cannot see is held by
 `standby/native_writes.py`.
 """
 
@@ -36,7 +39,7 @@ _CLIENTS = (
     "httpcore2.",
     "multiprocess.",
 )
-"""These act for their caller."""
+"""These libraries act for their caller, so the caller decides whether a standby waits."""
 
 _FRAMEWORKS = (
     "torch.",
@@ -66,7 +69,7 @@ def exists(path: str) -> bool:
 
 
 def guarded_standby() -> Parking | None:
-    """Return this process's parking while it must leave the job alone."""
+    """Return the standby's state, on which it can wait, or None if this process need not wait."""
     standby = parking()
     return standby if standby is not None and standby.rules.is_guarded else None
 
@@ -86,9 +89,12 @@ class PostponedWrite(NamedTuple):
 
 
 class StandbyGuard(ExitStack):
-    """The file hooks call `before_change`. `watch` adds hooks for processes and sockets.
+    """Holds a standby at its side effects. Closing it removes its hooks.
+
+    The file hooks call `before_change`. `watch` adds hooks for processes and sockets.
 
     Attributes:
+        postponed: The writes that wait for the promotion.
         recreated: The outputs that the set-up has made again since its last collective. The other
             ranks still hide them.
     """
@@ -119,7 +125,10 @@ class StandbyGuard(ExitStack):
         return action_for(ProcessPhase.STANDBY, Operation.OVERWRITE, facts) is Action.WAIT
 
     def before_change(self, path: str) -> None:
-        """Call before a path is created, written, renamed or removed."""
+        """Wait for the promotion if a change of this path would disturb the job.
+
+        Any other path is allowed for the standby's native code too.
+        """
         if path and (standby := guarded_standby()) is not None:
             if self.disturbs(path):
                 standby.wait(f"before it changes {path}")
@@ -128,14 +137,17 @@ class StandbyGuard(ExitStack):
         self.make_postponed_writes()
 
     def before_read(self, path: str) -> None:
-        """Call before a file is read, if any write is postponed."""
+        """Wait for the promotion if the set-up reads back a write that was postponed."""
         if any(path == one.path and not one.is_unchanged() for one in self.postponed):
             if (standby := parking()) is not None:
                 standby.wait(f"before it reads back {path}")
             self.make_postponed_writes()
 
     def before_collective(self) -> None:
-        """Other ranks may read a file once they have met its writer."""
+        """Wait for the promotion if a finished file is postponed and has a new text.
+
+        Other ranks may read a file once they have met its writer in a collective.
+        """
         for one in self.postponed:
             is_stale = one.is_complete() and not one.is_unchanged()
             if is_stale and (standby := parking()) is not None:
@@ -171,6 +183,7 @@ class StandbyGuard(ExitStack):
         )
 
     def _guard(self, owner: Any, name: str, describe: Callable[..., str]) -> None:
+        """Make a function wait. `describe` says what a call does, or "" if it is harmless."""
         original = getattr(owner, name)
 
         @functools.wraps(original)
@@ -193,18 +206,22 @@ def _locked_build(path: str) -> str:
 
 
 def _is_trusted() -> bool:
+    """Return True if the caller is a library whose programs and connections do no harm."""
     return calling_module(_CLIENTS).startswith((*CACHES, *_FRAMEWORKS)) or is_importing_library()
 
 
 def _describe_program(command: Any) -> str:
-    """Name only the program, because its arguments may hold a secret."""
+    """Return "runs PROGRAM", or "" if it only reads. The arguments may hold a secret."""
     words = [command] if isinstance(command, str | bytes | os.PathLike) else command
     line = " ".join(map(os.fsdecode, words))
     return "" if _READS_ONLY.fullmatch(line) else f"runs {line.partition(' ')[0].partition('=')[0]}"
 
 
 def _describe_socket(action: str, connection: socket.socket, address: Any) -> str:
-    """A free port, and the route that a datagram socket would take, are only looked up."""
+    """Describe a connection or a listener, or return "" if the call only looks something up.
+
+    That is so for port 0, and for a datagram socket, with which programs find their own address.
+    """
     if not isinstance(address, tuple):
         return f"{action} a local socket"
     host, port = address[:2]

@@ -1,7 +1,13 @@
-"""Count the bytes that a rank writes to each log, so that a restart cuts only its own.
+"""Count the bytes that a rank writes to each log, so that a restart cuts only the job's own rows.
 
-A file whose size is not the sum of those counts has had another writer. It is not cut. Instead, a
-repeated write is left out if the rank's first attempt has written the same rows.
+Two jobs may append to one `results.csv`. Cutting it back to a snapshot's length would then remove
+the other job's rows. So each rank keeps a *tally*: the file's size when it began, and the bytes
+that it has written since. If the file's size is not the sum of all ranks' tallies, it has had
+another writer, and is not cut. Instead, a repeated write is left out if the rank's first attempt
+has written the same rows.
+
+The tallies are stored on the node after each write. A thread *shares* them, which means that it
+copies them to the run folder, for a restart on another node.
 """
 
 from __future__ import annotations
@@ -27,8 +33,10 @@ SHARE_S = 15.0
 """The copy in the run folder is written at most this often, unless a log is new."""
 
 MAX_URGENT = 64
+"""The first write to each of so many logs is shared at once."""
 
 MAX_SPANS = 32
+"""How many of its newest ranges a tally keeps."""
 
 LAG_SHARES = 3
 """A lost node's last writes may be missing from that copy for so many of these periods."""
@@ -51,18 +59,23 @@ class Tally(Struct, array_like=True):
     spans: list[tuple[int, int]] = []
 
     def add_span(self, start: int, end: int) -> None:
+        """Note that the rank has written this range."""
         if self.spans and self.spans[-1][1] == start:
             start = self.spans.pop()[0]
         self.spans = [*self.spans, (start, end)][-MAX_SPANS:]
         self.end = end
 
     def spans_within(self, start: int, end: int) -> list[tuple[int, int]]:
+        """Return the parts of a range that the rank has written."""
         clipped = [(max(first, start), min(last, end)) for first, last in self.spans]
         return [(first, last) for first, last in clipped if first < last]
 
 
 class _Stored(Struct, array_like=True):
-    """The counts after their last change. If they are `exact`, no later write is missing."""
+    """A rank's tallies by path, at the time of their last change.
+
+    With `is_exact`, no later write is missing from them.
+    """
 
     time_s: float
     is_exact: bool
@@ -70,10 +83,11 @@ class _Stored(Struct, array_like=True):
 
 
 class Tallies:
-    """The counts of one rank, which each start takes over from the one before.
+    """The tallies of one rank, which each start takes over from the start before.
 
     Args:
-        earlier: The logs that those starts have written.
+        storage: Where they are stored.
+        earlier: The logs that the earlier starts of this rank have written.
     """
 
     def __init__(self, storage: Storage, earlier: set[str]) -> None:
@@ -87,11 +101,12 @@ class Tallies:
         self._stored = self._read([storage.rank]).get(storage.rank, _Stored(0.0, True, {}))
         self._logs = self._stored.logs
         self._lagging = set(self._logs)
+        """The logs whose tally may lack the earlier start's last writes."""
         self._lagged_until_s = -math.inf
         if not self._stored.is_exact:
             self._lagged_until_s = self._stored.time_s + LAG_SHARES * self._period_s
         self._uncounted = set(filter(_is_in_folder, earlier - self._logs.keys()))
-        """The node was lost before it had shared their first counts."""
+        """The logs without a tally, because the node was lost before it had shared one."""
         self._announced: set[str] = set()
         self.expected: dict[str, bytearray] = {}
         """For each log, the rank's own rows that were not cut, and are due to come again."""
@@ -107,12 +122,15 @@ class Tallies:
             vars(raw)["write"] = partial(self._write, path, raw.fileno())
 
     def has_shrunk(self, path: str, size: int) -> bool:
+        """Return True if a log of this size is shorter than this rank has left it."""
         return path in self._logs and size < self._logs[path].end
 
     def num_bytes(self, path: str) -> int:
+        """Return how many bytes this rank has written to a log since its count began."""
         return self._logs[path].num_bytes if path in self._logs else 0
 
     def forget(self, path: str) -> None:
+        """Stop counting a file that is no log."""
         self._logs.pop(path, None)
 
     def own_from(self, path: str, size: int) -> int:
@@ -131,7 +149,7 @@ class Tallies:
         return min(one.floor for one in tallies) if counted == size else size
 
     def begin(self, path: str, size: int, floor: int) -> None:
-        """Count anew after a cut."""
+        """Count anew from `size`, after a cut. Bytes below `floor` may be another writer's."""
         self._lagging.discard(path)
         spans = self._logs[path].spans_within(0, size) if path in self._logs else []
         if path in self._uncounted:
@@ -141,7 +159,10 @@ class Tallies:
         self._store()
 
     def expect(self, path: str, start: int, end: int) -> None:
-        """Call after `begin`, with the range of the rows that the restart repeats."""
+        """Remember this rank's rows between two offsets, which were not cut and will come again.
+
+        Call after `begin`.
+        """
         with contextlib.suppress(OSError), open(path, "rb") as file:
             self.expected[path] = bytearray().join(
                 os.pread(file.fileno(), last - first, first)
@@ -149,13 +170,16 @@ class Tallies:
             )
 
     def share_final(self) -> None:
-        """Call when a training ends in good order."""
+        """Copy the tallies to the run folder as exact. Call when a training ends in good order."""
         self._stored.is_exact = True
         if self._logs:
             self._share()
 
     def _is_there_already(self, path: str, data: bytes) -> bool:
-        """From the first write that differs, all are written. So is a part of a row."""
+        """Return True if a write repeats the next expected rows, and so must be left out.
+
+        A part of a row is always written. So is everything from the first write that differs.
+        """
         rows = self.expected.pop(path, bytearray())
         if os.getpid() != self._pid or not (data.endswith(b"\n") and rows.startswith(data)):
             return False
@@ -164,6 +188,7 @@ class Tallies:
         return True
 
     def _write(self, path: str, fd: int, data: Any) -> int:
+        """Replaces the `write` of a log's raw file, and counts its bytes."""
         if path in self.expected and self._is_there_already(path, bytes(data)):
             return len(data)
         try:
@@ -204,6 +229,7 @@ class Tallies:
                 tally.num_bytes = status.st_size - tally.base
 
     def _store(self) -> None:
+        """Store the tallies on this node, and wake the thread that shares them."""
         self._stored.time_s = unix_time(self._clock)
         self._stored.is_exact = False
         self._storage.write_tallies(msgspec.json.encode(self._stored))
@@ -218,7 +244,7 @@ class Tallies:
                 self._sharer.start()
 
     def _keep_sharing(self) -> None:
-        """A step must not wait for the run's storage."""
+        """Copy the tallies to the run folder. A thread does so, because a step must not wait."""
         while self._is_due.wait():
             self._is_due.clear()
             self._is_urgent.clear()
@@ -241,5 +267,5 @@ class Tallies:
 
 
 def _is_in_folder(path: str) -> bool:
-    """A table that several jobs share is often in the working directory itself."""
+    """Return False for a file in the working directory itself, where jobs often share a table."""
     return os.path.dirname(path) != os.getcwd()

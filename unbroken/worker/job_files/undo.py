@@ -1,16 +1,19 @@
 """Put the job's outputs as they were at the restored snapshot, for the steps that are repeated.
 
-Before training changes a path for the first time after a snapshot, the record gets that path's
-state. A path that changes all the time has its state in each snapshot instead. A restart then goes
-back, on disk and so also for native code:
+A job that is killed in step 95 may resume from step 90. Steps 91 to 95 are its *lost steps*. If
+step 92 has created `out/step-92`, its `os.mkdir` would fail the second time.
+
+So before a step changes a path for the first time after a snapshot, the launch record gets that
+path's state. A path that changes all the time is *carried* instead: each snapshot has its state. A
+restart then goes back, on the disk and so also for native code:
 
     the lost steps have        the repeated steps find
-    created a file             nothing. The store has the file until they write it again.
-    renamed a file             it under its old name
+    created a file             nothing. The file is kept aside until they write it again.
+    renamed a file             the file under its old name
     read and changed a file    its old content, if it is small
     removed or overwritten it  its name, size and time. To read it stops the job.
 
-A healthy job keeps no version of a removed file. A link without a target stands in for it. What the
+A healthy job keeps no version of a removed file, so a dangling link *stands in* for it. What the
 repeated steps leave alone, such as a checkpoint that was due by the clock, is put back after them.
 Text logs are cut instead, by `logs.py`.
 """
@@ -24,6 +27,7 @@ import stat
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -39,32 +43,45 @@ from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
 MAX_ENTRIES = 100_000
-"""Of one rank in one start. After that, only `repeats.py` helps a repeated step."""
+"""The limit for one rank in one start. After that, only `repeats.py` helps a repeated step."""
 
 MAX_TREE = 1000
 """A larger folder is not followed through its removal or renaming."""
 
 MAX_CONTENT_BYTES = 64 << 10
+"""The old content of a larger file is not recorded."""
 MAX_FLAG_BYTES = 64
+"""A larger file is no flag: see `Undo._flags`."""
 MAX_READS = 4096
+"""The limit for `Undo.reads`, which a dataset would otherwise fill."""
 
 MAX_CARRIED = 16
 CARRIED_AFTER = 3
 CARRIED_FOR = 100
-"""A path is in the snapshots once it has changed before so many, until it has not for so many."""
+"""A path is carried once it has changed before `CARRIED_AFTER` snapshots, until it has stayed the
+same for `CARRIED_FOR`.
+"""
 
 ROUNDING_NS = 10_000_000
 
-Identity = tuple[int, int, int]
+
+class Identity(NamedTuple):
+    """Tells one version of a file from all others, under any name."""
+
+    inode: int
+    size: int
+    mtime_ns: int
 
 
 class SavedFiles(Struct, omit_defaults=True):
     """The job's files in a rank's snapshot. It is stored: see docs/format.md.
 
     Attributes:
-        round, rank, num_entries: The `Before` entries from this one on are newer than the snapshot.
-        states: Those of some paths. None is absent.
-        contents: Of some among them, by digest.
+        round, rank, num_entries: This start of the workers, this rank, and how many `Before`
+            entries it had recorded. The later entries are newer than the snapshot.
+        time_ns: When the snapshot was taken.
+        states: The states of the carried paths. None is absent.
+        contents: The contents of the small files among them that the job reads, by digest.
     """
 
     round: str = ""
@@ -110,7 +127,7 @@ class Undo:
         """For each path in the snapshots, how many have passed since its last change."""
         self._saved: set[str] = set()
         self._rewritten: set[str] = set()
-        """Those in `_changed` whose content no snapshot needs any more."""
+        """The changed paths whose present content is newer than the last snapshot."""
         self.unavailable: dict[str, FileState] = {}
         self.removed_folders: set[str] = set()
         self._displaced: Displaced | None = None
@@ -121,7 +138,10 @@ class Undo:
     # Recording
 
     def before_change(self, path: str, section: int, step: int, *, new_name: str = "") -> None:
-        """Call before training creates, overwrites, removes or renames a file or a folder."""
+        """Record a path's state. Call before a step creates, overwrites, removes or renames it.
+
+        For a folder, all that it holds is recorded too. `new_name` is the target of a rename.
+        """
         tree = [path, *itertools.islice(below(path), MAX_TREE + 1)]
         if len(tree) > MAX_TREE or any(map(self._is_exempt, tree if new_name else ())):
             return
@@ -140,6 +160,7 @@ class Undo:
             self._storage.add(*entries)
 
     def _note(self, path: str, section: int, step: int) -> list[Before]:
+        """Return the entry for a path that is about to change, unless the record has its state."""
         if self._displaced is not None:
             self._displaced.before_change(path)
             self._pending.pop(path, None)
@@ -159,13 +180,19 @@ class Undo:
         return [Before(path, section, step, self._num_entries - 1, state)]
 
     def _is_read(self, path: str) -> bool:
-        """A file that the job has not created may be another job's too, and never goes back."""
+        """Return True if a restart must restore this file's content, because the job reads it.
+
+        A file that the job has not created may be another job's too, and never goes back.
+        """
         if os.path.basename(path) in self.reads and self._is_created(path):
             self._was_read.add(path)
         return path in self._was_read and not is_credential_file(path)
 
     def saved(self, step: int, now_ns: Callable[[], int]) -> SavedFiles | None:
-        """Call at each snapshot. Returns None if training has never changed a file."""
+        """Return what a snapshot must hold, or None if no step has ever changed a file.
+
+        Call at each snapshot. The first one after the lost steps also ends the undo.
+        """
         if self._displaced is not None and step > self._last_lost_step:
             self.finish()
         if not (self._num_entries or self.has_earlier or self._pending):
@@ -186,6 +213,7 @@ class Undo:
         return saved
 
     def _update_carried(self) -> None:
+        """Choose the paths whose state each snapshot holds, and begin a new interval."""
         ages = self._carried.items()
         self._carried = {path: age + 1 for path, age in ages if age < CARRIED_FOR}
         if len(self._num_changes) > MAX_ENTRIES:
@@ -218,9 +246,11 @@ class Undo:
         return [entry for entry in entries if entry.path not in flags]
 
     def _flags(self, entries: list[Before]) -> set[str]:
-        """Return the new paths with which a script may have noted something that no restart undoes.
+        """Return the small new files with which a script may have noted that something has
+        happened.
 
-        One that sends a mail once, or fails once on purpose, would otherwise do it again.
+        They are not undone. A script that sends a mail once, or fails once on purpose, would
+        otherwise do it again.
         """
         before = {entry.path: entry.state for entry in reversed(entries)}
         new = {path for path, state in before.items() if state is None}
@@ -240,9 +270,11 @@ class Undo:
         return flags
 
     def undo(self, saved: SavedFiles, lost: list[Before], last_step: int, store: str) -> None:
-        """Go back to a snapshot.
+        """Put the files as they were at a snapshot.
 
         Args:
+            saved: What that snapshot holds.
+            lost: The result of `lost_changes`.
             last_step: The newest step that the journal has.
             store: The folder for what the lost steps have written.
         """
@@ -262,6 +294,7 @@ class Undo:
         displaced = self._displaced = Displaced(store)
         self._last_lost_step = max([last_step, *(entry.step for entry in lost)])
         moved = {_identity(now): path for path, now in wrong.items() if now and not now.is_folder}
+        # A renamed file is found by its identity. Other old contents come from the record.
         sources: dict[str, str | bytes] = {}
         for path in wrong:
             if (state := wanted[path]) is not None and not state.is_folder:
@@ -287,7 +320,14 @@ class Undo:
         wrong: dict[str, FileState | None],
         sources: dict[str, str | bytes],
     ) -> None:
-        """Move what is in the way, or has to go elsewhere, to the store."""
+        """Move the files that are in the way, or must go elsewhere, to the store.
+
+        Args:
+            displaced: The store.
+            wanted: The state of each path at the snapshot. None is absent.
+            wrong: The present state of each path that differs from it.
+            sources: What gives a path its old content: another path, a link's target, or bytes.
+        """
         origins = {source for source in sources.values() if isinstance(source, str)}
         files = [path for path, now in wrong.items() if now and not now.is_folder]
         in_the_way = [p for p in files if wanted[p] is None or p in sources or p in origins]
@@ -311,6 +351,7 @@ class Undo:
         source: str | bytes | None,
         snapshot_ns: int,
     ) -> None:
+        """Give one path its state at the snapshot. Without a `source`, a file gets a stand-in."""
         if source is None and not self._is_created(path):  # such as a stop file
             return
         # Native code may have made it in a lost step, and could not write through a stand-in.
@@ -335,7 +376,7 @@ class Undo:
             displaced.move(source, path)
 
     def finish(self) -> None:
-        """Put back what the repeated steps have left alone."""
+        """Remove the stand-ins, and put back the files that the repeated steps have not written."""
         displaced = self._displaced
         self._displaced = None
         self._pending = {}
@@ -369,11 +410,11 @@ def _state_of(path: str, reads: bool) -> tuple[FileState | None, bytes | None]:
 
 
 def _identity(state: FileState) -> Identity:
-    """Tell one version of a file from all others, under any name."""
-    return state.inode, state.size, state.mtime_ns
+    return Identity(state.inode, state.size, state.mtime_ns)
 
 
 def _is_same(wanted: FileState | None, now: FileState | None) -> bool:
+    """Return True if a path is in its wanted state already."""
     if wanted is None or now is None:
         return wanted is now
     if wanted.is_folder or wanted.target:

@@ -1,9 +1,9 @@
 """Take back the writes that a failure has interrupted.
 
-A program that writes a file anew first empties it, and one that builds a cache only if it is absent
-would take the first rows for the whole. So a process lists the files that it has open, with their
-previous versions. The next start of that program on this host puts those back, and moves the new
-files aside until it has made them again.
+A set-up may build `tokens.txt` only if that file is absent. If it is killed after half of the rows,
+the restart would take them for the whole. So a process lists each file from its opening to its
+closing, with a copy of the previous version if there is one. The next start of that program on this
+host puts the previous versions back, and moves the new files aside until it has made them again.
 
 A cache may also be a folder. The files in a new folder therefore stay on the list of a training
 program's first set-up, until that reads one of them, goes on to write elsewhere or opens its run.
@@ -39,12 +39,15 @@ MAX_FILES = 256
 
 
 class UnfinishedWrites:
-    """The list of one process.
+    """The files that one process has begun to write, and has not finished.
 
     Args:
         folder: Has the lists of all processes of this program.
-        launch: Names this launch. Another's previous versions may be outdated.
-        call: Runs our own code past the hooks.
+        launch: Names this launch. The previous versions from another launch may be outdated.
+        call: Runs our own code with the hooks off.
+
+    Attributes:
+        in_new_folders: For each new folder that may be an unfinished cache, its listed paths.
     """
 
     def __init__(self, folder: str, launch: str, call: Callable[..., Any]) -> None:
@@ -59,11 +62,14 @@ class UnfinishedWrites:
         self._displaced: Displaced | None = None
 
     def begin(self, path: str, new_folder: str = "") -> bool:
-        """Call before a file is created or emptied. Returns False if it is not listed.
+        """List a file that is about to be created or emptied. Returns False if it is not listed.
+
+        An existing file is listed only if it is small enough to copy.
 
         Args:
-            new_folder: The outermost folder above it that this set-up has created, if that may be
-                a cache.
+            path: The file.
+            new_folder: The outermost folder above it that this set-up has created, if that may be a
+                cache.
         """
         status = status_of(path)
         if self._store is None:
@@ -89,7 +95,11 @@ class UnfinishedWrites:
         return True
 
     def end_on_close(self, path: str, file: IO[Any]) -> None:
-        """An exception that closes the file has interrupted the write too."""
+        """Have `end` called when the file is closed.
+
+        If an exception leaves the `with` block, the write was interrupted, and the file stays
+        listed.
+        """
         handled = sys.exc_info()[1]
 
         def closed() -> None:
@@ -103,7 +113,7 @@ class UnfinishedWrites:
         vars(getattr(buffer, "raw", buffer))["flush"] = closed
 
     def end(self, path: str) -> None:
-        """Call once a file is written."""
+        """Note that a file is complete. In a new folder, it stays listed until the folder is."""
         self._open.discard(path)
         self._interrupted.discard(path)
         if not any(path in listed for listed in self.in_new_folders.values()):
@@ -112,12 +122,15 @@ class UnfinishedWrites:
             self._store.note([replace(self._store.files[path], is_closed=True)])
 
     def end_folders(self, folders: Iterable[str]) -> None:
-        """Call when the set-up uses these folders, or has gone on. They are then complete."""
+        """Note that new folders are complete, because the set-up uses them or has gone on."""
         for folder in list(folders):
             self._drop(self.in_new_folders.pop(folder, set()) - self._open)
 
     def end_all(self) -> None:
-        """Call at a snapshot. A restart from there does not open these files again."""
+        """Empty the list. Call at a snapshot: a restart from there does not open these files again.
+
+        `background.py` looks after a checkpoint that a thread is still writing then.
+        """
         if self._store is not None and self._store.files:
             self._drop(set(self._store.files))
             self.in_new_folders = {}
@@ -128,6 +141,7 @@ class UnfinishedWrites:
             self._store.drop(paths)
 
     def _at_exit(self) -> None:
+        """After an orderly exit, keep only the writes listed that an exception has interrupted."""
         if os.getpid() != self._pid or hasattr(sys, "last_value"):
             return
         self.put_back()
@@ -137,7 +151,9 @@ class UnfinishedWrites:
                 self._store.remove()
 
     def undo(self, store: str) -> None:
-        """Call at a start. Another process of the same program may be training meanwhile.
+        """Take back the writes of this program's dead processes. Call at a start.
+
+        The list of a live process is left alone, because that may be training meanwhile.
 
         Args:
             store: The folder for the unfinished files.
@@ -155,6 +171,7 @@ class UnfinishedWrites:
                     self._undo(VersionStore(folder), store, is_recent=launch == self._launch)
 
     def _undo(self, listed: VersionStore, store: str, *, is_recent: bool) -> None:
+        """Take back the writes on one list. With `is_recent`, it is from this launch."""
         absent = [kept for kept in listed.files.values() if kept.is_absent]
         new = {kept.path for kept in absent if not kept.is_closed}
         folders = []
@@ -183,6 +200,7 @@ class UnfinishedWrites:
         listed.remove()
 
     def _displace(self, store: str) -> Displaced:
+        """Return the store for the unfinished files, and create it at the first call."""
         if self._displaced is None:
             os.makedirs(os.path.dirname(store), exist_ok=True)  # the run may not exist yet
             self._displaced = Displaced(store)
@@ -190,7 +208,7 @@ class UnfinishedWrites:
         return self._displaced
 
     def put_back(self) -> None:
-        """Call once the interrupted code has run again. It may not have made all files again."""
+        """Put back the unfinished files that were not made again. Call after the repeated code."""
         if self._displaced is not None and os.getpid() == self._pid:
             self._displaced.put_back()
             self._displaced = None

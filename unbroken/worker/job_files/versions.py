@@ -1,7 +1,13 @@
-"""The store of old versions of the job's files: copies of small ones, and hard links to the others.
+"""Keep old versions of the job's files in a folder: copies of small files, hard links to the
+others.
 
-The launcher, the workers and `unbroken check` all use it, each with folders of its own. An index is
-written before anything else, so a kill at any point loses nothing.
+A `VersionStore` is such a folder. Its `index` has a `Kept` line for each version, with the file's
+path and the path of the copy. The launcher's backup, a worker's unfinished writes and `unbroken
+check` each have stores of their own. The index is written before anything else, so a kill at any
+point loses nothing.
+
+`Displaced` is a store for files that have been moved out of the way, and that go back unless the
+job writes them again.
 """
 
 from __future__ import annotations
@@ -13,7 +19,7 @@ import os
 import shutil
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,7 +32,7 @@ from unbroken.worker.record.storage import decoded, encoded
 
 INDEX = "index"
 SIDE_PREFIX = ".unbroken-kept-"
-"""Of the folder for files on another file system than the run folder's."""
+"""Begins the name of the folder for files on another file system than the run folder's."""
 
 SMALL_BYTES = 16 << 20
 COPIED_BYTES = 128 << 20
@@ -36,31 +42,42 @@ STREAM_BYTES = 8 << 30
 """The total for files that the job keeps open. A set-up opens them again, and may empty them."""
 
 ASIDE_SUFFIX = ".unbroken-kept"
-"""Of a result while a set-up's own version has its name, such as the initial model as the best."""
+"""Ends a result's name while a set-up has its own file there, as the initial `best.pt`."""
 
 STAND_IN = "/proc/self/removed-before-the-restart"
 """The target of a link that stands in for a removed file. Nothing can be written there."""
 
 CLOCK_SKEW_S = 2.0
+"""How far a file server's times may be from this host's clock."""
 
 _FICLONE = 0x40049409
 BLOCK_BYTES = 1 << 20
 
 OTHER_VERSION = "{path} has changed during the restart. The other version is kept as {aside}"
 
-Mount = tuple[int, str]
+
+class Mount(NamedTuple):
+    """A file system, and the line of `/proc/self/fdinfo` that names one mount of it."""
+
+    device: int
+    id_line: str = ""
 
 
 class Kept(Struct, frozen=True, omit_defaults=True):
     """One version in a store. It is stored: see docs/format.md.
 
     Attributes:
+        path: The job's file.
         copy: Where the copy or the link is, if it could be made.
+        size, mtime_ns, inode: The file's status when the version was kept.
+        is_own: The job has certainly written the file.
+        is_result: The job has written the file after its first set-up.
+        is_stream: The job keeps the file open, or appends to it.
         sample: The `sampled_digest` of a large file.
-        is_own, is_result, is_stream: See `KnownFiles`.
-        is_input: It is the user's, and each set-up reads it and writes it anew.
-        is_absent, is_closed: There was no such path, and the new file has been written since.
-        is_unique: It must stay unless the new version begins with it.
+        is_input: The file is the user's, and each set-up reads it and writes it anew.
+        is_absent: There was no such path, so the entry has no copy.
+        is_closed: The file that was absent has been written completely since.
+        is_unique: The version must stay unless the new file begins with all its bytes.
     """
 
     path: str
@@ -78,7 +95,7 @@ class Kept(Struct, frozen=True, omit_defaults=True):
     is_unique: bool = False
 
     def is_at(self, path: str) -> bool:
-        """Return True if the file there is this version."""
+        """Return True if the file at this path has the size and the time of this version."""
         status = status_of(path)
         return status is not None and (status.st_size, status.st_mtime_ns) == (
             self.size,
@@ -97,18 +114,23 @@ class Kept(Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_linked(self) -> bool:
-        """Whether a write to the file would change the copy too."""
+        """True if the copy is a hard link, so that a write to the file would change it too."""
         return may_be_same_file(self.path, self.copy)
 
 
 class VersionStore:
-    """A folder that only its owner can read, with an index.
+    """A folder with old versions and their index. Only its owner can read it.
+
+    A file on another mount cannot be linked from there. Its version goes into a *side folder* on
+    that mount, which the index names.
 
     Args:
-        is_lasting: It exists while the job is healthy, so it holds little space and makes no link.
+        folder: The store. An existing index is read.
+        is_lasting: The store exists while the job is healthy, so it holds little space and makes no
+            link.
 
     Attributes:
-        files: By the job's path.
+        files: The versions, by the job's path.
     """
 
     def __init__(self, folder: str, *, is_lasting: bool = False) -> None:
@@ -127,10 +149,12 @@ class VersionStore:
 
     @property
     def _side_name(self) -> str:
+        """The relative path of this store's side folders."""
         store, name = os.path.split(self.folder)
         return os.path.join(SIDE_PREFIX + short_digest(store), name)
 
     def describe(self, path: str, status: os.stat_result, **facts: Any) -> Kept:
+        """Return the entry for a file's present version, without keeping it yet."""
         copy = os.path.join(self._place_for(path, status), _name_of(path))
         return Kept(path, copy, status.st_size, status.st_mtime_ns, status.st_ino, **facts)
 
@@ -166,15 +190,17 @@ class VersionStore:
                     index.write(encoded(self.files.values()))
 
     def add(self, files: Iterable[Kept], only_linked: Iterable[str] = ()) -> list[Kept]:
-        """Keep these files, and return those that could not be kept.
+        """Keep these files, and return the entries of any that could not be kept.
 
         Args:
-            only_linked: The files that nothing is expected to overwrite.
+            files: Their entries, from `describe`.
+            only_linked: The paths that nothing is expected to overwrite, and that need no copy.
         """
         files = sorted(files, key=lambda kept: kept.size)
         self.note(files)
         prefers_link = set(only_linked)
         spare = spare_bytes(self.folder)
+        # The bytes that may still be copied, by `is_stream`.
         left = {False: min(spare, COPIED_BYTES), True: min(spare, STREAM_BYTES)}
         failed = []
         held = 0
@@ -195,6 +221,7 @@ class VersionStore:
         return failed
 
     def remove_empty_folders(self) -> None:
+        """Remove the side folders that hold nothing any more."""
         for place in self._side_folders():
             remove_if_empty(place)
             remove_if_empty(os.path.dirname(place))
@@ -223,7 +250,10 @@ class VersionStore:
         return self._places[mount]
 
     def _side_folder(self, path: str, mount: Mount) -> str:
-        """Go as far up as possible, because repeated code may clear the folders near the file."""
+        """Return a side folder on the file's mount, or "".
+
+        It lies as far up as possible, because repeated code may clear the folders near the file.
+        """
         above = list(parents(path))
         if os.getcwd() in above:
             del above[above.index(os.getcwd()) + 1 :]
@@ -235,22 +265,23 @@ class VersionStore:
         return ""
 
     def _mount_of(self, folder: str) -> Mount:
-        """A link cannot join two mounts of one file system either, as in a container."""
+        """Identify a folder's mount. A link cannot even join two mounts of one file system."""
         if folder not in self._mounts:
-            self._mounts[folder] = (-1, "")
+            self._mounts[folder] = Mount(-1)
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
                 fd = os.open(folder, os.O_PATH)
                 stack.callback(os.close, fd)
-                self._mounts[folder] = (os.fstat(fd).st_dev, "")
+                self._mounts[folder] = Mount(os.fstat(fd).st_dev)
                 with open(f"/proc/self/fdinfo/{fd}") as lines:
                     mount_id = "".join(line for line in lines if line.startswith("mnt_id"))
-                self._mounts[folder] = (os.fstat(fd).st_dev, mount_id)
+                self._mounts[folder] = Mount(os.fstat(fd).st_dev, mount_id)
         return self._mounts[folder]
 
 
 class Displaced:
-    """Files that have left their place until repeated code writes them again, and stand-ins.
+    """Files that have left their place until repeated code writes them again.
 
+    It also lists the *stand-ins*: links and folders that were made in place of removed paths.
     `put_back` needs nothing but the folder, so the next start or the launcher can call it too.
     """
 
@@ -263,10 +294,14 @@ class Displaced:
 
     @property
     def paths(self) -> Collection[str]:
+        """The paths whose files are in the store."""
         return self._store.files.keys()
 
     def add(self, paths: Collection[str], unique: Collection[str]) -> None:
-        """Move these files to the store. One that cannot be kept stays."""
+        """Move these files to the store. One that cannot be kept stays where it is.
+
+        The `unique` ones are kept for good if the job writes something else under their names.
+        """
         store = self._store
         for path in paths:  # repeated code has written it again, and has failed again
             self._end(path, is_replaced=True)
@@ -325,6 +360,7 @@ class Displaced:
             self._store.remove()
 
     def _end(self, path: str, *, is_replaced: bool) -> None:
+        """Put one version back or, if its file `is_replaced`, drop it or set it aside."""
         kept = self._store.files.get(path)
         if kept is None or not os.path.lexists(kept.copy):
             return
@@ -368,9 +404,10 @@ def _aside_name(path: str) -> str:
 
 
 def move_result_aside(path: str) -> None:
-    """Move a result beside its name, on any node, until `move_result_back`.
+    """Give a result a hidden name in its folder, until `move_result_back`. Any node can do so.
 
-    If a file is there already, that is the result: another rank has moved it, or a killed set-up.
+    If a file has that name already, that is the result: another rank has moved it, or a killed
+    set-up.
     """
     kept = _aside_name(path)
     with contextlib.suppress(FileExistsError, FileNotFoundError):
@@ -386,6 +423,7 @@ def move_result_aside(path: str) -> None:
 
 
 def move_result_back(path: str) -> None:
+    """Undo `move_result_aside`, and so drop what the set-up has written under that name."""
     with contextlib.suppress(OSError):  # there is none, or another rank was first
         os.replace(_aside_name(path), path)
 
@@ -401,6 +439,7 @@ def starts_with(path: str, prefix: str) -> bool:
 
 
 def status_of(path: str) -> os.stat_result | None:
+    """Return the status of a path without following a link, or None if it cannot be read."""
     try:
         return os.lstat(path)
     except OSError:
@@ -414,10 +453,12 @@ def below(path: str) -> Iterator[str]:
 
 
 def _name_of(path: str) -> str:
+    """Return the name of a file's copy in a store."""
     return f"{short_digest(path)}{short_digest(path[::-1])}"
 
 
 def keep_copy(kept: Kept) -> bool:
+    """Make a version's copy, as a reflink if possible. Returns False if that has failed."""
     return _reflink(kept.path, kept.copy) or copy(kept.path, kept.copy)
 
 
@@ -438,6 +479,7 @@ def spare_bytes(folder: str) -> int:
 
 
 def link(source: str, target: str) -> bool:
+    """Make a hard link. Returns False if that has failed."""
     with contextlib.suppress(OSError):
         link_keeping_time(source, target)
         return True
@@ -445,6 +487,7 @@ def link(source: str, target: str) -> bool:
 
 
 def copy(source: str, target: str) -> bool:
+    """Copy a file or a link with its times. After a failure, leave nothing and return False."""
     with contextlib.suppress(OSError):
         shutil.copyfile(source, target, follow_symlinks=False)
         with contextlib.suppress(OSError):  # a mounted bucket has no modes
@@ -455,6 +498,7 @@ def copy(source: str, target: str) -> bool:
 
 
 def _reflink(source: str, target: str) -> bool:
+    """Make a copy that shares its blocks, as on XFS or Btrfs. Returns False if that has failed."""
     if os.path.islink(source):
         return False
     with contextlib.suppress(OSError), open(source, "rb") as old, open(target, "xb") as new:
@@ -466,10 +510,12 @@ def _reflink(source: str, target: str) -> bool:
 
 
 def remove(path: str) -> None:
+    """Remove a file if that is possible."""
     with contextlib.suppress(OSError):
         os.unlink(path)
 
 
 def remove_if_empty(folder: str) -> None:
+    """Remove a folder if it holds nothing."""
     with contextlib.suppress(OSError):
         os.rmdir(folder)

@@ -1,6 +1,12 @@
-"""Make the hidden outputs appear absent to a restart's set-up, and keep it from deleting them.
+"""Decide what repeated code sees when it reads, stats or lists a path.
 
-A first start gets none of these hooks.
+A script may refuse to start if `out/checkpoint-500` exists. Its first start passed that check, and
+so must a restart. The outputs that `outputs.py` has marked as *hidden* therefore appear absent to
+`open`, `os.stat` and listings, although they stay on the disk.
+
+`View` also redirects a read to a kept version of a file, and a path with a new time in its name to
+the first start's path. Its hooks are installed only while any of this is needed, so a first start
+has none of them.
 """
 
 from __future__ import annotations
@@ -45,6 +51,7 @@ UNAVAILABLE = (
 
 
 def not_found(path: Any) -> FileNotFoundError:
+    """Return the error that the operating system gives for a missing path."""
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
 
 
@@ -62,10 +69,11 @@ def hook_os(
 
 
 class View(ExitStack):
-    """What the job sees of the file system.
+    """What the job sees of the file system. Closing it removes its hooks.
 
     Attributes:
-        aliases: For each output that this start has named after another time, its first name.
+        aliases: For each output that this start has named after another time, the first start's
+            name.
     """
 
     def __init__(self, files: JobFiles) -> None:
@@ -79,6 +87,7 @@ class View(ExitStack):
         self._update_hooks()
 
     def _update_hooks(self) -> None:
+        """Install or remove the hooks of `os.stat` and of listings, as they are needed now."""
         is_needed = bool(self.aliases) or self._files.needs_view
         if is_needed and not self._is_hooked:
             hook_os(
@@ -199,25 +208,29 @@ class View(ExitStack):
                 guard.before_change(path)
 
     def _is_hidden(self, path: str) -> bool:
+        """Return True if the job's own call must not find this path."""
         if not self._files.may_hide(path) or job_caller() is None:
             return False
         self._catch_up()
         return self._files.is_hidden(path)
 
     def _catch_up(self) -> None:
-        """Show what other ranks have created again in this round.
+        """Stop hiding what other ranks have created again since this restart began.
 
-        A rank may wait at a barrier for the first one's folder.
+        A rank may wait at a barrier for the folder that rank 0 makes.
         """
         record, files = self._record, self._files
         if record.storage.is_paused:
             return
-        if record.process.has_delegated():
+        if (
+            record.process.has_delegated()
+        ):  # a child has trained, and this process reads its results
             files.outputs.hidden = set()
             return
         files.outputs.hidden -= self._created_in_round()
 
     def _created_in_round(self) -> set[str]:
+        """Return the outputs that any rank has recorded since the workers were last started."""
         record = self._record
         lines = record.storage.read_private()
         if record.process.has_other_nodes:
@@ -236,6 +249,7 @@ class View(ExitStack):
             self._record.process.ask(Clearing(os.path.realpath(path)))
 
     def _stat(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `os.stat`, `os.lstat` and `os.utime`, which all fail for a hidden path."""
         if kwargs.get("dir_fd") is not None:
             return original(path, *args, **kwargs)
         unavailable = self._files.undo.unavailable
@@ -274,7 +288,10 @@ class View(ExitStack):
             return _Listing([entry for entry in entries if os.fsdecode(entry.name) not in left_out])
 
     def _fwalk(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Iterator[Any]:
-        """It lists descriptors, whose listings stay whole because `shutil.rmtree` needs them."""
+        """Replaces `os.fwalk`, which lists descriptors.
+
+        The other hooks leave a descriptor's listing whole, because `shutil.rmtree` needs all names.
+        """
         for folder, folders, names, descriptor in original(*args, **kwargs):
             left_out = self._record.call(self._left_out, self.path_of(folder)) or ()
             for listed in (folders, names):
@@ -291,6 +308,7 @@ class View(ExitStack):
         return record.call(self._left_out, folder) or set()
 
     def _left_out(self, folder: str) -> set[str]:
+        """Return the names that a listing of this folder must not show."""
         record, files = self._record, self._files
         if not record.is_set_up():
             return set()

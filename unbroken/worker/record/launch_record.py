@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 from xxhash import xxh32_hexdigest
@@ -34,8 +34,12 @@ from unbroken.worker.record.variables import VariableReads
 
 T = TypeVar("T")
 
-Moment = tuple[int, int]
-"""A section, and the number of finished steps."""
+
+class Moment(NamedTuple):
+    """Where a program is: its section, and the number of finished steps."""
+
+    section: int
+    step: int
 
 
 @dataclass(kw_only=True)
@@ -81,8 +85,8 @@ class Process:
     launched_s: float = math.inf
     slurm_job: str = ""
     is_requeued: bool = False
-    has_delegated: Callable[[], bool] = bool
-    is_training_program: Callable[[], bool] = bool
+    has_delegated: Callable[[], bool] = lambda: False
+    is_training_program: Callable[[], bool] = lambda: False
     shared: str = ""
     ask: Callable[[Request], Answer] = lambda request: Answer()
 
@@ -112,7 +116,7 @@ class LaunchRecord:
         self.pid = os.getpid()
         self.section = 0
         self.has_compared = False
-        self.completed: Callable[[], int] = int
+        self.completed: Callable[[], int] = lambda: 0
         self.on_rank: Callable[[int], None] = lambda rank: None
         self._part = OptionalPart(
             "the launch record", is_own=lambda error: not isinstance(error, Refused)
@@ -165,7 +169,7 @@ class LaunchRecord:
 
     @property
     def moment(self) -> Moment:
-        return self.section, self.completed()
+        return Moment(self.section, self.completed())
 
     def first_name_part(self, call: str, text: str) -> str | None:
         """Return what the first start's set-up got in place of this time or random name, if any."""
