@@ -108,6 +108,8 @@ def test_I29_nor_does_one_whose_program_spawns_its_trainings(runner):
         "steps_in_backward,kill_twice,appends_jsonl",
         "numbered_by_accelerate,kill_twice",
         "parallel_by_variable,relaunch,unseeded_draw",
+        "kill_twice,builds_under_baton,saves_in_thread",
+        "relaunch,builds_under_folder_lock,saves_in_pool,copies_in_child,monitor_thread",
     ],
 )
 def test_programs_that_were_once_harmed(runner, names):

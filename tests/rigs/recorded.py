@@ -19,6 +19,7 @@ from unbroken.core.launch.permissions import permissions_in_force
 from unbroken.core.ports import SystemClock
 from unbroken.worker.attached_link import Training
 from unbroken.worker.job_files import current
+from unbroken.worker.job_files.background import Boundary
 from unbroken.worker.job_files.keeper_client import KeeperClient
 from unbroken.worker.job_files.logs import merged
 from unbroken.worker.job_files.undo import SavedFiles
@@ -118,6 +119,7 @@ class RecordedJob:
         changes = record.call(record.changes, str(self.run))
         record.call(record.opened, str(run), is_new=is_new, has_outputs=True)
         record.call(files.opened)
+        record.call(files.background.warn_of_interrupted, Boundary(step, is_late=True))
         record.completed = lambda: self.step
         self._kept = KeeperClient(files, number, step, record.process.rank)
         self._kept.opened(is_new=is_new, has_one_node=self.has_one_node)
@@ -143,4 +145,5 @@ class RecordedJob:
     def boundary(self):
         key = section, step = self.record.section, self.step
         self._last_steps[section] = max(step, self._last_steps.get(section, 0))
+        self.record.call(self.files.background.reached, Boundary(self.step, is_late=True))
         self.snapshots[key], self.saved_files[key] = self.record.call(self.files.snapshot)

@@ -58,12 +58,18 @@ class StopRequest:
     """A flag set by SIGTERM, SIGUSR1 and the launcher's other stop signals.
 
     The user's handlers are called too. No handler is installed outside the main thread.
+
+    Attributes:
+        is_saving: Returns True while the script writes a checkpoint in the background.
+        save_wait_s: How long after the signal a stop waits for that.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.requested = False
         self.name = ""
+        self.is_saving: Callable[[], bool] = lambda: False
+        self.save_wait_s = 0.0
         self._at_s = 0.0
         self._is_underway = False
         self._outlives_launcher = False
@@ -125,6 +131,16 @@ class StopRequest:
             for number in self._previous:
                 signal.signal(number, signal.SIG_IGN)
             self._previous.clear()
+
+    def wait_for_saves(self) -> None:
+        """Return once the script's saves have ended, or `save_wait_s` after the signal."""
+        if not self.requested:  # only another rank has got it
+            self._at_s = self._clock.monotonic()
+        while self._must_wait_for_save():
+            self._clock.sleep(POLL_S)
+
+    def _must_wait_for_save(self) -> bool:
+        return self._clock.monotonic() < self._at_s + self.save_wait_s and self.is_saving()
 
     def signalled(self) -> Signalled:
         """Describe this rank's signal for `agree`."""
@@ -245,7 +261,7 @@ class StopRequest:
                 if not os.read(reading, 64):
                     break
             evaluation = self._evaluation
-            if self.requested and evaluation is not None:
+            if self.requested and evaluation is not None and not self._must_wait_for_save():
                 began_s, unsaved = evaluation
                 if self._clock.monotonic() >= max(began_s, self._at_s) + evaluation_s(unsaved()):
                     self._end_inside(unsaved())

@@ -67,6 +67,8 @@ _AT_EMPTY_PATH = 0x1000
 _AT_STATX_FORCE_SYNC = 0x2000
 _STATX_BASIC_STATS = 0x7FF
 _STATX_BYTES = 256
+_STATX_BTIME = 0x800
+_STATX_BTIME_OFFSET = 80
 _SPLICE_F_NONBLOCK = 2
 
 _COMMON_CALLS = {"pidfd_send_signal": 424, "pidfd_open": 434}
@@ -584,6 +586,21 @@ def refresh_attributes(fd: int) -> bool:
     except (OSError, AttributeError):  # an old C library has no wrapper
         return False
     return True
+
+
+def birth_time_ns(path: str) -> int:
+    """Return when a file, a folder or a link was created, or 0 if the system does not say."""
+    at_working_directory, no_follow = -100, 0x100
+    result = ctypes.create_string_buffer(_STATX_BYTES)
+    try:
+        name = os.fsencode(path)
+        _system_call("statx", at_working_directory, name, no_follow, _STATX_BTIME, result)
+    except (OSError, AttributeError):  # an old C library has no wrapper
+        return 0
+    if not ctypes.c_uint32.from_buffer(result).value & _STATX_BTIME:
+        return 0
+    seconds = ctypes.c_int64.from_buffer(result, _STATX_BTIME_OFFSET).value
+    return seconds * 10**9 + ctypes.c_uint32.from_buffer(result, _STATX_BTIME_OFFSET + 8).value
 
 
 def peek_at_pipe(fd: int, max_bytes: int) -> bytes:

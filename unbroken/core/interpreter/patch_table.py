@@ -236,11 +236,21 @@ LOG_WRITES = Declaration(
 UNFINISHED_FILES = Declaration(
     Feature.RECORD,
     "atexit.register",
-    "Note that the files in writing were finished, and put back what an abandoned set-up has "
-    "displaced.",
+    "Note that the files in writing were finished and that the locks were left on purpose. Put "
+    "back what an abandoned set-up has displaced.",
     ALWAYS,
     is_permanent=True,
-    registered_in="worker/job_files/unfinished worker/job_files/writes",
+    registered_in="worker/job_files/unfinished worker/job_files/writes worker/job_files/locks "
+    "worker/job_files/background",
+)
+
+BACKGROUND_SAVES = Declaration(
+    Feature.RECORD,
+    "concurrent.futures.ThreadPoolExecutor.submit threading.Thread.start "
+    "multiprocessing.process.BaseProcess.start subprocess.Popen.__init__",
+    "While an attached job's run is open, notice a save that goes on in the background, so that a "
+    "stop waits for it and a restart repeats or names it.",
+    (Phase.REPEATED_SET_UP, *STEPS),
 )
 
 # Attaching

@@ -17,6 +17,7 @@ from unbroken.training.collectives.exchange import Exchange
 from unbroken.worker.attach.placeholder import expect_training
 from unbroken.worker.attach.trainings import has_one_node, nearest_training
 from unbroken.worker.attached_link import HandedOver
+from unbroken.worker.job_files.background import Boundary
 from unbroken.worker.job_files.current import job_files
 from unbroken.worker.job_files.keeper_client import KeeperClient
 from unbroken.worker.job_files.logs import Length, merged
@@ -76,6 +77,8 @@ def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> N
             is_branch=root != directory,
         )
         record.call(files.opened)
+        if rank == 0 and record.has_outputs:
+            record.call(files.background.warn_of_interrupted, Boundary(plan.step, not plan.early))
         if training is None:
             return
         if is_own_loop and training.is_in_numbered_folder and root == training.directory:
@@ -95,6 +98,32 @@ def has_newer_save(weight_bytes: int) -> bool:
     """Return True if this process has saved its weights by itself since `forget_saves`."""
     files = job_files()
     return files is not None and bool(files.record.call(files.own_saves.is_newer, weight_bytes))
+
+
+def reached_boundary(step: int, *, early: bool) -> None:
+    """Note the script's saves that go on in the background, in case that a failure ends them."""
+    if (files := job_files()) and not files.background.is_idle:
+        files.record.call(files.background.reached, Boundary(step, not early))
+
+
+def holds_snapshots() -> bool:
+    """Return True if snapshots should wait for a save that goes on in the background."""
+    files = job_files()
+    if files is None or files.background.is_idle:
+        return False
+    return bool(files.record.call(files.background.holds_snapshots))
+
+
+def is_saving() -> bool:
+    """Return True while any save goes on in the background. Any thread may ask."""
+    files = job_files()
+    return files is not None and bool(files.record.call(files.background.running))
+
+
+def warn_of_running_saves() -> None:
+    """Name the saves for which a stop cannot wait any longer."""
+    if files := job_files():
+        files.record.call(files.background.warn_of_running)
 
 
 def forget_saves() -> None:

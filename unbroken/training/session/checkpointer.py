@@ -49,6 +49,7 @@ from unbroken.training.session.persistence import Persistence
 from unbroken.training.session.replay import ReplayChecker
 from unbroken.training.session.step_journal import StepJournal
 from unbroken.training.snapshots.decision import (
+    AFTER_TRAINERS_SAVE,
     Action,
     BoundaryState,
     SaveRequest,
@@ -208,7 +209,9 @@ class Checkpointer:
         """
         saving = self._context.saving
         self._attempt(self._for_memory, self._collect_trailed)
-        outlook = self.tuner.look_ahead(self.snapshots.slots, self.generation)
+        # While the script saves in the background, only an older snapshot would repeat that save.
+        is_held = recorded_launch.holds_snapshots()
+        outlook = self.tuner.look_ahead(self.snapshots.slots, self.generation, is_held=is_held)
 
         # The terms take a pass over the fingerprints if these are new, which is part of the last
         # snapshot's cost.
@@ -230,13 +233,13 @@ class Checkpointer:
             replica_sum=replica_sum,
             verify_ppm=steering.verify_ppm if steering else 0,
             distrusted=steering.distrusted if steering else 0,
-            memory_deferred=saving.is_off or not self._memory.is_ready(),
+            memory_deferred=saving.is_off or not self._memory.is_ready() or is_held,
             memory_missing=self._memory.is_missing,
-            early_deferred=saving.is_off or not self._memory.is_ready_early(),
+            early_deferred=saving.is_off or not self._memory.is_ready_early() or is_held,
             storage_slow=self._is_first_rank and outlook.is_storage_slow,
             steps_short=self._memory.are_steps_short,
             quiet_steps=self.tuner.quiet_steps() if may_be_quiet else 0,
-            has_own_save=self._has_own_save(),
+            has_own_save=not is_held and self._has_own_save(),
         )
 
     def _has_own_save(self) -> bool:
@@ -293,6 +296,9 @@ class Checkpointer:
         """
         step = self._counters.step
         self._observe(flags, record)
+        is_final = last or flags.stop
+        if self.requested == AFTER_TRAINERS_SAVE and not is_final and self._is_any_rank_saving():
+            self.requested = None  # `Flags.has_own_save` asks again once the files are complete
         state = BoundaryState(
             step,
             is_checkpoint_due=self._schedule.due,
@@ -316,6 +322,12 @@ class Checkpointer:
         self.protection.review(step, last=last)
         self.protection.stop_if_asked()
         return action.stops
+
+    def _is_any_rank_saving(self) -> bool:
+        """Ask all ranks, because the trainer has begun its save after the flags went out."""
+        with contextlib.suppress(ExchangeFailed):  # the next step reports it
+            return any(self._context.exchange.share(recorded_launch.holds_snapshots(), bool))
+        return False
 
     def _observe(self, flags: Flags, record: BoundaryRecord) -> None:
         """Take in the step record, and what has become of the earlier snapshots."""
@@ -592,7 +604,8 @@ class Checkpointer:
         self.journal.flush_metrics()
         self._collect_trailed()
         self._memory.begin(point)
-        if not self.snapshots.has_spare_slot():
+        # A save may have begun since the flags went out. Without our part, no restart resumes here.
+        if not self.snapshots.has_spare_slot() or recorded_launch.holds_snapshots():
             return
         if recorded is not None and self._memory.prefers_trailing():
             self._trail(point, recorded, began_s)

@@ -10,6 +10,9 @@ from unbroken.core.ports import environment
 from unbroken.core.protocol.messages import Committed
 from unbroken.training.timing import Timings
 
+SAVE_SHARE_OF_GRACE = 0.8
+"""A stop waits so long for the script's own saves. The agent writes our checkpoint meanwhile."""
+
 _MIN_STEPS = 4
 """The first steps may compile the model, so the median of a few is awaited."""
 

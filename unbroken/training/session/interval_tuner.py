@@ -132,8 +132,12 @@ class IntervalTuner:
             if self.steering is not None:
                 self.steering.longest = interval
 
-    def look_ahead(self, slots: SlotPool, generation: int) -> Outlook:
-        """Plan the boundary after the coming one. Only rank 0's answer counts."""
+    def look_ahead(self, slots: SlotPool, generation: int, *, is_held: bool = False) -> Outlook:
+        """Plan the boundary after the coming one. Only rank 0's answer counts.
+
+        With `is_held`, a checkpoint of the default interval waits. A `lose_at_most` that the user
+        has set is kept all the same.
+        """
         boundary = self._counters.step + 2
         link = self._connections.link
         schedule = self.schedule
@@ -149,7 +153,8 @@ class IntervalTuner:
         is_due = schedule.due_after(boundary)
         if not is_due and not is_slow:
             is_due = self.evaluations.expected_after(boundary)
-        if is_due and self._must_wait(is_writing=is_writing):
+        is_put_off = is_held and self._is_pacing
+        if is_due and (is_put_off or self._must_wait(is_writing=is_writing)):
             is_due = False
 
         # Both calls consume a request, so neither may be skipped.

@@ -56,6 +56,7 @@ from unbroken.training.session.compile_caches import CompileCaches
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.ending import Ending, finish_last_write
 from unbroken.training.session.generation import Generation
+from unbroken.training.session.grace import SAVE_SHARE_OF_GRACE, grace_period_s
 from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
 from unbroken.training.session.step_journal import StepJournal
@@ -111,6 +112,8 @@ class Session:
         self.context = context
         self.heartbeat = context.connections.watchdog.heartbeat
         self.stop = StopRequest(context.settings.clock)
+        self.stop.is_saving = recorded_launch.is_saving
+        self.stop.save_wait_s = SAVE_SHARE_OF_GRACE * grace_period_s()
         self.is_closed = False
         self.is_superseded = False
         self.paused_by = ""
@@ -331,6 +334,9 @@ class Session:
             self.journal.flush_metrics,
         )
         with self.heartbeat.within(Phase.SAVE):
+            recorded_launch.reached_boundary(self.counters.step, early=early)
+            if recorded_launch.holds_snapshots():
+                is_resumable = False  # a restart from here would not repeat that save
             if not settings.policy.continues:  # such a policy outlives the script's groups
                 require_intact_groups(settings.device)
             with self.rescuer.at_boundary(
@@ -384,6 +390,9 @@ class Session:
         facts = with_stop_cause(self.stop.facts) if self.exchange.rank == 0 else self.stop.facts
         self.checkpointer.stopped(STOPPED.record(self.counters.step, facts))
         self.stop.obeyed()
+        with self.heartbeat.within(Phase.SAVE):
+            self.stop.wait_for_saves()
+        recorded_launch.warn_of_running_saves()
         self._is_cut_short = True
         self.close()
         step, committed = self.counters.step, self.context.connections.link.committed

@@ -1,4 +1,9 @@
-"""Tell what a path is by its name. All rules about names are here, and none touches the disk."""
+"""Guess what a path is by its name. All rules about names are here, and none touches the disk.
+
+For example, `out/checkpoint-500` is of the kinds CHECKPOINT and ONE_STEP, and `out/args.json` is a
+DESCRIPTION. The other modules use a kind where the job's calls alone do not tell what a file is
+for.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,7 @@ _CHECKPOINT = re.compile(
 _SERIALISED = (".distcp", ".pkl", ".pickle", ".npz", ".keras", ".h5", ".msgpack", ".tar")
 _OF_ONE_STEP = re.compile(r"/(checkpoint-|step-|iter_)\d+$|(epoch|step)=\d[^/]*\.ckpt$")
 _OF_STEP_0 = re.compile(r"(?i)(step|iter|epoch)[-_=]?0+(\.ckpt|\.pth?)?$|/checkpoint-0$")
+_LOCK = re.compile(r"(?i)(^|[/._-])(lock|lck|lockdir|lockfile|lock\.d|mutex)$")
 _NUMBER = re.compile(r"\d+")
 
 
@@ -32,6 +38,7 @@ class Kind(enum.Enum):
     """What a name suggests. A path may be of several kinds, or of none."""
 
     SYSTEM = enum.auto()
+    """Part of the operating system, or of Python's standard library."""
     LIBRARY = enum.auto()
     """Installed code, or in a cache that several jobs can use at once."""
     RUNTIME = enum.auto()
@@ -50,6 +57,10 @@ class Kind(enum.Enum):
     """Without a format, so it may matter only by being there."""
     STEP_0 = enum.auto()
     """The initial state, which a set-up may save."""
+    LOCK = enum.auto()
+    """It may be a lock that is only a file or a folder."""
+    STREAM = enum.auto()
+    """In a format that programs also keep open and add to, such as a dump of activations."""
 
 
 _RULES: dict[Kind, Callable[[str], object]] = {
@@ -63,6 +74,8 @@ _RULES: dict[Kind, Callable[[str], object]] = {
     Kind.ONE_STEP: _OF_ONE_STEP.search,
     Kind.FLAG: lambda path: os.path.splitext(path)[1] in ("", ".flag", ".marker", ".once"),
     Kind.STEP_0: _OF_STEP_0.search,
+    Kind.LOCK: _LOCK.search,
+    Kind.STREAM: lambda path: path.endswith((".bin", ".h5", ".msgpack", ".pkl", ".tar")),
 }
 
 
@@ -72,12 +85,12 @@ def is_of_kind(path: str, *kinds: Kind) -> bool:
 
 
 def is_recordable(path: str) -> bool:
-    """Return False for a stream or a process, and for a name that the record cannot hold."""
+    """Return False for a path such as `/dev/stdout`, and for a name that the record cannot hold."""
     return not path.startswith(_NOT_A_FILE) and path.isprintable()
 
 
 def numbered(path: str) -> tuple[str, list[int]]:
-    """Split a path into its family, such as `out/step-0`, and the numbers in its name."""
+    """Split `out/step-30` into its family, `out/step-0`, and the numbers in its name, `[30]`."""
     folder, name = os.path.split(path)
     numbers = [int(number) for number in _NUMBER.findall(name)]
     return os.path.join(folder, _NUMBER.sub("0", name)), numbers

@@ -20,18 +20,25 @@ _patches = ExitStack()
 
 
 def job_files() -> JobFiles | None:
-    """Return None if this process keeps no launch record."""
+    """Return this process's `JobFiles`, or None if it keeps no launch record."""
     return None if launch_record() is None else _files
 
 
 def install(process: Process, *, seeds: bool = True) -> JobFiles:
-    """Create the record and its hooks."""
+    """Create this process's launch record, and install its file hooks.
+
+    With `seeds`, the generators that the set-up never seeds get the same draws at each start.
+    """
     global _files, _file_hooks
     record = LaunchRecord(process)
     files = _files = JobFiles(record)
     set_record(record)
     _patches.callback(record.storage.close)
     _patches.callback(record.variables.close)
+    _patches.callback(files.locks.close)
+    _patches.callback(files.background.close)
+    if record.has_outputs and not process.is_standby:
+        record.call(files.locks.remove_stale)
     _file_hooks = _patches.enter_context(FileHooks(files))
     if seeds:
         draws = _patches.enter_context(Draws(record.seed, process.rank, record.is_set_up))
@@ -49,7 +56,10 @@ def end() -> None:
 
 
 def before_native_write(file: Any) -> Callable[[], object]:
-    """Record a file that a library is about to write outside Python. Call the result after that."""
+    """Record a file that a library is about to write outside Python.
+
+    Returns the function to call once the file is complete.
+    """
     return do_nothing if _file_hooks is None else _file_hooks.writes.before_native(file)
 
 
@@ -63,13 +73,16 @@ def show_output(path: object) -> None:
 
 
 def put_back_log(path: str) -> None:
-    """Call before such a log is continued. The repeated set-up may have removed it."""
+    """Have the launcher put back a log that the repeated set-up has removed.
+
+    Call before an integration continues that log by itself, as for Lightning's `metrics.csv`.
+    """
     if _files is not None:
         _files.put_back_early(path)
 
 
 def is_output(path: str) -> bool:
-    """Return True if the job has written all of this file. A fork may ask too."""
+    """Return True if the job has written all of this file. A forked child may ask too."""
     return _files is not None and _files.outputs.is_own(path)
 
 

@@ -27,7 +27,7 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, TypeVar
 
 from unbroken.core.host.os import memory_file
 from unbroken.core.interpreter import patch_table as declared
@@ -35,10 +35,15 @@ from unbroken.core.interpreter.patches import Patch
 from unbroken.core.interpreter.phase import ProcessPhase
 from unbroken.worker.job_files.code_hooks import ImportHooks
 from unbroken.worker.job_files.decide import Action, Operation
+from unbroken.worker.job_files.locks import is_lock
+from unbroken.worker.job_files.phase import STEPS
 from unbroken.worker.job_files.process import JobFiles
+from unbroken.worker.job_files.side_effects import exists
 from unbroken.worker.job_files.view import View, hook_os
 from unbroken.worker.job_files.writes import Writes
 from unbroken.worker.record.hook import Hook
+
+T = TypeVar("T")
 
 _OPENER_POSITION = 5
 """Where `opener` stands among the positional arguments of `open` that follow the mode."""
@@ -111,7 +116,8 @@ class FileHooks(ExitStack):
             return original(file, mode, *args, **kwargs)
         if "r" not in mode:
             open_file = functools.partial(original, file, mode, *args, **kwargs)
-            return self.writes.open(open_file, file, mode)
+            recorded = functools.partial(self.writes.open, open_file, file, mode)
+            return self._create(file, open_file, recorded) if "x" in mode else recorded()
 
         is_updating = "+" in mode
         if is_updating:
@@ -136,14 +142,20 @@ class FileHooks(ExitStack):
         self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any
     ) -> int:
         """Replaces `os.open`. A path relative to `dir_fd` is not recorded."""
+
+        def recorded() -> int:
+            operation = Operation.OVERWRITE if flags & os.O_TRUNC else Operation.APPEND
+            target = self.writes.prepare(path, operation)
+            new_flags = flags & ~os.O_EXCL if target and target.is_reused else flags
+            return original(target.name if target else path, new_flags, *args, **kwargs)
+
         dir_fd = kwargs.get("dir_fd")
         if flags & os.O_CREAT and dir_fd is None:
-            operation = Operation.OVERWRITE if flags & os.O_TRUNC else Operation.APPEND
-            if target := self.writes.prepare(path, operation):
-                path = target.name
-                if target.is_reused:
-                    flags &= ~os.O_EXCL
-        elif flags & (os.O_WRONLY | os.O_RDWR):
+            if not flags & os.O_EXCL:
+                return recorded()
+            plain = functools.partial(original, path, flags, *args, **kwargs)
+            return self._create(path, plain, recorded, is_listed=True)
+        if flags & (os.O_WRONLY | os.O_RDWR):
             self.view.hold_standby(path, dir_fd)
         elif dir_fd is None and self._files.outputs.hidden:
             self.view.resolve(path, Operation.READ)  # raises if the file is hidden
@@ -153,34 +165,90 @@ class FileHooks(ExitStack):
 
     def _mkdir(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         """Replaces `os.mkdir`. It succeeds for a folder that only an earlier start has made."""
-        dir_fd = kwargs.get("dir_fd")
-        is_recorded = dir_fd is None
-        if is_recorded and self._record.call(self.writes.reuse_folder, path):
-            return
-        self.view.hold_standby(path, dir_fd, if_exists=False)
-        if is_recorded:
-            self._record.call(self.writes.before_new_folder, path)
-        original(path, *args, **kwargs)
-        if is_recorded:
-            self._record.call(self.writes.record_new_folder, path)
+        plain = functools.partial(original, path, *args, **kwargs)
+
+        def recorded() -> None:
+            if not self._record.call(self.writes.reuse_folder, path):
+                self.view.hold_standby(path, if_exists=False)
+                self._record.call(self.writes.before_new_folder, path)
+                plain()
+                self._record.call(self.writes.record_new_folder, path)
+
+        if (dir_fd := kwargs.get("dir_fd")) is None:
+            self._create(path, plain, recorded)
+        else:
+            self.view.hold_standby(path, dir_fd, if_exists=False)
+            plain()
 
     def _link(
         self, original: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any
     ) -> None:
         """Replaces `os.symlink` and `os.link`. They succeed if an earlier start has made `dst`."""
-        is_recorded = kwargs.get("dir_fd") is None and kwargs.get("dst_dir_fd") is None
-        target = self.writes.prepare(dst, Operation.LINK) if is_recorded else None
-        if target is not None and target.action is Action.SKIP:
-            return
-        if target is not None and target.action is Action.REUSE:
-            self._record.call(os.unlink, dst)
-        original(src, dst, *args, **kwargs)
+        plain = functools.partial(original, src, dst, *args, **kwargs)
+
+        def recorded() -> None:
+            target = self.writes.prepare(dst, Operation.LINK)
+            action = Action.PASS if target is None else target.action
+            if action is Action.REUSE:
+                self._record.call(os.unlink, dst)
+            if action is not Action.SKIP:
+                plain()
+
+        if kwargs.get("dir_fd") is None and kwargs.get("dst_dir_fd") is None:
+            self._create(dst, plain, recorded)
+        else:
+            plain()
+
+    # Locks
+
+    def _create(
+        self,
+        file: Any,
+        plain: Callable[[], T],
+        recorded: Callable[[], T],
+        *,
+        is_listed: bool = False,
+    ) -> T:
+        """Make a call that fails if its path exists. That is how a program takes a lock.
+
+        A lock is no output. It is never hidden or taken over, because its holder may be alive.
+
+        Args:
+            file: The path.
+            plain: Makes the call as it is.
+            recorded: Makes the call for an output.
+            is_listed: List the path even if it does not look like a lock. The other calls do not
+                need that, because a restart takes over what its first attempt has created.
+        """
+        record, locks = self._record, self._files.locks
+        path = self.view.path_of(file) if record.has_outputs and not record.is_inside else ""
+        is_sure = is_lock(path) if path else None
+        if is_sure is None:
+            return recorded()
+        is_set_up = self._files.phase not in STEPS
+        if is_sure:
+            self.view.hold_standby(file)
+            if exists(path):
+                record.call(locks.remove_stale, path)
+        try:
+            result = plain() if is_sure else recorded()
+        except FileExistsError:
+            if is_set_up:
+                record.call(locks.found_taken, path, is_sure=is_sure)
+            raise
+        if is_sure or (is_listed and is_set_up):
+            record.call(locks.taken, path, is_sure=is_sure)
+        return result
 
     # Removing and renaming
 
     def _remove(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         """Replaces `os.remove`, `os.unlink`, `os.rmdir` and `shutil.rmtree`."""
-        dir_fd = kwargs.get("dir_fd")
+        dir_fd, locks = kwargs.get("dir_fd"), self._files.locks
+        if locks.holds_any and locks.holds(lock := self.view.path_of(path, dir_fd)):
+            original(path, *args, **kwargs)
+            self._record.call(locks.released, lock)
+            return
         action = self.writes.decide_removal(path, Operation.REMOVE, dir_fd)
         if action is Action.HIDE:
             return

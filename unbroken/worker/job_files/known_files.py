@@ -1,7 +1,8 @@
-"""List the job's files: those that it was seen to write, and the others in its output folders.
+"""List the files that the launcher backs up: the job's recorded outputs, and the files beside them.
 
-Native code and child processes write there too. What they write elsewhere is not kept, because it
-cannot be told from a neighbour's files.
+If Python has written `out/train.log`, then `out` is an *output folder*, and a new `out/model.bin`
+is probably the job's too, although native code or a child process wrote it. What those write
+elsewhere is not listed, because it cannot be told from another job's files.
 """
 
 from __future__ import annotations
@@ -15,20 +16,22 @@ import stat
 from collections.abc import Iterable, Iterator
 
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.locks import MAX_LOCK_BYTES
 from unbroken.worker.job_files.versions import CLOCK_SKEW_S, below, status_of
 from unbroken.worker.record.entries import Appended, Entry, Output, is_training
 
 MAX_FILES = 100_000
 
 _OF_A_RUN = ("run.json", "writer.json")
+"""A folder with both of these files is a run folder."""
 
 
 class KnownFiles:
     """What the launch records of some trainings say about their files.
 
     Attributes:
-        streams: The job has had them open for writing while it trained.
-        logs: It has appended to them.
+        streams: The files that the job has had open for writing while it trained.
+        logs: The files that the job has appended text to.
         is_complete: False once `find` has stopped at `MAX_FILES`.
     """
 
@@ -47,6 +50,14 @@ class KnownFiles:
         working_folders: Iterable[str] = (),
         launched_s: float = 0.0,
     ) -> None:
+        """Add one training.
+
+        Args:
+            entries: Its launch record.
+            streams: The files that its processes had open for writing.
+            working_folders: The working directories of those processes.
+            launched_s: When its first launch began. Older files are not the job's.
+        """
         self.streams.update(itertools.filterfalse(_is_in_run, streams))
         self._working.update(working_folders)
         self._since_s = min(self._since_s, launched_s or math.inf)
@@ -92,7 +103,9 @@ class KnownFiles:
         found: dict[str, os.stat_result] = {}
         for path, status in self._candidates(skipped):
             is_file = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
-            if is_file and status.st_ctime >= since_s - CLOCK_SKEW_S:
+            # A lock that is released during the set-up must not be put back after it.
+            is_lock = is_of_kind(path, Kind.LOCK) and status.st_size <= MAX_LOCK_BYTES
+            if is_file and not is_lock and status.st_ctime >= since_s - CLOCK_SKEW_S:
                 found[path] = status
             if len(found) >= MAX_FILES:
                 self.is_complete = False
@@ -100,6 +113,7 @@ class KnownFiles:
         return found
 
     def _candidates(self, skipped: set[str]) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the recorded paths, and then the new files in the output folders."""
         named = {*self._outputs, *self.streams, *self.logs} - skipped
         folders = set()
         for path in sorted(named):
@@ -132,7 +146,10 @@ class KnownFiles:
         return not self.is_from_steps(path)
 
     def _under_earlier_names(self, folders: Iterable[str]) -> Iterator[tuple[str, os.stat_result]]:
-        """Yield what an output folder held before `mv out out.old`, which would run again."""
+        """Yield the files of `out.old` if the job has renamed an older `out` to that name.
+
+        A repeated `rm -rf out.old; mv out out.old` would destroy them.
+        """
         for folder in folders:
             for other in glob.glob(f"{glob.escape(folder)}[._-]*"):
                 status = status_of(other)
@@ -140,7 +157,10 @@ class KnownFiles:
                     yield from ((path, one) for path in below(other) if (one := status_of(path)))
 
     def _is_private(self, folder: str) -> bool:
-        """One output in the working directory or in /tmp does not make that an output folder."""
+        """Return True if a folder with an output in it can count as the job's own.
+
+        One output in the working directory or in /tmp does not make that an output folder.
+        """
         status = status_of(folder)
         is_shared = status is None or status.st_mode & stat.S_ISVTX or folder == os.sep
         holds_working = any(folder in (one, *parents(one)) for one in self._working)
@@ -148,7 +168,10 @@ class KnownFiles:
 
 
 def _is_in_run(path: str) -> bool:
-    """An agent below the job's processes has a run's lease open, which must never be put back."""
+    """Return True for a file in a run folder.
+
+    An agent below the job's processes has the run's lease open, which must never be put back.
+    """
     return any(
         all(os.path.exists(os.path.join(folder, name)) for name in _OF_A_RUN)
         for folder in parents(path)
@@ -156,7 +179,7 @@ def _is_in_run(path: str) -> bool:
 
 
 def _listed(folder: str) -> list[str]:
-    """List a folder, unless it is ours."""
+    """Return the paths in a folder. A run folder and our own backups are left out."""
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
         names = {entry.name for entry in itertools.islice(entries, MAX_FILES)}
         if not names.issuperset(_OF_A_RUN):

@@ -1,9 +1,14 @@
-"""Keep a restart of an unprotected loop from overwriting the checkpoints that its earlier attempt
-saved.
+"""Keep a restart of an unprotected loop from overwriting the checkpoints of its earlier attempt.
 
-From its first backward pass on, such a loop lists what it saves in the launcher's folder. A restart
-that has read one of those files has resumed by itself. One that has read none by its first step, or
-by the time that it would overwrite one, begins at step 0 and is stopped.
+An *unprotected* loop is one that no adapter follows, so it has no snapshots. Suppose that it saves
+`last.pt` for ten hours and fails. If the script does not resume by itself, the restart begins at
+step 0, and its first save would destroy that file.
+
+From its first backward pass on, such a loop therefore lists what it saves, in the launcher's
+folder. A restart that has read one of those files has resumed by itself. A restart that has read
+none by its first step, or by the time that it would overwrite one, is stopped.
+
+This module also wraps `torch.save` and safetensors, which open their files outside Python.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ import importlib
 import json
 import os
 import sys
+import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -74,15 +80,17 @@ def is_checkpoint(path: str) -> bool:
 
 
 def _has_name(path: str) -> bool:
-    """A file such as `log-step5` is no checkpoint, although a folder of that name is."""
+    """Return True for a checkpoint file's name. `log-step5` is none, although such a folder is."""
     has_suffix = bool(os.path.splitext(path)[1])
     return has_suffix and is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED)
 
 
 class OwnCheckpoints:
-    """The list of one node's launch, as one attempt sees it.
+    """The checkpoints that a launch has saved on this node, as one attempt sees them.
 
-    All processes of the node append to it.
+    Args:
+        path: The list. All processes of the node append to it.
+        attempt: The number of restarts so far.
     """
 
     def __init__(self, path: Path, attempt: int) -> None:
@@ -146,10 +154,10 @@ class OwnCheckpoints:
         self.writing(new)
 
     def reading(self, path: str) -> None:
-        """Record a read.
+        """Note that the script has resumed, if it reads one of the earlier checkpoints.
 
         Libraries load some formats without Python, but then read an index or a configuration next
-        to them.
+        to them, which counts too.
         """
         if not self.earlier or self.is_training:
             return
@@ -159,6 +167,7 @@ class OwnCheckpoints:
             self._resumed.touch()
 
     def _require_resumed(self, path: str) -> None:
+        """Stop the job, naming this checkpoint, unless the script has loaded an earlier one."""
         if self.is_training or self._resumed.exists() or not os.path.exists(path):
             return
         logger.error(STOPPED.format(path=path))
@@ -168,7 +177,10 @@ class OwnCheckpoints:
 
 
 def _entries_beside(checkpoint: str) -> list[dict[str, Any]]:
-    """The program may prefer another checkpoint of that folder, such as last.pt to best.pt."""
+    """Return entries for a named checkpoint and for the files beside it.
+
+    The program may prefer another checkpoint of that folder, such as `last.pt` to `best.pt`.
+    """
     if os.path.isdir(checkpoint):
         files = Path(checkpoint).rglob("*")
         return [{"path": str(path), "since": 0.0, "is_sure": False} for path in files]
@@ -197,12 +209,12 @@ def train_without_run() -> None:
 
 
 def is_turned_off() -> bool:
-    """See `train_without_run`."""
+    """Return True after `train_without_run`."""
     return _is_turned_off
 
 
 def watch_restart() -> None:
-    """Call when a process starts.
+    """Begin to watch the files of a restart. Call when a process starts.
 
     A job that has never stepped without protection is not watched.
     """
@@ -230,11 +242,13 @@ def stepped_unprotected() -> None:
 
 
 def _list_path() -> Path | None:
+    """Return the path of the list, or None without a launcher."""
     link = environment(LAUNCH_FILE)
     return Path(link).with_name("own-checkpoints.jsonl") if link else None
 
 
 def _watch(path: Path) -> OwnCheckpoints:
+    """Read the list, and install the audit hook that reports opens and renames."""
     global _files
     _files = OwnCheckpoints(path, attempt())
     sys.addaudithook(_audit)
@@ -252,6 +266,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
 
 
 def _tell(method: Callable[..., None], *paths: Any) -> None:
+    """Call a method of `OwnCheckpoints` with absolute paths, if the files are being watched."""
     files = _files
     if files is not None and all(isinstance(path, str | bytes | os.PathLike) for path in paths):
         absolute = (os.path.abspath(os.fsdecode(path)) for path in paths)
@@ -261,7 +276,13 @@ def _tell(method: Callable[..., None], *paths: Any) -> None:
 def _report_calls(
     module: ModuleType, name: str, method: Callable[..., None], position: int
 ) -> None:
-    """Wrap a function that opens its file outside Python, where no audit event is raised."""
+    """Wrap a function that opens its file outside Python, where no audit event is raised.
+
+    Args:
+        module, name: The function.
+        method: What to tell `OwnCheckpoints`.
+        position: Where the file stands among the function's arguments.
+    """
     theirs = getattr(module, name)
 
     @functools.wraps(theirs, updated=())
@@ -272,7 +293,12 @@ def _report_calls(
             before_native_save(target)
             written = before_native_write(target)
         _tell(method, getattr(target, "name", None) if hasattr(target, "write") else target)
-        result = theirs(*args, **kwargs)
+        try:
+            result = theirs(*args, **kwargs)
+        except BaseException:
+            if threading.current_thread() is not threading.main_thread():
+                written()  # or a stop would wait for a save that has failed
+            raise
         if result is None:
             written()
         elif written is not do_nothing:  # `torch.save` holds this writer until the file is complete

@@ -1,4 +1,9 @@
-"""What one process knows about the job's files, and what it does to them as its run goes on."""
+"""Hold what one process knows about the job's files, and act on them as its run goes on.
+
+`JobFiles` has three groups of methods. The file hooks ask it for the process's phase and for facts
+about a path. They report reads and writes to it. And the training session tells it when a run is
+opened, has a snapshot, is resumed and is closed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,9 @@ from unbroken.core.launch.permissions import Permission
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.attached_link import Continuing, Overwriting, Repeating
+from unbroken.worker.job_files.background import BackgroundSaves
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.locks import Locks
 from unbroken.worker.job_files.logs import Length, Logs
 from unbroken.worker.job_files.outputs import Outputs
 from unbroken.worker.job_files.own_saves import OwnSaves
@@ -32,21 +39,21 @@ _RESUME_VARIABLE = re.compile(rb"RESUME|CKPT|CHECKPOINT|LOAD|MODEL")
 
 
 class JobFiles:
-    """The hooks report to it, and the session tells it of runs and snapshots.
-
-    All of them go through `LaunchRecord.call`.
+    """The state of the job's files in one process. Call its methods through `LaunchRecord.call`.
 
     Attributes:
-        is_replaying: The process is repeating code whose outputs exist already. That ends once the
-            last training's state is restored.
-        has_stepped_without_run: It trains unprotected, so it is in no set-up any more.
+        is_replaying: The process is repeating code whose outputs are on the disk already. That ends
+            when the interrupted training goes on.
         is_finished: The training has reached its end.
-        on_view_change: Called after the hidden paths have changed.
+        on_view_change: Called after the hidden paths have changed, so that `View` adds or removes
+            its hooks.
         after_replay: Is closed when the replay ends.
-        effects: Holds back a hot standby.
-        versions: The copies that repeated code reads in place of files that have changed since.
-        unseen: The files that it has looked for, and was not shown as they are.
-        put_results_back: Undoes the set-up's writes over the results of training.
+        standby_guard: Makes a hot standby wait before a side effect.
+        versions: For each file that has changed since repeated code first read it, the path of the
+            copy to read instead.
+        unseen: The files that the set-up has looked for, and has found hidden or in an old version.
+        rewritten: The files whose whole content is from this start's repeated code.
+        put_results_back: Undoes the set-up's writes over the results of training. `Writes` sets it.
     """
 
     def __init__(self, record: LaunchRecord) -> None:
@@ -62,6 +69,7 @@ class JobFiles:
         self.unseen: set[str] = set()
         self.rewritten: set[str] = set()
         self._announced: set[tuple[str, int]] = set()
+        """Each path and section for which the launcher has heard of an overwrite."""
         self.put_results_back: Callable[[], None] = lambda: None
         process = record.process
         self.unfinished = UnfinishedWrites(
@@ -69,9 +77,13 @@ class JobFiles:
             short_digest(process.launch),
             record.call,
         )
+        lists = os.path.join(os.path.dirname(process.shared or process.private), "held-locks")
+        self.locks = Locks(lists, process.launch, process.private.name, record.call)
+        self.background = BackgroundSaves(record, lambda path: self.outputs.is_own(path))  # noqa: PLW0108
         self._load()
 
     def _load(self) -> None:
+        """Build the parts that depend on what the earlier starts have recorded."""
         record = self.record
         storage, history = record.storage, record.history
         self._last_section = history.last_section
@@ -86,15 +98,19 @@ class JobFiles:
             self.outputs.hide(record.section)
 
     def _is_exempt_from_undo(self, path: str) -> bool:
+        """Return True for a log, which is cut instead, and for a checkpoint that was asked for."""
         return self.logs.is_log(path) or self.outputs.is_shown(path)
 
     @property
     def _lost_name(self) -> str:
+        """The name of this rank's folder for the files of lost steps."""
         return f"lost-{self.record.storage.rank}"
 
     def _named_paths(self) -> set[str]:
-        """Return the paths in the environment, and in the arguments that the run's first launch did
-        not have.
+        """Return the paths with which a later launch may ask for one of the job's checkpoints.
+
+        They are the values of variables such as `RESUME_FROM`, and the arguments that the run's
+        first launch did not have. Such a path is not hidden.
         """
         first = next(self.record.history.entries(Started), None)
         if first is None or first.launch == self.record.process.launch:
@@ -334,7 +350,15 @@ class JobFiles:
     # The set-up
 
     def before_set_up(self, number: int, directory: str, *, keeps: bool) -> None:
-        """Wait until the launcher has kept the job's files, if the run with this number exists."""
+        """Prepare the files for the script's first line.
+
+        Interrupted writes are taken back. If the run exists, the launcher backs up the job's files.
+
+        Args:
+            number, directory: The training that the script is expected to begin, and its run
+                folder.
+            keeps: This node's launcher makes the backup.
+        """
         record = self.record
         storage = record.storage
         if not storage.is_paused:
@@ -346,11 +370,12 @@ class JobFiles:
         self.show_versions(answer.versions)
 
     def show_versions(self, versions: dict[str, str]) -> None:
+        """Let the job read these copies in place of their files, and no others."""
         self.versions = versions
         self.on_view_change()
 
     def promoted(self, round_: str, rank: int) -> None:
-        """Call when a hot standby has become a worker. The job has written more since it began."""
+        """Make a hot standby a worker. The record is read again, because the job has gone on."""
         shown = self.outputs.earlier.keys() - self.outputs.hidden
         # A peer may have been promoted before it has heard of them.
         self.standby_guard.recreated += shown
@@ -360,10 +385,10 @@ class JobFiles:
         self.on_view_change()
 
     def before_collective(self) -> list[str]:
-        """Call in the set-up of a present or former standby.
+        """Return the hidden outputs that this standby has made again, for the other standbys.
 
-        Returns the outputs that the other standbys must stop hiding. Workers read them from the
-        storage instead.
+        Call before each collective in the set-up of a present or former standby. Ordinary workers
+        read those paths from the record's storage instead.
         """
         self.standby_guard.before_collective()
         paths = self.standby_guard.recreated
@@ -377,7 +402,9 @@ class JobFiles:
         self.outputs.hidden -= paths
 
     def stepped_without_run(self) -> None:
+        """Note that a loop trains unprotected. Its set-up is over, although no run has opened."""
         self._unprotected_section = self.record.section
+        self.locks.end_set_up()
         self.unfinished.end_all()
         self.unfinished.put_back()
 
@@ -389,34 +416,38 @@ class JobFiles:
         self.show_versions({})
 
     def abandon_replay(self) -> None:
-        """Call if the process exits in its set-up."""
+        """Give the results their names back. Call if the process exits in its set-up."""
         if os.getpid() == self.record.pid:
             self.after_replay.close()
 
     # The run
 
     def opened(self) -> None:
-        """Call after `LaunchRecord.opened`."""
+        """Begin a training. Call after `LaunchRecord.opened`."""
         self.is_finished = False
         self._last_lost_step = 0
         self.own_saves.forget()
+        self.locks.end_set_up()
+        self.locks.is_cut_short = True
+        if self.record.has_outputs:
+            self.background.watch()
         self.undo.reads.clear()
         self.unfinished.end_all()
-        if self.record.section > self.record.history.last_section:
+        if self.record.section > self._last_section:  # the interrupted code has run again
             self.unfinished.put_back()
         self.on_view_change()
 
     @property
     def resumes_outputs(self) -> bool:
-        """Whether this is the training that was interrupted.
+        """True if the open run is the training that was interrupted.
 
-        The earlier ones of a script are only restored.
+        The earlier trainings of a script have finished, and are only restored.
         """
         return self.is_replaying and self.record.section >= self.record.history.last_section
 
     @property
     def has_any_to_resume(self) -> bool:
-        """If so, no rank may write before all have called `resume_outputs`."""
+        """True if `resume_outputs` may change a file. All ranks must then wait for each other."""
         has_results = any(output.section for output in self.outputs.earlier.values())
         return self.logs.has_any_to_resume or self.undo.has_earlier or has_results
 
@@ -436,6 +467,10 @@ class JobFiles:
         """End the replay, and put the outputs as they were at the restored step.
 
         Args:
+            lengths: The lengths of the logs in the snapshot, of all ranks.
+            saved: What this rank's snapshot holds of the other files.
+            is_early: The snapshot is from before its step's logging and saves, so those are
+                repeated too.
             last_step: The newest step that an earlier start is known to have finished.
         """
         record = self.record
@@ -444,6 +479,7 @@ class JobFiles:
         self.is_replaying = False
         self._last_lost_step = last_step
         self.after_replay.close()
+        # After an orderly stop, the logs end at the snapshot. Later rows are somebody else's.
         was_stopped = history.is_new_launch and history.closing is not None
         repeats_steps = last_step > step or is_early or not was_stopped
         self.logs.resume(
@@ -469,7 +505,11 @@ class JobFiles:
         self.on_view_change()
 
     def _lost_saves(self, lengths: list[Length]) -> list[Before]:
-        """Version 0.3.0 has recorded only new paths, and named a step's saves among the lengths."""
+        """Return the checkpoint folders of the lost steps, for a run that version 0.3.0 has begun.
+
+        That version recorded only new paths, and named a step's saves among the lengths of the
+        logs.
+        """
         section, step = self.record.moment
         in_snapshot = {length.path for length in lengths}
         return [
@@ -486,6 +526,8 @@ class JobFiles:
         if not is_training(record.section):
             return
         record.closed(is_finished=self.is_finished)
+        self.locks.is_cut_short = not self.is_finished
+        self.background.stop_watching()
         self.undo.finish()
         self.undo.reads.clear()
         self.unfinished.end_all()

@@ -119,6 +119,11 @@ class Writes:
         if is_listed:
             files.unfinished.end_on_close(target.path, opened)
         self._track_open_file(target, opened, mode)
+        if is_written_whole and not _is_main_thread() and _is_checkpoint_file(target.path):
+            reference = weakref.ref(opened)
+            self._note_background_save(
+                target.path, lambda: not getattr(reference(), "closed", True)
+            )
         return opened
 
     def before_native(self, file: Any) -> Callable[[], object]:
@@ -130,9 +135,17 @@ class Writes:
         if target is None:
             return do_nothing
         self._note_own_save(target.path)
-        if not self._list_as_unfinished(target.path, is_native=True):
+        if self._list_as_unfinished(target.path, is_native=True):
+            return partial(self._record.call, self._files.unfinished.end, target.path)
+        if _is_main_thread():
             return do_nothing
-        return partial(self._record.call, self._files.unfinished.end, target.path)
+        is_written = threading.Event()
+        self._note_background_save(target.path, lambda: not is_written.is_set())
+        return is_written.set
+
+    def _note_background_save(self, path: str, is_open: Callable[[], bool]) -> None:
+        if self._files.phase in STEPS and not is_loading_data():
+            self._record.call(self._files.background.file_opened, path, is_open)
 
     def _list_as_unfinished(self, path: str, *, is_native: bool = False) -> bool:
         if path in self._moved_aside:  # its previous version is safe already
@@ -455,6 +468,12 @@ def _operation_of(mode: str) -> Operation:
     if "w" in mode:
         return Operation.OVERWRITE
     return Operation.CREATE if "x" in mode else Operation.APPEND
+
+
+def _is_checkpoint_file(path: str) -> bool:
+    is_named = is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED)
+    has_suffix = bool(os.path.splitext(path)[1])  # `log-step5` is no checkpoint
+    return is_named and has_suffix and not is_of_kind(path, Kind.STREAM)
 
 
 def _is_main_thread() -> bool:

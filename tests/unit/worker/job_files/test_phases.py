@@ -1,8 +1,4 @@
-"""The phase of a process, and what each file operation does in each phase.
-
-Each case brings a process into one phase of the same job, and makes one call. The job's set-up
-makes `out`, and its steps 1 to 3 each write `out/N.txt`, `out/dir-N` and `out/link-N`.
-"""
+"""The phase of a process, and what each file operation does in each phase."""
 
 import contextlib
 import os
@@ -10,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.phases import process_in
 from tests.rigs.standing_by import standing_by
 from unbroken.core.interpreter.phase import ProcessPhase as Phase
 from unbroken.worker.job_files.current import job_files
@@ -64,49 +61,6 @@ class Waits(Exception):
 
 def never_promoted():
     raise Waits
-
-
-def write_step(step):
-    Path(f"out/{step}.txt").write_text("old")
-    os.mkdir(f"out/dir-{step}")
-    os.symlink("old", f"out/link-{step}")
-
-
-def train(job):
-    os.mkdir("out")
-    job.train()
-    for step in job.steps(3):
-        write_step(step)
-
-
-@contextlib.contextmanager
-def process_in(job, phase):
-    """In the phases without a training, the program has written the files of step 3 itself."""
-    with contextlib.ExitStack() as stack:
-        if phase in (Phase.REPEATED_SET_UP, Phase.STANDBY, Phase.REPEATED_STEPS):
-            with job.start():
-                train(job)
-        stack.enter_context(job.start(**{"is_standby": True} if phase is Phase.STANDBY else {}))
-        match phase:
-            case Phase.FIRST_SET_UP | Phase.UNPROTECTED:
-                os.mkdir("out")
-                write_step(3)
-            case Phase.TRAINING | Phase.AFTER_TRAINING:
-                train(job)
-            case Phase.STANDBY:
-                os.mkdir("out")
-                stack.enter_context(standing_by(never_promoted))
-            case Phase.REPEATED_SET_UP | Phase.REPEATED_STEPS:
-                os.mkdir("out")
-        match phase:
-            case Phase.UNPROTECTED:
-                job.record.call(job.files.stepped_without_run)
-            case Phase.AFTER_TRAINING:
-                job.finish()
-            case Phase.REPEATED_STEPS:
-                job.train(2)
-        assert job_files().phase is phase
-        yield
 
 
 FILE = Path("out/3.txt")
@@ -197,7 +151,8 @@ def on_disk(job):
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("phase", Phase, ids=lambda phase: phase.name)
 def test_what_an_operation_does_in_a_phase(job, phase, operation):
-    with process_in(job, phase):
+    guard = standing_by(never_promoted) if phase is Phase.STANDBY else contextlib.nullcontext()
+    with process_in(job, phase), guard:
         try:
             result = OPERATIONS[operation]()
         except (OSError, Waits) as error:
