@@ -268,6 +268,15 @@ def test_more_time_for_the_process_group(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.deadline
+def test_a_collective_of_another_size_is_named_before_gloo_aborts(tmp_path):
+    average = "dist.all_reduce(torch.ones(1000 if (step, rank) == (5, 1) else 2))"
+    code, output = launch_attached(tmp_path, in_step=average, UNBROKEN_HANG_TIMEOUT="2s")
+    assert code == 5 and REMEDIES["mismatch"] in output, output
+    assert "called all_reduce of" in output, output
+
+
+@pytest.mark.long
+@pytest.mark.deadline
 def test_all_ranks_call_the_same_collectives(tmp_path):
     extra = "if (step, rank) == (5, 1): dist.barrier()\n    "
     average = "dist.all_reduce(torch.ones(1))"
