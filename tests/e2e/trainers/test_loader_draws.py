@@ -11,6 +11,7 @@ from tests.rigs.attached import Job
 from tests.rigs.noisy_loaders import Loading, after_failures
 from tests.scripts.noisy_ranks import CASES, RANKS
 from unbroken.data.framework import FrameworkLoader
+from unbroken.training.own_loops.own_loop import OwnLoop
 
 LOADINGS = {
     "main": Loading(),
@@ -169,3 +170,15 @@ def test_a_loader_inside_the_training_loader_is_not_taken_for_a_validation_loade
     monkeypatch.setattr(Loading, "training", lambda self: Wrapper(training(self)))
     loading = Loading(workers=1, persistent=True)
     assert after_failures(scripts.follow, directory, loading, [2]) == scripts.follow(None, loading)
+
+
+def test_a_stream_is_read_again_before_the_first_step_begins(directory, monkeypatch):
+    """That step would otherwise be charged with the time, and with an error in those batches."""
+    stream, events = Loading(stream=True), []
+    with pytest.raises(scripts.Failure):
+        scripts.lightning(directory, stream, 3)
+    sample, begin = scripts.sample, OwnLoop.begin
+    monkeypatch.setattr(scripts, "sample", lambda index: events.append(index) or sample(index))
+    monkeypatch.setattr(OwnLoop, "begin", lambda loop: events.append("step") or begin(loop))
+    scripts.lightning(directory, stream)
+    assert events[events.index("step") + 1] >= 3 * stream.training().batch_size
