@@ -7,8 +7,29 @@ each of 2 ranks become 20 batches on each of 4 ranks.
 - Any other iterator keeps its count, because it counts steps or epochs.
 - Each rank keeps its variables, and a new rank gets the variables of rank 0.
 
-The functions edit stored dicts. A `goal` is a saved `Cursor.state`. Its "loaders" have the cursor's
-number of "fetches" from each loader, and under "saved" that loader's `LoaderTracker.state`.
+`LoopRun` calls these functions at a restart under `--loops`. A *cursor* wraps an iterator of the
+script and counts its items. A *pass* is one `iter(loader)`, and a *fetch* takes one batch from it.
+The *set-up* is the script's code before its training loop.
+
+The functions edit stored dicts. A `goal` is a saved `Cursor.state`, to which the restart advances a
+new cursor. These keys matter here:
+
+    count           the items that the script has taken from the cursor
+    count_before    added here: "count" before the conversion
+    loaders         for each loader below the cursor:
+      fetches       the cursor's fetches from the loader, over all passes
+      is_direct     the wrappers between the loader and the cursor hold at most one batch
+      saved         the loader's `LoaderTracker.state`, or None if another cursor reads it now:
+        path        the loader's name among the set-up's objects, or "" if the loop has built it
+        number      how many passes have begun
+        fetched     the fetches in the newest pass
+        batches     `len(loader)`, or None
+        length      the batches in the last pass that reached its end, or 0
+        is_kept     the loader holds one endless pass in an attribute, and serves all epochs from it
+        place       the state of the tracker's `positioner`, which restores the order of the samples
+
+A loader that no cursor was reading, such as an evaluation's, is *idle*. Its `LoaderTracker.state`
+is in `Position.loaders`.
 """
 
 from __future__ import annotations
@@ -78,19 +99,24 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
         tracker = next((one for one in in_use if one.path == saved.get("path", one.path)), None)
         converted.append(_convert_cursor(goal, tracker, change))
         # The converted pass has no batch yet, so a lazy wrapper may begin it only after the resume.
-        # Store the loader as idle too, just before that pass.
+        # Store the loader as idle too, just before that pass. "is_next" tells the resume to ignore
+        # this entry if the pass has begun by then.
         if tracker is not None and not saved["fetched"]:
             idle_loaders[tracker.path] = saved | {"number": saved["number"] - 1, "is_next": True}
+    # An idle loader's endless pass is not converted, so the restore must not reopen it.
     for saved in idle_loaders.values():
         saved["is_kept"] = False
 
     # A new rank keeps its own random generators, or it would draw the same numbers as rank 0.
+    # Their states are saved with the variables: at the snapshot (`now`), and at the start of each
+    # outer loop's iteration (`top`).
     if process_rank() >= change.before["world_size"]:
         for capture in filter(None, [position.now, *(level.top for level in position.levels)]):
             capture.data["states"] = {}
     position.cursors = packing.encode(goals) or b""
     position.loaders = packing.encode(idle_loaders) or b""
     rank_state["position"] = msgspec.msgpack.encode(position)
+    # Drop the gradients that an optimizer with less frequent steps was still accumulating.
     rank_state["gradients"]["pending"] = {}
     return converted[0] if converted and None not in converted else None
 
@@ -109,8 +135,9 @@ def convert_new_loader(cursor: Cursor) -> SplitChange | None:
     if not (before and now) or before == now or not _is_convertible(goal):
         return None
     LOADERS.is_resplit = True
-    both = {"world_size": 1, "num_samples": length_of(trackers[0].loader.dataset)}
-    change = SplitChange(both | {"batches": before}, both | {"batches": now})
+    # Only the number of batches is known to differ, so the other entries are equal on both sides.
+    unchanged = {"world_size": 1, "num_samples": length_of(trackers[0].loader.dataset)}
+    change = SplitChange(unchanged | {"batches": before}, unchanged | {"batches": now})
     return replace(change, converted=_convert_cursor(goal, trackers[0], change))
 
 
@@ -171,6 +198,7 @@ def _convert_cursor(
     before = {**change.before, "batches": saved.get("batches") or -1}
     now = {**change.now, "batches": length or -1}
     done = SplitChange(before, now, exact).batches(done)
+    # A pass that has not begun has no prefetched batch, and a finished one has none left to fetch.
     if done in (0, length):
         ahead = 0
 

@@ -1,10 +1,14 @@
 """Recognise an error that the restore has probably caused, and tell the user how to go on.
 
-The variables of a plain script are restored by inference, which can be wrong. The script may then
-raise an error that it would never raise otherwise. Such an error must not be blamed on a batch, so
-no step is skipped for it. The worker reports it to the launcher as *doubted*. The launcher restarts
-twice more, in case it is transient, and then stops the job. Its last message has the text of
-`fallback_advice`: a command that continues from the program's own checkpoint.
+`unbroken run --attach DIR --loops` protects an unedited script that has its own training loop. It
+has to infer which variables to restore, and can be wrong. The script may then raise an error that
+it would never raise otherwise. `LoopRun` asks `may_be_from_restore` about an error that leaves the
+loop soon after a resume.
+
+Such an error must not be blamed on a batch, so no step is skipped for it. The worker reports it to
+the launcher as *doubted*. The launcher restarts twice more, in case it is transient, and then stops
+the job. Its last message has the text of `fallback_advice`: a command that continues from the
+program's own checkpoint.
 """
 
 from __future__ import annotations
@@ -57,6 +61,8 @@ def may_be_from_restore(
     # unbroken's own search for the origin of a NaN raises FloatingPointError.
     if not isinstance(error, Exception) or isinstance(error, UnbrokenError | FloatingPointError):
         return False
+    # "data" is an error about a sample, from inside a data loader. "script" is any other error of
+    # the program. The remaining kinds, such as a failed device or network, are not the restore's.
     kind = kind_of_exception(error)
     if has_passed_before:
         return kind in ("script", "data")
@@ -122,8 +128,9 @@ def newest_checkpoint(outputs: Iterable[str]) -> str:
     files.update(itertools.islice(below, MAX_FILES))
     by_age = sorted(filter(os.path.isfile, files), key=os.path.getmtime, reverse=True)
     for file in filter(is_checkpoint, by_age):
-        own = [one for one in parents(file) if not recorded.isdisjoint((one, *parents(one)))]
-        checkpoint = next((one for one in own if is_of_kind(one, Kind.CHECKPOINT)), file)
+        # The folders above the file that are, or are inside, one of `outputs`. Innermost first.
+        folders = [one for one in parents(file) if not recorded.isdisjoint((one, *parents(one)))]
+        checkpoint = next((one for one in folders if is_of_kind(one, Kind.CHECKPOINT)), file)
         if not is_of_kind(checkpoint, Kind.STEP_0):
             return checkpoint
     return next(filter(is_checkpoint, by_age), "")
@@ -135,6 +142,7 @@ def _resume_arguments(checkpoint: str) -> list[str]:
     The option is found among the calls of argparse's `add_argument` in the user's code.
     """
     sources = sources_with("add_argument")
+    # A source's first scope is the syntax tree of its whole module.
     for node in (node for source in sources for node in ast.walk(source.interpreted_scopes[0])):
         if not isinstance(node, ast.Call) or last_name(node.func) != "add_argument":
             continue

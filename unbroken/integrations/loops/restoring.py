@@ -1,10 +1,16 @@
 """Decode what `saving` has stored into the variables and objects of a restarted script.
 
-The restarted script has run its set-up, so its objects exist with their initial contents. They are
-updated in place, which keeps all references to them valid.
+The restarted script has run its *set-up*, the code before its training loop, so its objects exist
+with their initial contents. They are updated in place, which keeps all references to them valid.
+`position.Resume` uses one `Restorer` for each of the nested loops that the script enters.
+
+An iterator cannot be stored, so a *cursor* wraps it and counts its items. A restart *replays* the
+cursor: it takes as many items from a new iterator, without running the loop's body. The saved state
+that the replay has to reach is the cursor's *goal*.
 
 As in the base class `Decoder`, a `node` is the stored form of a value, and an argument named `live`
-is the value that this process has in that place before the restore.
+is the value that this process has in that place before the restore. The docstring of `saving` lists
+the tags of the nodes, such as "same" and "cursor", and the forms of a change, such as "order".
 """
 
 from __future__ import annotations
@@ -75,6 +81,7 @@ class Restorer(InitialEntriesDecoder):
         super().__init__(graph, saved["tensors"], device)
         self.initial_entries = graph.initial_entries
         self._setup_variables = graph.variables
+        # Tells whether the option `variables` leaves a path to the script, so it is not restored.
         self._is_excluded = graph.selected.leaves
         self._make_undo = graph.make_undo
         self._saved = saved
@@ -115,7 +122,7 @@ class Restorer(InitialEntriesDecoder):
         return assigned
 
     def restore_states(self) -> None:
-        """Restore the random generators, input files and buffers."""
+        """Restore the random generators, input files' offsets, and buffers such as a bytearray."""
         for path, state in self._saved["data"]["states"].items():
             if state is not None and path in self.graph.with_state and not self._is_excluded(path):
                 put_state(self.graph.with_state[path], state)
@@ -156,6 +163,8 @@ class Restorer(InitialEntriesDecoder):
         for nodes, live in zip(self._saved["data"]["frames"], frames, strict=False):
             for name, node in nodes.items():
                 match node:
+                    # The last item is the origin. This leaves out a cursor over a loader that the
+                    # loop has built, whose origin is a whole node.
                     case ["cursor", *_, None | str()] if not self._is_excluded(name):
                         with contextlib.suppress(Missing):  # `_restore_entries` reports it
                             self.value(node, live.get(name, ABSENT))
@@ -214,8 +223,9 @@ class Restorer(InitialEntriesDecoder):
     def _restore_holder(self, path: str, holder: Holder, change: list[Any] | None) -> None:
         """Queue the write that gives one of the set-up's objects its saved content.
 
-        With no stored `change`, that is its initial content, since repeated code may have modified
-        it.
+        With no stored `change`, that is its initial content, because code that the restart
+        has run again, such as the start of the epoch, may have modified it. `holder` has the object
+        and its initial content.
         """
         value, before = holder
         # Keep the decoder from reusing the initial entries for other values. Later snapshots assume
@@ -231,9 +241,9 @@ class Restorer(InitialEntriesDecoder):
             self._pending_writes.append(functools.partial(self._fill_if_changed, value, items))
             return
         live = self.graph.entries_of(value) or {}
-        _, pairs, dropped = change or (None, [], [])
+        _, pairs, removed_keys = change or (None, [], [])
         wanted = dict(before)
-        for key in dropped:
+        for key in removed_keys:
             wanted.pop(self.value(key, ABSENT), None)
         wanted |= self._restore_entries(path, pairs, live)
         # What a dataset has opened or cached in this process stays. See `LoopEncoder.changes`.
@@ -267,6 +277,7 @@ class Restorer(InitialEntriesDecoder):
                     self._saved["cursors"][number], count, path, origin, live
                 )
             case ["dropped", path]:
+                # An unsaved part, such as a thread, of an iterator that the script will replace.
                 return DroppedPart(path, self.missing)
         return super().value(node, live)
 
@@ -316,6 +327,7 @@ class Restorer(InitialEntriesDecoder):
         # captures were saved with.
         is_final = count == goal.get("count_before", goal["count"])
         wanted = goal["count"] if is_final else min(count, goal["count"])
+        # `skip_to` may try a short cut. If that fails, it reverts the script's objects.
         self._replayed_cursors[number].skip_to(wanted, self._make_undo)
         return self._replayed_cursors[number]
 

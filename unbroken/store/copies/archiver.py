@@ -5,6 +5,9 @@ between any two loses nothing:
 
     copied -> read back -> listed in the folder -> removable there -> quantised, on request
 
+The folder's *list* is the file `.archive/LINEAGE.jsonl`, which says which copy has each milestone
+(see `archived`). To *quantise* a milestone is to replace it by a smaller form of lower precision.
+
 A removable milestone may stay in the folder for hours. So the folder calls
 `RemovableMilestones.confirm` just before the deletion, which opens the copy once more.
 
@@ -63,7 +66,9 @@ class RemovableMilestones:
         leaving = repository.unneeded_milestones(keep, entries) if entries else []
         if not leaving:
             return frozenset()
-        reader = ArchiveReader(repository.log, repository.facts.run_id, 0, CONFIRM_S)
+        reader = ArchiveReader(
+            repository.log, repository.facts.run_id, retry_s=0, timeout_s=CONFIRM_S
+        )
         confirmed = frozenset(key for key in leaving if not reader.why_unreadable(entries[key]))
         self.unconfirmed.update(key for key in leaving if key not in confirmed)
         return confirmed
@@ -116,12 +121,13 @@ class Archiver:
         """
         milestones = [one for one in self._milestones() if key_of(one) not in left_out]
         unlisted = (one for one in milestones if not self._is_listed(one))
-        fates = () if rules is None else choose(self._destination.state, rules, {})
-        old = (fate.commit for fate in fates if fate.goes and fate.commit in milestones)
+        # `choose` gives each checkpoint a `Fate`, whose `goes` means that it is to be quantised.
+        fates = () if rules is None else choose(self._destination.state, rules, bases={})
+        to_quantise = (fate.commit for fate in fates if fate.goes and fate.commit in milestones)
         try:
             if (commit := next(unlisted, None)) is not None:
                 self._verify_and_list(commit, pause)
-            elif rules is not None and (commit := next(old, None)) is not None:
+            elif rules is not None and (commit := next(to_quantise, None)) is not None:
                 self._quantise(commit, rules, pause)
         except Damaged:
             assert commit is not None
@@ -156,7 +162,8 @@ class Archiver:
             self._verified_packs.clear()
         is_in_folder = key in map(key_of, self._source.state.commits)
         # If the copy's files are bad, upload them again. `is_restore` makes the copier replace
-        # them.
+        # them. A milestone that has left the folder is only listed: the folder has no files of it
+        # to delete, and none to repair it with.
         if is_in_folder and not self._reads_back(commit, pause):
             self._verified_packs.clear()
             CheckpointCopier(

@@ -6,6 +6,10 @@ copied.
 
 Each branch of a run has its own copy. In a shared copy, one branch could delete a file that another
 branch is about to reference.
+
+A *milestone* is a checkpoint that is kept for good. It is *archived* once a copy has it and the
+folder lists it there, so that the folder may delete its own files. The copy's *lease* is a lock
+that expires unless its holder renews it (see `ownership`).
 """
 
 from __future__ import annotations
@@ -223,6 +227,7 @@ class CopyWriter:
             folder, copy = (read_run_facts(tier_at(place, RETRY_S)) for place in outer)
             if folder is not None:
                 require_same_run(copy, folder.run_id, outer.url)
+        # For an object store, `settled` returns the tier through which it is safe to write.
         tier, self.note = settled(tier) if is_object(self.url) else (tier, "")
         self._source = Log.open(tier_at(self._directory), lineage)
         self._destination = Log.open(tier, lineage)
@@ -235,7 +240,7 @@ class CopyWriter:
         self._is_open = True
 
     def _list_arrived(self) -> None:
-        """Record this URL in the folder for each archived milestone that this copy now restores."""
+        """Record this URL in the folder for each archived milestone that is now readable here."""
         reader = ArchiveReader(self._source, self.repository.facts.run_id, RETRY_S)
         elsewhere = (one for one in only_archived(self._source) if one.url != self.url)
         here = (ArchivedMilestone(self.url, one.commit) for one in elsewhere)
@@ -256,6 +261,7 @@ class CopyWriter:
         The logs are compared first, so that a folder which is behind the copy takes no lease.
         """
         tier = self._destination.tier
+        # `unbroken failover` may have promoted the copy to be the primary site.
         require_not_promoted(self._destination, self._source)
         require_not_ahead(self._source.state, self._destination.state, self.url)
         if self._lease is not None:
@@ -268,6 +274,8 @@ class CopyWriter:
         self.release()
         self._lease = claim(tier, self._directory, self._writer, self._clock)
         if outer := self._enclosing_run():
+            # The enclosing run may have a `PendingTakeover`, the mark of a folder that has read
+            # another folder's copy. Its branch now writes the copy, so that mark is removed.
             complete_takeover(outer.folder)
 
     def _enclosing_run(self) -> _RunLocations | None:

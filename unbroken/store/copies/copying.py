@@ -1,14 +1,26 @@
 """Copy checkpoints between a run folder and its copy at a second location, in either direction.
 
 The copy is itself a run, with the same file names and bytes. Its own log has the same generations
-(starts of the job), and a subset of the commits (checkpoints). The usual invariants hold there: a
-commit follows its durable data (I1), and only the newest generation may write (I6).
+(starts of the job), and a subset of the commits (checkpoints). The invariants I1 and I6 of
+docs/architecture.md hold there too: a commit is written after its data is durable, and only the
+newest generation may write. An older writer is *fenced*: it gets the error `Fenced`.
 
 The log is not mirrored, because an entry that deletes a local checkpoint would then delete the
 backup too.
 
 `next_to_copy` chooses a checkpoint, `CheckpointCopier` copies it, and `CopyRetention` deletes old
-checkpoints from the copy.
+checkpoints from the copy. The callers are `CopyWriter` during a job, and the modules that download,
+repair and replicate a run. Terms:
+
+    tier        The storage at one location, such as a folder or a bucket. Its files are *objects*.
+    pack        A file of tensor data, in *chunks*. Checkpoints may share a pack.
+    manifest    A file that lists the chunks of a checkpoint.
+    journal     One generation's record of its steps. The *log* lists generations and checkpoints.
+    milestone   A checkpoint that is kept for good.
+    visible     Usable: not deleted, not abandoned by a rollback, and not *condemned*, which means
+                marked as damaged. `lossy=True` includes checkpoints stored at a lower precision.
+    reach       The last step of each generation that no rollback has abandoned.
+    failpoint   A place at which a test can inject a fault. Its name means nothing else.
 """
 
 from __future__ import annotations
@@ -63,7 +75,7 @@ _JOURNAL_BLOCK_BYTES = 8 << 20
 _OBJECTS_AT_ONCE, _BLOCKS_AT_ONCE = 3, 4
 """Concurrent objects, and reads per pack, during a restore.
 
-Memory: their product times packs.BLOCK_BYTES (48 MiB) and three chunks.
+Each read takes up to `packs.BLOCK_BYTES`, so a restore needs 48 MiB in all, plus three chunks.
 """
 
 
@@ -260,8 +272,8 @@ class CheckpointCopier:
     def copy_generations(self) -> None:
         """Add the source's generations to the destination's log, which fences older writers there.
 
-        Each generation follows the journals of the earlier ones, and a branch's ancestors come
-        first. Raises Fenced if another job has continued the destination.
+        A generation's entry is written after the journals of the earlier generations, and a
+        branch's ancestors come first. Raises Fenced if another job has continued the destination.
         """
         self._copy_parent()
         missing = self._missing_generations()
@@ -277,14 +289,16 @@ class CheckpointCopier:
                 )
                 self._append_unless_present(partial(self._new_generation, entry=entry))
                 failpoint("copying.followed")
+            # A later generation is about to be added, so complete this one's journal first.
             if newest <= generation.number < missing[-1].number:
                 self.copy_journal(generation)
 
     def _copy_parent(self) -> None:
         """For a branch, copy its parent's generations and journals, and then the branch entry.
 
-        The branch's certificate needs those journals. The parent's checkpoints are not needed,
-        because a branch has its own base checkpoint.
+        The branch's certificate, which is the account of how its weights were trained, needs those
+        journals. The parent's checkpoints are not needed, because a branch has its own base
+        checkpoint.
         """
         branch = branch_of(self.source.state)
         if branch is None or branch_of(self.destination.state) is not None:
@@ -554,6 +568,8 @@ class CopyRetention:
             self.holds,
             opened=known_generation,
         )
+        # First withdraw the checkpoints in the log, and then delete the files that nothing needs.
+        # `list_older` adds the leftovers of earlier generations, and `sweeps` the temporary files.
         collector.withdraw(Keep(newest=keep_newest), {}, set(), writer=writer, clock=clock)
         collector.list_older()
         return Removal(
@@ -583,7 +599,7 @@ def is_plausible(tier: Tier, commit: CommitEntry) -> bool:
     """
     try:
         manifests = [load_manifest(tier, ref, commit) for ref in commit.manifests]
-        check_cut(manifests)
+        check_cut(manifests)  # they must be of one step, and have each rank once
         for manifest in manifests:
             for pack in {chunk.pack for chunk in manifest.chunks}:
                 end = max(

@@ -1,7 +1,11 @@
 """Hash gradients and training state, and test the hashes for equality with one sum over the ranks.
 
 A *piece* is a tensor of the state, or one rank's shard of a tensor. A *fingerprint* is the hash of
-one piece. A *digest* is an integer that stands for many pieces.
+one piece. A *digest* is an integer that stands for many pieces. *Replicas* are ranks that should
+hold equal values, as under DDP.
+
+A piece's `pointer` is its name, in the form of a JSON pointer. Only a shard has `offsets`, which
+say where it begins in the whole tensor.
 """
 
 from __future__ import annotations
@@ -48,6 +52,7 @@ def is_compared(piece: Piece) -> bool:
     """Return True for a piece that replicas compare: a weight, or optimizer state.
 
     Buffers and other state are left out, because a script may change them on some ranks only.
+    The scope "logical" marks the state of the job as a whole, as opposed to one rank's own state.
     """
     return piece.scope == "logical" and piece.kind in _COMPARED_KINDS
 
@@ -91,6 +96,8 @@ def balanced_term(value: object, rank: int, members: Sequence[int]) -> int:
     Each member contributes the hash h of its value, except that the first of n members contributes
     -(n - 1) * h. Three equal members give -2h + h + h = 0. The terms of several groups can be added
     into one sum. A difference is missed once in 2**40.
+
+    `MODULUS` is a prime just below 2**40, so that the sum over all ranks fits an int64.
     """
     # With the first member in the hash, the errors of two groups do not cancel each other.
     hashed = xxh3_64_intdigest(f"{members[0]} {value}".encode())

@@ -38,7 +38,7 @@ _UNKNOWN_DEVICE = ""
 
 
 class FaultRecord(Struct, frozen=True, kw_only=True):
-    """The contents of `RECORD_FILE`. The fields' names are stored.
+    """The contents of `RECORD_FILE`. The fields' names are the file's keys, and cannot change.
 
     Attributes:
         run_id: The run that the record is about. Another run's record is ignored.

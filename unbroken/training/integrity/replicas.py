@@ -2,9 +2,13 @@
 values.
 
 A snapshot already has a fingerprint (hash) of every piece, that is, of every tensor or shard. Each
-rank reduces its fingerprints to one number that travels with the next step's flags, so agreement
-costs no pass over the state and no collective. Only a mismatch is examined with further
-collectives.
+rank reduces its fingerprints to one number. That number travels with the *flags*, a few integers
+that the ranks combine in every step anyway, so agreement costs no pass over the state and no
+collective. Only a mismatch is examined with further collectives (`Exchange.share`, an all-gather).
+
+`IntegrityMonitor` is the caller. After a mismatch it rolls the run back, and the steps are trained
+again, which is the *replay*. Among three or more replicas, a majority shows which rank was wrong.
+Two replicas have no majority, so a `Dispute` keeps their values for comparison with the replay.
 """
 
 from __future__ import annotations
@@ -35,8 +39,9 @@ from unbroken.training.integrity.verdicts import farther_from, outliers
 MAX_NAMED_PIECES = 4
 """The most pieces that a mismatch names.
 
-A flipped bit spreads to no more pieces than a weight and its optimizer state, because all replicas
-apply the same gradients.
+That is enough for a flipped bit. A wrong weight makes its rank's gradients wrong, but those are
+averaged, so all replicas apply the same ones. The replicas therefore differ only in that weight and
+its optimizer state.
 """
 
 _FAN_OUT = 128
@@ -71,7 +76,7 @@ class Mismatch(NamedTuple):
 class Dispute(Struct, frozen=True):
     """Elements in which two replicas differed, kept until a replay shows which rank was right.
 
-    The fields' names are stored.
+    It is saved in the run's `FaultRecord`, so its fields cannot be renamed.
 
     Attributes:
         step: The step after which the values were read.
@@ -147,6 +152,7 @@ class ReplicaComparison:
         outvoted = {rank for _, group in differing for rank in outliers(group) or ()}
         # To name the pieces, two ranks of the first such group compare a short hash of each piece.
         number, group = differing[0]
+        # The suspect is the group's first outvoted rank, or its first rank if there is no majority.
         suspect = min(outvoted & group.keys() or group)
         pair = suspect, next(rank for rank in group if group[rank] != group[suspect])
         own_hashes = (
@@ -185,7 +191,7 @@ class ReplicaComparison:
         flat = _flattened(items, pointer if exchange.rank in mismatch.pair else "")
         start, size = 0, exchange.share(len(flat), int)[one]
         # Narrow the range down to the first block whose digests differ, until it is small enough to
-        # send.
+        # send. If no block differs, the search goes on in block 0, and ends without an element.
         while size > _FAN_OUT:
             block = -(-size // _FAN_OUT)
             digests = exchange.share(

@@ -1,12 +1,17 @@
 """Tell a faulty device from a nondeterministic kernel. This module does no I/O.
 
-A checked step runs its operators twice, and a *mismatch* is an operator that gave two results for
-one input. A nondeterministic kernel mismatches on all ranks that run it, so a rank is blamed only
-when chance cannot explain its share of the mismatches.
+The option `verify` checks a share of the steps. A checked step runs its heavy operators twice, and
+a *mismatch* is an operator that gave two results for one input. A nondeterministic kernel
+mismatches on all ranks that run it, so a rank is blamed only when chance cannot explain its share
+of the mismatches.
 
 The first mismatch opens a *doubt*: a span of steps that are all checked, to collect evidence. The
 doubt ends when a rank is blamed, when the operator proves nondeterministic, or when its steps have
-passed. A wrong answer to a matrix product whose result is known needs no further evidence.
+passed. Each checked step also tests the device with matrix products whose result is known
+(`known_answers`). A wrong answer there needs no further evidence.
+
+After each checked step, `OperatorCheck` gathers a `RankCheck` from every rank, and passes them to
+`Suspicion.add` on all ranks. It rolls the run back if that returns a finding.
 """
 
 from __future__ import annotations
@@ -38,7 +43,10 @@ MAX_UNEXPLAINED = 64
 """An operator is taken to be nondeterministic after more mismatches than this without a culprit."""
 
 _SURE_MISMATCHES = 5
-"""Checks that should find this many mismatches find none in less than 1% of the cases."""
+"""A rollback goes back over as many checks as would find this many mismatches on average.
+
+The chance that a fault has passed all of those checks is exp(-5), which is below 1%.
+"""
 
 
 class RankCheck(Struct, frozen=True, array_like=True):
@@ -73,18 +81,20 @@ class OperatorFinding(NamedTuple):
 class Suspicion(Struct):
     """The evidence against devices so far. It outlives restarts, so that a rare fault adds up.
 
-    The fields' names are stored.
+    It is saved in the run's `FaultRecord`, so its fields cannot be renamed.
 
     Attributes:
         counts: The mismatches by operator and rank.
         counted: The (step, rank) pairs that `counts` includes, by operator. A replayed step meets
             the same shapes and so the same kernels, which makes it no new evidence.
-        nondeterministic: The operators that are no longer recomputed.
+        nondeterministic: The operators that have proved nondeterministic, and are now run once.
         passed: The operators that have passed a check on all ranks.
         first_step: The first step of the open doubt, or 0 without a doubt.
         until: Every step up to this one is checked.
         num_mismatches: The mismatches during the open doubt.
         has_rolled_back: Whether `counts` has caused a rollback although no rank could be blamed.
+            `OperatorCheck` sets it, and then only warns of further findings without a rank. A
+            kernel with a rare race would otherwise keep the run from advancing.
     """
 
     counts: dict[str, dict[int, int]] = {}
@@ -153,6 +163,7 @@ class Suspicion(Struct):
         # A single rank has no peer. If the operator used to pass, that past stands in for one.
         if num_peers == 1 and name in self.passed:
             num_peers = 2
+        # With `own > MAX_PER_STEP`, the mismatches of a single step never blame a rank.
         return tuple(
             rank
             for rank, own in sorted(counts.items())

@@ -38,7 +38,7 @@ Modules:
     graph             names the objects that the roots reach
     code_follower     adds the globals and class attributes that the objects' methods mention
     loop_variables    the variables of a training loop that the script has written itself
-    counters          finds the objects of libraries that count, such as SciPy's samplers
+    counters          finds library objects that have a counter, such as SciPy's samplers
     changes           detects writes to tensors
     script_tensors    tracks which of the set-up's tensors must be saved
     assignments       finds changed attributes, containers, generators and optimizers

@@ -11,6 +11,9 @@ No attribute of the callback leads to `SEEN`, but the bytecode of its method men
 
 Only the globals that reachable code mentions are added. Searching all globals of a large project
 would be slow, and hardly any of them is state.
+
+`HeldGraph` runs the follower once, after it has walked the objects' attributes. The *project* is
+the user's own code, as opposed to libraries.
 """
 
 from __future__ import annotations
@@ -59,7 +62,11 @@ class CodeFollower:
         self._added_globals: dict[ModuleType, set[str]] = defaultdict(set)
 
     def follow(self, loop_frame: FrameType | None) -> None:
-        """Follow the code of the script's loop, if there is one, and then all pending code."""
+        """Follow the code of the script's loop, if there is one, and then all pending code.
+
+        `loop_frame` runs a training loop that the script has written itself. It is None if a
+        trainer runs the loop. `graph.walk` visits the added objects, which may queue more code.
+        """
         if loop_frame is not None:
             self._add_globals(loop_frame.f_globals, loop_frame.f_code)
         followed_ids = set()
@@ -117,6 +124,9 @@ class CodeFollower:
                     if value not in modules and graph.is_from_project(value):
                         modules.append(value)
                     continue
+                # A name that the module lacks is watched too, because training may assign it. The
+                # variables of a loop at a module's top level are globals, which the graph has added
+                # already, and whose assignments are not saved.
                 is_added = name in self._added_globals[module]
                 if not is_added and not graph.loop_variables.includes(vars(module), name):
                     self._added_globals[module].add(name)

@@ -1,6 +1,6 @@
-"""Find the library objects that count, as SciPy's `Sobol` counts its draws.
+"""Find the library objects that have a counter, as SciPy's `Sobol` counts its draws.
 
-The search for a script's state skips the objects of known libraries, but an object that counts has
+The search for a script's state skips the objects of known libraries, but a counter in one is
 state. A *counter* is an integer attribute that stands on the left of `+=` in a method of the
 object's class. The method may also be in the class of the object's holder: an `Accelerator`
 increments `project_configuration.iteration` for each checkpoint.

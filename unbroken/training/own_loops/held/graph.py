@@ -7,6 +7,19 @@ walk and the spelling of the paths are therefore part of the stored format.**
 
 The registered models, optimizers and schedulers (`Parts`) are saved elsewhere. They get paths only
 because other objects refer to them, but the plain attributes of the models are searched.
+
+`HeldState` builds a graph when training begins. Before each snapshot, a *scan* compares the graph's
+objects with what they held then. Terms:
+
+    root        An object at which the walk begins, such as the trainer or a callback. See `Roots`.
+    adapter     The code that connects unbroken to one trainer. It supplies the roots.
+    registered  Given to unbroken to be saved, and so in `Parts`. The *extras* are registered values
+                other than models, optimizers and schedulers.
+    registry    One of a module's dicts `_parameters`, `_buffers` and `_modules`.
+
+The base class `ObjectGraph` has two ways to name an object: `add` also searches it, and `register`
+does not. Its `holders` keep the initial entries of each mutable object for the scans, and
+`unexplored` lists the places that the walk could not search.
 """
 
 from __future__ import annotations
@@ -80,7 +93,8 @@ class Owner:
             not through the attributes of a root.
         is_container: The root or variable is a container, such as a global list.
         has_tensors: The owner held a tensor when training began, at any depth. Its numbers then
-            count as training state. Also set for schedulers, and for library objects that count.
+            count as training state. Also set for schedulers, and for library objects with a
+            counter (see `counters`).
         has_caches: The owner has non-persistent buffers, which its other attributes may describe.
     """
 
@@ -130,6 +144,7 @@ class HeldGraph(ObjectGraph):
         self._libraries = origins.LIBRARIES | roots.libraries
 
         # Which attributes of an object are searched, by the object's id. See `entries_of`.
+        # `roots.shared` has the attributes that a library keeps in a root, as Megatron in `args`.
         self._ignored_names_of_roots = {
             id(root): roots.shared.get(name, roots.ignored_names)
             for name, root in roots.objects.items()
@@ -166,7 +181,8 @@ class HeldGraph(ObjectGraph):
             try:
                 self._follow_code()
             except Exception:  # noqa: BLE001
-                # A variable may hold anything, and the job would run without us (I23).
+                # A variable may hold anything. Our search must not end a job that would run without
+                # unbroken (invariant I23 in docs/architecture.md).
                 self.unexplored.append("the script's variables")
         # The parameters that only an unregistered optimizer refers to.
         for path, optimizer in self.optimizers.items():
@@ -349,7 +365,12 @@ class HeldGraph(ObjectGraph):
                 super().visit(path, value)
 
     def _may_hold_state(self, value: Any) -> bool:
-        """Return True if the attributes of an ordinary object are to be searched."""
+        """Return True if the attributes of an ordinary object are to be searched.
+
+        In `origins`, an *algorithm class* is from a part of a library that may hold training state,
+        such as `peft` or `torch.optim`. An *open class* is a plain namespace, or any class that is
+        not wholly from a known library. Locks, loggers and the like *belong to the process*.
+        """
         cls: Any = type(value)
         if issubclass(cls, DATA_CLASSES):
             return False
@@ -433,7 +454,9 @@ class HeldGraph(ObjectGraph):
             self.with_gradients[f"{path} gradient"] = parameter
 
     def _add_counting_objects(self, objects: Mapping[str, Any]) -> None:
-        """Search the library objects that count and have only plain data, such as SciPy's `Sobol`.
+        """Search the library objects that have an integer counter and only plain data.
+
+        SciPy's `Sobol`, for example, counts its draws.
 
         The roots are left out, because the adapter saves what their libraries keep in them.
         """

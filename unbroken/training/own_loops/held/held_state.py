@@ -191,7 +191,8 @@ class HeldState:
         try:
             self._scan(rank_state)
         except Exception as error:  # noqa: BLE001
-            # The objects are arbitrary, and the job would run without us (I23).
+            # The objects are arbitrary. Our scan must not end a job that would run without unbroken
+            # (invariant I23 in docs/architecture.md).
             self._is_scanning = False
             self._stored.keep_only(self.optimized)
             self._record = Record(

@@ -1,4 +1,8 @@
-"""The stored form of one rank's unregistered state, apart from the values of its tensors.
+"""The stored form of one rank's held state, apart from the values of its tensors.
+
+*Held state* is what a script changes during training besides the registered model, optimizer and
+scheduler, such as a callback's best loss. `HeldState` builds a `Record` for each snapshot, and
+decodes it at a restart. A *node* is a value that has been encoded as plain data.
 
 Values are identified by *paths*, such as "trainer.ref_model.head.weight", which are the same at
 each start of the script. The names of `Record`'s fields and the order of the other classes' fields
@@ -48,8 +52,8 @@ class FirstFormatValue(msgspec.Struct, array_like=True):
     Attributes:
         parent: The path of the object that holds the value. None if the value is one of the
             script's tensors, which is filled in place.
-        key: The value's attribute name, key or index in the parent. If it is None, the key is found
-            from the value's path.
+        key: The value's attribute name, key or index in the parent. It is None for a dict's key
+            that is no string or integer. The key is then found from the value's path.
         skeleton: The value as plain data, with indices in place of its tensors.
     """
 
@@ -85,11 +89,14 @@ class Record(msgspec.Struct, omit_defaults=True):
         tensors: The locations of the tensors in `changes`, by the number that the nodes use.
         referenced: The paths of the script's objects that the nodes refer to.
         digests: For each object whose tensors are all unchanged, such as "trainer.ref_model", a
-            digest of the tensors. They are not stored, so a restarted script must build the same.
-        left: The paths that are not saved and probably do not matter, such as a cache. A restart
-            lists them.
-        lost: The paths that cannot be saved and probably matter. They make a restart inexact.
-        counters: By path, the counters in library objects that have moved. They are only compared.
+            digest of the tensors. Only the digest is stored, so a restarted script must build the
+            same tensors.
+        left: The paths that are left to the script: they are not saved and probably do not matter,
+            such as a cache. A restart lists them.
+        lost: The paths that cannot be saved and probably matter. A restart then reports that it is
+            inexact, which means that it may train differently from an uninterrupted run.
+        counters: By path, the integer counters in library objects that have changed. A restart does
+            not restore them, and is inexact if its own counters differ.
         has_container_attributes: Whether the script has subclasses of dict, list, deque or set
             whose attributes were searched too. Older versions did not search those attributes.
         saved, copies: The first format's counterparts of `changes`, by path.
@@ -119,6 +126,7 @@ def decode_record(stored: bytes) -> Record:
     try:
         return msgspec.msgpack.decode(stored, type=Record) if stored else Record()
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        # "/loader/held" is the record's name in a snapshot. See docs/format.md.
         raise Damaged("/loader/held", f"is not valid: {error}") from error
 
 
