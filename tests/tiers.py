@@ -32,6 +32,7 @@ AREAS = {
         "unit/worker",
         "unit/diagnosis",
         "unit/core",
+        "unit/patching",
         "unit/same_training",
     ),
     "agent": ("unit/agent", "unit/snapshot", "unit/training", "contract"),

@@ -8,7 +8,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from unbroken.core.interpreter.phase import ProcessPhase as Phase
+from unbroken.patching.phase import ProcessPhase as Phase
 from unbroken.worker.job_files.current import job_files
 
 

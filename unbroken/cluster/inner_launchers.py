@@ -17,8 +17,6 @@ import msgspec
 from msgspec import structs
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import (
     ATTACHMENT,
     LOCAL_RANK,
@@ -27,6 +25,8 @@ from unbroken.core.launch.attachment import (
     remove_bootstrap,
 )
 from unbroken.core.log import logger, start_own_line
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.supervisor import join
 from unbroken.worker.link import Ended, Joined, tell
 

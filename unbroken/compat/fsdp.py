@@ -10,8 +10,8 @@ from typing import Any
 
 import torch.distributed as dist
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 _CUSTOM = "_unbroken_reduce_scatter"
 

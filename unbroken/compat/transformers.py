@@ -15,8 +15,8 @@ import inspect
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 HOOK = "_unbroken_epochs"
 """A function in this attribute runs all epochs. `_EPOCHS` shows its arguments."""

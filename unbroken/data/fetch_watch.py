@@ -16,9 +16,9 @@ from typing import Any, Protocol
 
 from torch.utils.data._utils import fetch as fetching
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 _NO_DATA = (".py", ".pyc")
 _SYSTEM_FOLDERS = ("/proc/", "/sys/")

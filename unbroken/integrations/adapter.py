@@ -40,9 +40,7 @@ from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 from typing_extensions import Self
 
 from unbroken.core.codec.metrics import with_valid_names
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import METER, decorated, metered, unmetered
-from unbroken.core.interpreter.patches import Declaration, Patch
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
@@ -53,6 +51,8 @@ from unbroken.integrations.library_changes import fits_libraries, live_objects
 from unbroken.integrations.opening import try_to_open
 from unbroken.integrations.resume_order import ResumeOrder
 from unbroken.integrations.versions import check_version, require_attributes
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Declaration, Patch
 from unbroken.state.engine import Engine
 from unbroken.state.settings import hyperparameters
 from unbroken.state.stages import Stages, undo_shape_inference, unpack_stages

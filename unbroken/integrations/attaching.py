@@ -14,13 +14,13 @@ from collections.abc import Iterable
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
 from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.versions import SHORTCUTS_BELOW, untested_for_shortcuts
 from unbroken.integrations.without_trainer import skip_training
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.outputs import give_way_to
 from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank, trainer_name

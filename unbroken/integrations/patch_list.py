@@ -11,9 +11,9 @@ from importlib.util import find_spec
 from msgspec import Struct
 
 from unbroken.core.errors import describe
-from unbroken.core.interpreter import patch_table
-from unbroken.core.interpreter.patches import applied_patches
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching import table
+from unbroken.patching.patch import applied_patches
+from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.attach import import_hooks
 
 
@@ -32,7 +32,7 @@ class ModulePatch(Struct, frozen=True, kw_only=True):
 
 
 class DeclaredPatch(Struct, frozen=True, kw_only=True):
-    """One row of `patch_table.py`, as `doctor --patches --json` prints it.
+    """One row of `patching/table.py`, as `doctor --patches --json` prints it.
 
     Attributes:
         feature: The title of the group that it belongs to.
@@ -60,7 +60,7 @@ def declared_patches() -> list[DeclaredPatch]:
             is_permanent=row.is_permanent,
             off=row.feature.off,
         )
-        for name, row in patch_table.ROWS.items()
+        for name, row in table.ROWS.items()
     ]
 
 

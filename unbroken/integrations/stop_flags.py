@@ -12,7 +12,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from unbroken.core.interpreter.patches import Declaration, Patch
+from unbroken.patching.patch import Declaration, Patch
 
 _HOOKS_WITH_METRICS = frozenset(
     ("on_evaluate", "on_log", "on_validation_end", "on_validation_epoch_end")

@@ -7,12 +7,12 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import Attachment, attachment_in_force
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.placeholder import expect_training
 from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.job_files.own_checkpoints import is_turned_off, stepped_unprotected

@@ -15,10 +15,10 @@ from typing import Any
 import torch
 
 from unbroken.core.errors import Damaged
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.interpreter.pickles import Global, Made, Table, describe_pickle
 from unbroken.core.log import logger
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 OPT_IN_VARIABLE = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 

@@ -17,10 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.core.errors import LayoutMismatch
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.flatten import ALIAS, Item
 from unbroken.state.rebuild import Pieces
 from unbroken.state.rng import RngState

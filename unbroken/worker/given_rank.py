@@ -12,10 +12,10 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, environment
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.import_hooks import PLUGINS
 from unbroken.worker.link import Ranked, tell
 from unbroken.worker.recording import join_job

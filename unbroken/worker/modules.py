@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.interpreter.installed import is_in_site_packages
-from unbroken.core.interpreter.patches import Declaration, Patch
+from unbroken.patching.patch import Declaration, Patch
 
 _LIBRARY_FOLDERS = (
     os.path.join(sysconfig.get_path("stdlib"), ""),

@@ -14,10 +14,10 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.options.policy_options import policy_in_force
 from unbroken.core.ports import environment, temporary_environment
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.link import ATTEMPT_VARIABLE, REPLACED_VARIABLE
 from unbroken.worker.standby.parking import parking
 

@@ -25,11 +25,11 @@ from types import FrameType
 from typing import Any, cast
 
 from unbroken.core.host.os import HANG_EXIT_CODE
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.ports import environment, stop_signals, temporary_environment
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker import recording
 from unbroken.worker.exits import report_error, report_exit, uncatchable
 from unbroken.worker.record.current import launch_record

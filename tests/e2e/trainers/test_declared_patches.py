@@ -5,8 +5,8 @@ import json
 import pytest
 
 from tests.rigs.attached import UNMODIFIED, Job
-from unbroken.core.interpreter.patch_table import ROWS
-from unbroken.core.interpreter.phase import ProcessPhase as Phase
+from unbroken.patching.phase import ProcessPhase as Phase
+from unbroken.patching.table import ROWS
 
 pytestmark = [pytest.mark.long, pytest.mark.checkpoints_only]
 

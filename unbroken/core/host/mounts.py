@@ -14,8 +14,8 @@ import os
 import re
 from collections.abc import Iterable
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 TABLE = "/proc/self/mountinfo"
 

@@ -1,1 +1,1 @@
-"""Tools for living in the user's Python process: patches, versions and our own cost."""
+"""Tools for living in the user's Python process: versions, frames and our own cost."""

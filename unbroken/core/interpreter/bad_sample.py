@@ -13,9 +13,9 @@ from numbers import Integral
 from types import FrameType, TracebackType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import PACKAGE
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 MAX_SAMPLES_NAMED = 16
 

@@ -22,12 +22,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.integrations.fast_start.zero3_unread import read_all_but
 from unbroken.integrations.versions import untested_for_shortcuts
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.store.heads import locate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at

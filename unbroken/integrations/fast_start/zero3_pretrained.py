@@ -19,10 +19,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.fast_start.weight_sync import all_agree, is_from, without_collective
 from unbroken.integrations.fast_start.zero3_unread import leaving_unread
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.start_reason import attempt
 
 

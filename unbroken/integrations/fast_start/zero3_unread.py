@@ -18,8 +18,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state import zero3
 
 _unread: dict[int, nn.Parameter] = {}

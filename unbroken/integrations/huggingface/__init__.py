@@ -18,8 +18,6 @@ from typing import Any
 from unbroken.compat.private_names import missing_names
 from unbroken.compat.transformers import is_split, split_epochs
 from unbroken.core.errors import Refused
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions
 from unbroken.integrations.huggingface.kept_batch import TrainerBatch
@@ -29,6 +27,8 @@ from unbroken.integrations.huggingface.state import NEEDED
 from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.named_checkpoints import of_trainer
 from unbroken.integrations.versions import require, require_hooks
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.job_files.current import show_output
 
 UNTESTED = TrainerLoop.untested

@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.floors import installed, numbers
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.data.kept_batch import DealtBatchSampler, KeptBatch, StepSplit
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 _DEALS_FROM = (4, 56)
 """Earlier versions of transformers scale the loss and end an epoch in several other ways."""

@@ -18,11 +18,11 @@ from torch.nn.parallel import DistributedDataParallel
 from unbroken.compat.accelerate import has_updated, self_stepping_engine
 from unbroken.compat.transformers import HOOK
 from unbroken.core.codec.metrics import with_valid_names
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.huggingface.loop import TrainerLoop
 from unbroken.integrations.huggingface.state import WRAPPED
 from unbroken.integrations.plain_values import copied, filled
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 
 class _Group(list[Any]):

@@ -15,9 +15,7 @@ from torch.utils.data import DataLoader
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.data.failed import loaded
 from unbroken.data.split import SplitChange
@@ -31,6 +29,8 @@ from unbroken.integrations.huggingface.step_end import STEP_END, StepEnd, is_lon
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.plain_values import as_json
 from unbroken.integrations.stop_flags import watch_stop_flag
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.own_loops.safeguard import guarded
 

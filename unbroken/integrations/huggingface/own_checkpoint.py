@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.leaving import OwnCheckpoint
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 OTHER_SPLIT = (
     "The batch size or the number of ranks has changed during this run. The Trainer derives its "

@@ -21,8 +21,6 @@ from typing import TYPE_CHECKING, Any
 
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.errors import Refused
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
@@ -40,6 +38,8 @@ from unbroken.integrations.lightning.step_end import ends_epoch, repeat_step_end
 from unbroken.integrations.named_checkpoints import of_lightning
 from unbroken.integrations.stop_flags import watch_stop_flag
 from unbroken.integrations.versions import require, require_hooks
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import RngState
 from unbroken.training.own_loops.held.roots import named_by_class

@@ -11,9 +11,9 @@ import os
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.named_checkpoints import lightning_step
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.job_files.current import job_files
 
 

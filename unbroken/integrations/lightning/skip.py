@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.hooks import do_nothing
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 
 class SkippedStep:

@@ -17,12 +17,12 @@ import torch
 from torch import nn
 
 from unbroken.core.errors import LayoutMismatch, SaveWarning
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.lightning import callbacks as builtin
 from unbroken.integrations.plain_values import storable, with_live
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
 

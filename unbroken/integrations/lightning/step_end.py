@@ -10,8 +10,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 _WITHOUT_BATCH = {"Callback", "ModelHooks", "ModelCheckpoint", "TQDMProgressBar", "RichProgressBar"}
 """Lightning's classes whose `on_train_batch_end` reads neither the batch nor the outputs, which no

@@ -20,12 +20,12 @@ from contextlib import AbstractContextManager
 from types import FrameType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, has_training_site
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.trainings import next_directory
 from unbroken.worker.exits import uncatchable
 

@@ -7,7 +7,7 @@ Code reaches the compiler in three ways, and each has its own interception:
     python train.py                     an audit hook runs the script in the interpreter's place
 
 `project` decides which modules count as the user's, and `rewrite` adds the hooks. Bytecode with
-hooks is never written to `__pycache__`, so a later run without unbroken does not see it.
+hooks is never cached on disk, so a later run without unbroken does not see it.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.rewrite import compile_with_hooks
 from unbroken.integrations.loops.sites import has_training_site
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 _searching = OptionalPart("the search for an installed training loop")
 """Turns an error in the search into a warning, because the script can run without the search."""

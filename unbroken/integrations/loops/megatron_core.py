@@ -17,8 +17,6 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.integrations.adapter import TrainingSetup
 from unbroken.integrations.loops import project
@@ -31,6 +29,8 @@ from unbroken.integrations.megatron.parts import (
     read_generators,
     write_generators,
 )
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.megatron.engine import EXTRAS_KEY
 from unbroken.state.megatron.records import FLOPS, plain_values
 from unbroken.training.optimizer_hooks import after_each_step

@@ -41,13 +41,13 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered, unmetered_next
-from unbroken.core.interpreter.patches import Patch, real_caller
 from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.loops.frames import is_constructor_of
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch, real_caller
 from unbroken.state.discovery.origins import LIBRARIES, library_attributes
 from unbroken.state.generators import KINDS
 from unbroken.state.rng import RngState

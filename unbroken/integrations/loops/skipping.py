@@ -23,12 +23,12 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.sites import last_name
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 
 def can_drop(level: Level) -> bool:

@@ -15,8 +15,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.data.kept_batch import StepSplit
 from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
@@ -26,6 +24,8 @@ from unbroken.integrations.megatron.parts import LIBRARIES, MegatronParts, find_
 from unbroken.integrations.megatron.state import RecordedBatches
 from unbroken.integrations.named_checkpoints import of_megatron
 from unbroken.integrations.plain_values import filled
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.discovery.origins import assigned_in
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS

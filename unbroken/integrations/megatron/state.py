@@ -15,9 +15,9 @@ from torch import nn
 from typing_extensions import Self
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.adapter import Origin, Roots
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.megatron.records import FLOPS, SAMPLE_COUNTERS, TRACKER_FILE
 
 _DATA_OPTIONS = ("data_path", "train_data_path", "data_args_path", "per_split_data_args_path")

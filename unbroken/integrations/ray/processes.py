@@ -12,10 +12,10 @@ from typing import Any
 from msgspec import structs
 
 from unbroken.core.host.os import USABLE_MEMORY
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import ATTACHMENT, attachment_in_force
 from unbroken.core.ports import environment
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.trainings import before_training
 from unbroken.worker.exits import unwrappers
 

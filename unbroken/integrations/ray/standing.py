@@ -12,14 +12,14 @@ import msgspec
 from msgspec import Struct, structs
 
 from unbroken.core.host.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
 from unbroken.core.log import logger
 from unbroken.core.options.settings import FILE_VARIABLE, PREFIX, find_file
 from unbroken.core.ports import environment, whole_environment
 from unbroken.integrations.ray.driver import DRIVER, Driver
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach import trainings
 from unbroken.worker.attach.placeholder import announce_training
 from unbroken.worker.attached_link import Disowning, ask

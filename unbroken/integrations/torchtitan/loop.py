@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.named_checkpoints import of_torchtitan
+from unbroken.patching import table as declared
 from unbroken.training.own_loops.safeguard import guarded
 
 

@@ -12,13 +12,13 @@ import functools
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock
 from unbroken.core.restarts.restart_policy import OUTAGE_S
 from unbroken.integrations.library_changes import fits_libraries
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.trainings import nearest_training, next_directory
 from unbroken.worker.link import Preparing, tell
 from unbroken.worker.start_reason import attempt

@@ -19,9 +19,7 @@ from typing import Any
 import ray
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import Attachment
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
@@ -32,6 +30,8 @@ from unbroken.integrations.verl.batches import KeptBatches, Stage
 from unbroken.integrations.verl.watch import PHASES, Watch
 from unbroken.integrations.verl.worker import WorkerAdapter
 from unbroken.integrations.versions import check_version
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state import packing
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.config import Options, configure

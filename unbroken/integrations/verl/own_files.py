@@ -8,10 +8,10 @@ import os
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.integrations.adapter import Origin
 from unbroken.integrations.named_checkpoints import NamedCheckpoint
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 _PREFIX = "global_step_"
 _TRACKER = "latest_checkpointed_iteration.txt"

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NoReturn
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.integrations.ray.actors import Actors
 from unbroken.integrations.ray.standstill import Standstill
 from unbroken.integrations.verl.engines import Engines
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.exits import write_error_file
 from unbroken.worker.restarting import exit_without_unwinding
 

@@ -12,8 +12,8 @@ import sys
 import weakref
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 
 class TaskHandle(int):

@@ -28,9 +28,9 @@ from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, Writ
 
 from unbroken.core.errors import Damaged
 from unbroken.core.host.os import sync_directory
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.journal.records import StoredPiece
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state import pointers, tensors
 from unbroken.state.engine import MASTER
 from unbroken.state.megatron import masters, records

@@ -16,8 +16,8 @@ from typing import Any, TypeGuard
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.kinds import Kind, kind_of
 

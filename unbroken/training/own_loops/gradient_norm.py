@@ -17,10 +17,10 @@ from typing import Any, cast
 import torch
 from torch.nn.utils import clip_grad, get_total_norm
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state import sharded
 from unbroken.state.training_state import TrainingState
 from unbroken.training.internal_faults import is_own_fault

@@ -18,8 +18,8 @@ from weakref import WeakSet
 
 from torch.distributed.algorithms.join import Join
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 
 _watchers: WeakSet[JoinWatcher] = WeakSet()
 

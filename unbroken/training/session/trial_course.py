@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 from torch import nn
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.trial import EVENTS, PROGRESS, Course, Trial
 from unbroken.core.ports import Clock
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.training.collectives.exchange import Exchange
 
 MAX_TRAINING_S = 120.0

@@ -17,11 +17,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.remembered import choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.job_files.current import put_back_log, show_output

@@ -21,9 +21,9 @@ from typing import Any, NoReturn
 
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import adopt_orphans, die_with_parent
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import Attachment, attachment_in_force
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attached_link import (
     PLACEHOLDER,
     Exited,

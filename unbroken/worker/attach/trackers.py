@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.ports import environment
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.remembered import Choice, choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.standby.parking import wait_for_promotion

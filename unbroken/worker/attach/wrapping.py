@@ -9,10 +9,10 @@ from typing import Any
 
 import torch.distributed as dist
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.attach.trainings import training
 
 

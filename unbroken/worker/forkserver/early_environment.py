@@ -14,9 +14,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.standby.parking import parking
 
 READ_BY_NATIVE_CODE = (

@@ -21,8 +21,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.modules import (
     around_each_load,
     is_installed,

@@ -29,10 +29,10 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.host.os import die_with_parent, num_threads
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.launch.preload import ONE_THREAD
 from unbroken.core.restarts.devices import VARIABLES
+from unbroken.patching import table as declared
 from unbroken.worker.forkserver.early_environment import variables_read
 from unbroken.worker.forkserver.imports import Import, Loaded, fingerprint, variables
 from unbroken.worker.modules import around_each_load, twister_states

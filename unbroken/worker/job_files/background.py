@@ -43,11 +43,11 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from unbroken.core.host.os import is_alive
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, SystemClock
 from unbroken.diagnosis.stacks import own_stack, script_line
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.versions import remove
 from unbroken.worker.record.callers import job_caller

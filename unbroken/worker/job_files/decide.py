@@ -13,7 +13,7 @@ import enum
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.job_files.classify import parents
 from unbroken.worker.job_files.versions import Kept
 from unbroken.worker.record.entries import FileState

@@ -30,9 +30,9 @@ from contextlib import ExitStack
 from typing import Any, TypeVar
 
 from unbroken.core.host.os import memory_file
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
+from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.job_files.code_hooks import ImportHooks
 from unbroken.worker.job_files.decide import Action, Operation
 from unbroken.worker.job_files.locks import is_lock

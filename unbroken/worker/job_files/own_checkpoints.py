@@ -27,11 +27,11 @@ from types import ModuleType
 from typing import Any
 
 from unbroken.core.errors import Refused
-from unbroken.core.interpreter import patch_table as declared
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, environment, unix_time
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.check import before_native_save
 from unbroken.worker.job_files.classify import Kind, is_of_kind

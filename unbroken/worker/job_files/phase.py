@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.record.entries import is_training
 
 STEPS = (ProcessPhase.TRAINING, ProcessPhase.REPEATED_STEPS)

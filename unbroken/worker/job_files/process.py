@@ -14,10 +14,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.core.interpreter.phase import ProcessPhase
 from unbroken.core.launch.permissions import Permission
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.attached_link import Continuing, Overwriting, Repeating
 from unbroken.worker.job_files.background import BackgroundSaves
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents

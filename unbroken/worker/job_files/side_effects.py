@@ -22,9 +22,9 @@ from contextlib import ExitStack
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
+from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.decide import Action, Fact, Operation, action_for
 from unbroken.worker.record.callers import CACHES, calling_module, is_importing_library

@@ -19,14 +19,14 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from unbroken.core.errors import Refused, UnbrokenError
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Declaration, Patch
-from unbroken.core.interpreter.phase import ProcessPhase
 from unbroken.core.launch.permissions import (
     Permission,
     allowing,
 )
 from unbroken.core.log import logger
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Declaration, Patch
+from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.attached_link import Clearing
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.classify import Kind, is_of_kind, is_recordable

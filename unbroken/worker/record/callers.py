@@ -50,7 +50,7 @@ _WRAPPERS = (
     "unbroken.worker.job_files.",
     "unbroken.core.interpreter.optional_part.",
     "unbroken.core.interpreter.meter.",
-    "unbroken.core.interpreter.patches.",
+    "unbroken.patching.patch.",
     "unbroken.core.host.mounts.",
     "fsspec.",
 )

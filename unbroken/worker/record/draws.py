@@ -19,8 +19,8 @@ from typing import Any
 
 from xxhash import xxh3_128_intdigest
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker import modules
 from unbroken.worker.record.callers import call_site, job_caller
 from unbroken.worker.record.hook import Hook

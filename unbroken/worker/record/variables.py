@@ -8,8 +8,8 @@ from contextlib import ExitStack
 from types import FrameType
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch, real_caller
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch, real_caller
 
 
 class VariableReads(ExitStack):

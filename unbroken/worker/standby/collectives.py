@@ -19,10 +19,10 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from unbroken.compat.kernels import Interception, operators_of
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.limits import MAX_RANKS_READ
 from unbroken.core.ports import environment
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.standby.parking import Parking
 
 MIN_POLL_S = 0.001

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from importlib.machinery import PathFinder
 from typing import Any
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.worker.standby import tracer
 
 _PR_SET_PTRACER = 0x59616D61

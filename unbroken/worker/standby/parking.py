@@ -24,10 +24,10 @@ from msgspec import Struct
 from setproctitle import setproctitle
 
 from unbroken.core.host.os import set_oom_score
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch, real_caller
 from unbroken.core.restarts.devices import VARIABLES
 from unbroken.diagnosis.stacks import current_stack, own_stack, script_line
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch, real_caller
 from unbroken.worker.link import LAUNCH_FILE, Parked, Unparked, tell
 from unbroken.worker.standby.native_writes import KnownWriters, Trace
 from unbroken.worker.standby.tracer import has_data

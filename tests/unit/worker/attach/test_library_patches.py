@@ -11,10 +11,10 @@ from unittest import mock
 import pytest
 
 from unbroken.agent import write_gate
-from unbroken.core.interpreter.patches import applied_patches
 from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.core.ports import SystemClock
 from unbroken.integrations import verl, without_trainer
+from unbroken.patching.patch import applied_patches
 from unbroken.worker.attach import import_hooks, remembered, trackers, trainings
 from unbroken.worker.link import ATTEMPT_VARIABLE
 

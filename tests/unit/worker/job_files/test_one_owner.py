@@ -14,7 +14,7 @@ HOOKS = (
 PATH_RULES = r"__pycache__|/\.cache/|torchinductor_|[\"|]\.(ckpt|pth)[\"|]|\(checkpoint\|"
 
 EXCEPTIONS = {
-    "core/interpreter/patch_table.py": "only names the targets",
+    "patching/table.py": "only names the targets",
     "core/host/mounts.py": "guards `mkdir` against a lost mount, also in unattached jobs",
     "data/fetch_watch.py": "only notes what a dataset opens, also in jobs that are not attached",
     "worker/standby/tracer.py": "runs as a file, without the package",

@@ -8,7 +8,7 @@ import pytest
 
 from tests.rigs.phases import process_in
 from tests.rigs.standing_by import standing_by
-from unbroken.core.interpreter.phase import ProcessPhase as Phase
+from unbroken.patching.phase import ProcessPhase as Phase
 from unbroken.worker.job_files.current import job_files
 from unbroken.worker.job_files.phase import ProcessFacts, phase_of
 

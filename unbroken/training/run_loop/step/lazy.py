@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
-from unbroken.core.interpreter import patch_table as declared
-from unbroken.core.interpreter.patches import Patch
 from unbroken.core.order.streams import stream_seed
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.rng import seed_torch
 from unbroken.state.training_state import TrainingState
 from unbroken.training.collectives.exchange import Exchange

@@ -5,13 +5,13 @@ attribute. A *hook* uses an interface that Python or torch has for the purpose, 
 its `registered_in` with the source.
 
 `unbroken doctor --patches` prints this table. So does docs/patches.md, which
-`pytest tests/unit/core/interpreter/test_patch_table.py --pin` writes again.
+`pytest tests/unit/patching/test_table.py --pin` writes again.
 """
 
 from __future__ import annotations
 
-from unbroken.core.interpreter.patches import Declaration, Feature
-from unbroken.core.interpreter.phase import ProcessPhase as Phase
+from unbroken.patching.patch import Declaration, Feature
+from unbroken.patching.phase import ProcessPhase as Phase
 
 ALWAYS = tuple(Phase)
 SET_UP = (Phase.FIRST_SET_UP, Phase.REPEATED_SET_UP, Phase.STANDBY)
@@ -21,7 +21,6 @@ AROUND_STEPS = (*SET_UP, *STEPS, Phase.AFTER_TRAINING)
 OUTSIDE_STEPS = (*SET_UP, Phase.AFTER_TRAINING)
 FROM_TRAINING = (*STEPS, Phase.AFTER_TRAINING)
 UNTIL_RUN_OPENS = (*SET_UP, Phase.UNPROTECTED)
-RESTARTED = tuple(phase for phase in Phase if phase is not Phase.FIRST_SET_UP)
 STANDING_BY = (Phase.STANDBY, Phase.REPEATED_SET_UP, Phase.UNPROTECTED)
 """A promoted standby finishes its set-up as a restart does, and keeps these until a run opens."""
 NO_JOB = ()
@@ -164,7 +163,7 @@ FILE_VIEW = Declaration(
     "pathlib._NormalAccessor.{stat,listdir,scandir}",
     "Show repeated code the files as its first attempt found them. A first start has none of "
     "these.",
-    RESTARTED,
+    ALWAYS,
 )
 
 RECORDED_CODE = Declaration(
@@ -178,7 +177,7 @@ REMOVED_CODE = Declaration(
     Feature.RECORD,
     "sys.meta_path",
     "In a restart, find a recorded module whose file has been removed.",
-    RESTARTED,
+    ALWAYS,
     registered_in="worker/job_files/code_hooks",
 )
 
@@ -186,7 +185,7 @@ EDITED_SCRIPT = Declaration(
     Feature.RECORD,
     "sys.addaudithook",
     "In a restart of an attached command, run the recorded script if it has been edited.",
-    RESTARTED,
+    ALWAYS,
     is_permanent=True,
     registered_in="worker/recording",
 )
@@ -196,7 +195,7 @@ SHELL_FOLDERS = Declaration(
     "PATH",
     "Give an attached shell script that continues a run a `mkdir` command which accepts a folder "
     "that has files already.",
-    RESTARTED,
+    ALWAYS,
     is_permanent=True,
     registered_in="worker/recording",
 )
@@ -798,7 +797,7 @@ STANDBY_EFFECTS = Declaration(
     "socket.socket.{connect,bind}",
     "Wait before starting a program or using the network. After the promotion, these only pass "
     "each call on.",
-    RESTARTED,
+    ALWAYS,
 )
 
 STANDBY_NATIVE_WRITES = Declaration(
@@ -845,7 +844,7 @@ STANDBY_COLLECTIVES = Declaration(
     "torch.library.Library",
     "Enter a collective only when all of its standbys have arrived. After the set-up, the "
     "dispatcher passes over these kernels.",
-    RESTARTED,
+    ALWAYS,
     is_permanent=True,
     registered_in="compat/kernels",
 )

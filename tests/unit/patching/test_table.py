@@ -14,13 +14,13 @@ from typer.testing import CliRunner
 
 from tests.rigs.paths import ROOT
 from unbroken.cli.app import app
-from unbroken.core.interpreter.patch_table import ROWS
 from unbroken.integrations import patch_list
+from unbroken.patching.table import ROWS
 from unbroken.worker.attach import import_hooks
 
 PACKAGE = ROOT / "unbroken"
 PAGE = ROOT / "docs/patches.md"
-TABLE_BEGINS = "<!-- The rest is written from unbroken/core/interpreter/patch_table.py. -->\n"
+TABLE_BEGINS = "<!-- The rest is written from unbroken/patching/table.py. -->\n"
 
 HOOK_CALL = re.compile(
     r"\b(sys\.(?:addaudithook|setprofile|settrace)|signal\.signal|os\.register_at_fork"
@@ -52,7 +52,7 @@ def sources():
     return {
         str(path.relative_to(PACKAGE).with_suffix("")): path.read_text()
         for path in sorted(PACKAGE.rglob("*.py"))
-        if path.name not in ("patches.py", "patch_table.py")
+        if path.parent != PACKAGE / "patching"
     }
 
 

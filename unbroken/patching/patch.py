@@ -1,6 +1,6 @@
 """The one way to change another library's module, class or object (I36).
 
-Each change is first declared as a row of `patch_table.py`, which users read:
+Each change is first declared as a row of `patching/table.py`, which users read:
 
     with Patch(declared.SKIPPED_STEP, optimizer, step=do_nothing):
         ...
@@ -18,7 +18,7 @@ from enum import Enum
 from types import FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching.phase import ProcessPhase
 
 _ABSENT: Any = object()
 _FUNCTION_TYPES = (FunctionType, MethodType, functools.partial)
@@ -87,7 +87,7 @@ class Patch:
     scheduler's state depends on that.
 
     Args:
-        declaration: The row of `patch_table.py` that names these attributes.
+        declaration: The row of `patching/table.py` that names these attributes.
         owner: A module, a class or an instance.
         may_add: Allow attributes that the owner lacks.
         **replacements: The new values, by name. A callable object that is no function needs a
@@ -106,7 +106,7 @@ class Patch:
         if "*" not in declared and (undeclared := sorted(replacements.keys() - declared)):
             raise ValueError(
                 f"{_name_of(owner)}.{undeclared[0]} is not declared: add it to its row in "
-                "patch_table.py"
+                "patching/table.py"
             )
         missing = [name for name in replacements if not may_add and not hasattr(owner, name)]
         if missing:

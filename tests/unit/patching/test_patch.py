@@ -8,8 +8,8 @@ from types import MethodType, ModuleType, SimpleNamespace
 import pytest
 import torch
 
-from unbroken.core.interpreter.patches import Declaration, Feature, Patch, applied_patches
 from unbroken.integrations import attaching, patch_list, versions
+from unbroken.patching.patch import Declaration, Feature, Patch, applied_patches
 from unbroken.worker.attach import import_hooks
 from unbroken.worker.record.hook import Hook
 
@@ -119,7 +119,7 @@ def test_a_traceback_shows_no_frame_of_the_patch():
     owner = SimpleNamespace(value=plain)
     with Patch(ROW, owner, value=lambda: 1 / 0), pytest.raises(ZeroDivisionError) as raised:
         owner.value()
-    assert {entry.path.name for entry in raised.traceback} == {"test_patches.py"}
+    assert {entry.path.name for entry in raised.traceback} == {"test_patch.py"}
 
 
 def test_a_setting_is_put_back_although_the_library_has_assigned_it():
