@@ -49,7 +49,6 @@ from unbroken.training.session.persistence import Persistence
 from unbroken.training.session.replay import ReplayChecker
 from unbroken.training.session.step_journal import StepJournal
 from unbroken.training.snapshots.decision import (
-    AFTER_TRAINERS_SAVE,
     Action,
     BoundaryState,
     SaveRequest,
@@ -296,9 +295,6 @@ class Checkpointer:
         """
         step = self._counters.step
         self._observe(flags, record)
-        is_final = last or flags.stop
-        if self.requested == AFTER_TRAINERS_SAVE and not is_final and self._is_any_rank_saving():
-            self.requested = None  # `Flags.has_own_save` asks again once the files are complete
         state = BoundaryState(
             step,
             is_checkpoint_due=self._schedule.due,
@@ -322,12 +318,6 @@ class Checkpointer:
         self.protection.review(step, last=last)
         self.protection.stop_if_asked()
         return action.stops
-
-    def _is_any_rank_saving(self) -> bool:
-        """Ask all ranks, because the trainer has begun its save after the flags went out."""
-        with contextlib.suppress(ExchangeFailed):  # the next step reports it
-            return any(self._context.exchange.share(recorded_launch.holds_snapshots(), bool))
-        return False
 
     def _observe(self, flags: Flags, record: BoundaryRecord) -> None:
         """Take in the step record, and what has become of the earlier snapshots."""
