@@ -101,16 +101,18 @@ class UnfinishedWrites:
         listed.
         """
         handled = sys.exc_info()[1]
+        buffer = getattr(file, "buffer", file)
+        attributes = vars(getattr(buffer, "raw", buffer))
 
         def closed() -> None:
+            attributes.pop("flush", None)  # the real one raises for a closed file
             if sys.exc_info()[1] is handled:
                 self._call(self.end, path)
             else:
                 self._interrupted.add(path)
 
-        buffer = getattr(file, "buffer", file)
         # A raw file has nothing to flush, and its buffer never asks it to. Its `close` does.
-        vars(getattr(buffer, "raw", buffer))["flush"] = closed
+        attributes["flush"] = closed
 
     def end(self, path: str) -> None:
         """Note that a file is complete. In a new folder, it stays listed until the folder is."""

@@ -110,7 +110,8 @@ class View(ExitStack):
         try:
             folder = "" if dir_fd is None else os.readlink(f"/proc/self/fd/{dir_fd}")
             path = os.path.abspath(os.path.join(folder, os.fsdecode(file)))
-        except (OSError, TypeError):
+        except Exception:  # noqa: BLE001
+            # `__fspath__` may raise anything. The job's own call then reports it.
             return ""
         if not is_recordable(path):
             return ""
