@@ -28,8 +28,9 @@ class CountingClock:
         self._own = threading.local()
 
     def monotonic(self):
-        if threading.get_ident() == self._owner:
-            self._now_s += self.reading_s
+        if threading.get_ident() != self._owner:
+            return self._now_s + self.reading_s  # always later than what it was told of
+        self._now_s += self.reading_s
         return self._now_s
 
     def thread_time(self):
