@@ -95,6 +95,21 @@ def test_of_two_hosts_that_both_found_the_lease_free_the_later_one_keeps_it(acqu
     assert read_lease(str(tmp_path)).host == "second"
 
 
+@pytest.mark.parametrize(("was_late", "keeper"), [(False, "first"), (True, "second")])
+def test_an_established_holder_gives_way_only_after_a_late_renewal(
+    acquire, tmp_path, was_late, keeper
+):
+    established = acquire("first")
+    for _ in range(leases._CONTESTED_RENEWALS):
+        established._renew_if_own()
+    os.truncate(established.path, 0)
+    newcomer = acquire("second")
+    established._renewed_s -= leases.EXPIRY_S * was_late
+    established._renew_if_own()
+    newcomer._renew_if_own()
+    assert read_lease(str(tmp_path)).host == keeper
+
+
 @pytest.mark.parametrize(
     ("ask", "answer"), [(DiskTier.read, b"first\nsecond\n"), (DiskTier.size, 13)]
 )

@@ -7,7 +7,8 @@ holder's `node_timeout_s`. A bucket has neither locks nor overwrites, so `Bucket
 same record in a compare-and-swap register.
 
 On sshfs, each host has its own locks and inode numbers, so only the file's content tells who holds
-the lease. It is therefore read again before each renewal, commit and release.
+the lease. It is therefore read again before each commit, a release, and each renewal before which
+the lease may have changed hands.
 
 The lease only keeps writers from disturbing each other. Safety comes from the commit log, which
 fences older generations (I6).
@@ -53,6 +54,8 @@ POLL_S = 0.25
 
 _MAX_BYTES = 64 << 10
 _MAX_READS = 3
+_CONTESTED_RENEWALS = 4
+"""Of two hosts that have both found the lease free, one sees the other within so many renewals."""
 _NOT_A_FILE = frozenset({errno.ELOOP, errno.EISDIR, errno.ENXIO})
 """What opening a symbolic link, a directory, or a socket or device gives."""
 
@@ -122,6 +125,7 @@ class WriterLease:
         self._pid = os.getpid()
         self._round = environment(ROUND_VARIABLE)
         self._renewals = 0
+        self._renewed_s = 0.0
         self._size_bytes = os.fstat(fd).st_size
         self._released = threading.Event()
         self._writing = threading.Lock()
@@ -218,8 +222,16 @@ class WriterLease:
     def _renew_if_own(self) -> None:
         # Tried again; if the disk stays broken, the lease rightly expires.
         with self._writing, suppress(OSError):
-            if not self._released.is_set() and not self._has_successor():
+            if not self._released.is_set() and (
+                self._is_uncontested() or not self._has_successor()
+            ):
                 self._renew()
+
+    def _is_uncontested(self) -> bool:
+        """Return True if nobody can have taken the lease. That saves calls on a file server."""
+        silent_s = SystemClock().monotonic() - self._renewed_s
+        is_punctual = silent_s < 2 * Timeouts(node_timeout_s()).renew_s
+        return is_punctual and self._renewals >= _CONTESTED_RENEWALS
 
     def _has_successor(self) -> bool:
         """Return True if the file names another writer.
@@ -237,8 +249,10 @@ class WriterLease:
         raw = (msgspec.json.format(record) + b"\n").ljust(min(self._size_bytes, _MAX_BYTES))
         self._renewals = self._renewals + 1
         self._size_bytes = len(raw)
+        began_s = SystemClock().monotonic()
         os.pwrite(self._fd, raw, 0)
         os.fsync(self._fd)
+        self._renewed_s = began_s
 
 
 class BucketLease:
