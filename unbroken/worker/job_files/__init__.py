@@ -21,13 +21,24 @@ Take this script, which is killed in step 95 and has a snapshot of step 90:
    is cut back to step 90 (`logs.py`), and `step-92.pt` is moved aside (`undo.py`).
 5. Steps 91 to 95 run again, and find the files as their first attempt did.
 
-Where a restart cannot be made right, the job stops and names the file (I27).
+Where a restart cannot be made right, the job stops and names the file. No restart may lose a byte
+that the uninterrupted command would have kept (invariant I27 in `docs/architecture.md`).
+
+An *attached* job is an unchanged command under `unbroken run --attach`. That `unbroken run` process
+is the *launcher*, and the *workers* run the script. A *launch* is one such command, given by a
+person. A *start* is one execution of the script from its first line, so a launch with two restarts
+has three starts. A *training* is one training loop, and its *run* is the folder with its saved
+state. The run is *opened* when the script reaches that loop.
 
 The *set-up* is the code before a training. The *lost steps* are those after the restored snapshot.
 An *output* is a path that the job has written, and a *result* is an output of a training or of
 later code. A *section* counts where the program is: 0 before its first training, 1 in it, 2 after
 it, and so on. A *hot standby* is a process that runs the set-up ahead of time, and is *promoted* to
 a worker after a failure.
+
+*Repeated code* is all that a restart or a standby runs before the interrupted training goes on: the
+set-up, and any finished training with the code after it. That stretch is also called the *replay*.
+It does not include the lost steps, which come after it.
 
 In a worker:
 

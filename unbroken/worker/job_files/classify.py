@@ -3,6 +3,9 @@
 For example, `out/checkpoint-500` is of the kinds CHECKPOINT and ONE_STEP, and `out/args.json` is a
 DESCRIPTION. The other modules use a kind where the job's calls alone do not tell what a file is
 for.
+
+The *set-up* is the script's code before its training, which each restart runs again. A *hidden*
+path stays on the disk, but appears absent to that code.
 """
 
 from __future__ import annotations
@@ -42,23 +45,40 @@ class Kind(enum.Enum):
     LIBRARY = enum.auto()
     """Installed code, or in a cache that several jobs can use at once."""
     RUNTIME = enum.auto()
-    """A device, or a file of a launcher, unless it is below the working directory."""
+    """A device, a file of the kernel, or a file of unbroken or torchrun.
+
+    A project in `~/unbroken-demo` matches too, so `check.py` exempts the working directory.
+    """
     TRACKER = enum.auto()
     """The folder of W&B or MLflow, or TensorBoard's events."""
     DESCRIPTION = enum.auto()
-    """A log or the settings of a run. No set-up takes it for a cache."""
+    """A log, the settings or a copy of the code, such as `train.log`, `args.json` or `run.sh`.
+
+    A script writes such a file at each start, and skips no work because the file exists. So it can
+    be hidden from a restart, unlike a cache such as a tokenised data set.
+    """
     CHECKPOINT = enum.auto()
     """One checkpoint, as a file or a folder."""
     SERIALISED = enum.auto()
     """In a format that programs use both for checkpoints and for data."""
     ONE_STEP = enum.auto()
-    """A trainer's checkpoint. In other names, such as `checkpoint_0.pt`, a number may be a rank."""
+    """A checkpoint whose number is surely a step or an epoch, such as `checkpoint-500`.
+
+    If a later launch asks for it by name, it is no longer hidden. In other names, such as
+    `checkpoint_0.pt`, the number may be a rank.
+    """
     FLAG = enum.auto()
-    """Without a format, so it may matter only by being there."""
+    """Without a suffix, or with one such as `.flag`, so it may matter only by being there.
+
+    A script may create `mail_sent` so as to send a mail only once. `undo.py` leaves that in place.
+    """
     STEP_0 = enum.auto()
-    """The initial state, which a set-up may save."""
+    """A checkpoint of the initial state, such as `checkpoint-0`.
+
+    It is hidden from a restart even if the set-up has saved it, or the script would resume from it.
+    """
     LOCK = enum.auto()
-    """It may be a lock that is only a file or a folder."""
+    """It may be a lock that is taken by creating the path, and released by removing it."""
     STREAM = enum.auto()
     """In a format that programs also keep open and add to, such as a dump of activations."""
 
@@ -85,12 +105,18 @@ def is_of_kind(path: str, *kinds: Kind) -> bool:
 
 
 def is_recordable(path: str) -> bool:
-    """Return False for a path such as `/dev/stdout`, and for a name that the record cannot hold."""
+    """Return True if the path may go into the launch record, which lists the job's files.
+
+    A path such as `/dev/stdout` may not, and neither may a name with an unprintable character.
+    """
     return not path.startswith(_NOT_A_FILE) and path.isprintable()
 
 
 def numbered(path: str) -> tuple[str, list[int]]:
-    """Split `out/step-30` into its family, `out/step-0`, and the numbers in its name, `[30]`."""
+    """Split `out/step-30` into its family, `out/step-0`, and the numbers in its name, `[30]`.
+
+    Of two paths in one family, callers take the one with the higher numbers for the newer one.
+    """
     folder, name = os.path.split(path)
     numbers = [int(number) for number in _NUMBER.findall(name)]
     return os.path.join(folder, _NUMBER.sub("0", name)), numbers

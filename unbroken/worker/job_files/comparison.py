@@ -3,6 +3,8 @@
 For example, the set-up has removed `out/best.pt` through a shell, and native code has begun
 `out/train.log` anew. `change_of` finds REMOVED and REWRITTEN. By `decide.repair_for`, the
 checkpoint is then put back, and the log gets its old rows in front of the new ones.
+
+The *set-up* is the script's code before a training, which each restart runs again.
 """
 
 from __future__ import annotations

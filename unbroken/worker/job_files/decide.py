@@ -5,6 +5,9 @@
     states_at_snapshot    which state each file must get back before the lost steps are repeated
 
 A *result* is a file that the job has written in or after a training, such as a checkpoint.
+
+The *set-up* is the script's code before a training, which each restart runs again.
+A *start* is one execution of the script from its first line.
 """
 
 from __future__ import annotations

@@ -1,8 +1,14 @@
 """Replace `open`, `os.rename` and Python's other file functions in a worker.
 
+A *worker* is a process that runs the user's script. Each *start* of the script adds the paths that
+it writes, its *outputs*, to the *launch record*. With that list, a restart can run the *set-up*,
+which is the code before the training, a second time without harm. `current.install` creates the
+hooks.
+
 Each replacement gets the original function as its first argument, and has the same three parts:
 
-1. Pass on a call that is not the job's, or whose path cannot be recorded.
+1. Pass on a call whose path cannot be recorded, or that is not the job's: it comes from unbroken,
+   or from a library that looks after its own files, such as `triton` or `wandb`.
 2. Ask `writes.py` (for a change) or `view.py` (for a read) what to do. Both look the answer up in
    the table of `decide.py`, by the process's phase and the operation.
 3. Call the original, unless the answer was to skip the call.
@@ -10,8 +16,8 @@ Each replacement gets the original function as its first argument, and has the s
 `record.call(function)` runs our own code with the hooks off, so that it sees the real files.
 `record.is_inside` is True meanwhile.
 
-An audit hook would need no patch, but it cannot change a call, and it slows every `id()` of the
-process.
+An audit hook (`sys.addaudithook`) would need no patch, but it cannot change a call. It would also
+slow every `id()` of the process, because that raises an audit event.
 """
 
 from __future__ import annotations
@@ -67,7 +73,8 @@ class FileHooks(ExitStack):
         is_standby = files.phase is ProcessPhase.STANDBY
         if is_standby:
             self.enter_context(files.standby_guard).watch()
-        # Only an attached job has its outputs recorded. Any standby must wait before a change.
+        # Only an attached job (`unbroken run --attach`) has its outputs recorded, because its
+        # script knows nothing of restarts. Any job's hot standby may have to wait before a change.
         if files.record.has_outputs or is_standby:
             self._hook_changes()
         if files.record.has_outputs:
@@ -189,6 +196,8 @@ class FileHooks(ExitStack):
         def recorded() -> None:
             target = self.writes.prepare(dst, Operation.LINK)
             action = Action.PASS if target is None else target.action
+            # REUSE makes an earlier start's link anew. A repeated set-up gets SKIP instead,
+            # because the training may have pointed a link such as `latest` elsewhere since.
             if action is Action.REUSE:
                 self._record.call(os.unlink, dst)
             if action is not Action.SKIP:
@@ -211,14 +220,22 @@ class FileHooks(ExitStack):
     ) -> T:
         """Make a call that fails if its path exists. That is how a program takes a lock.
 
-        A lock is no output. It is never hidden or taken over, because its holder may be alive.
+        `is_lock` has three answers:
+
+            True   The name or the calling library shows a lock. A lock is no output. It is never
+                   hidden or taken over, because its holder may be alive.
+            False  The path is treated as an output, but may be a lock by another name. `locks.py`
+                   takes it for one if a set-up keeps trying to create it.
+            None   The call cannot take a lock, as with `os.makedirs(path, exist_ok=True)`.
 
         Args:
             file: The path.
             plain: Makes the call as it is.
             recorded: Makes the call for an output.
-            is_listed: List the path even if it does not look like a lock. The other calls do not
-                need that, because a restart takes over what its first attempt has created.
+            is_listed: In a set-up, add the path to this process's list of held locks even if
+                `is_lock` is False, so that a restart which polls it can remove it. Only `os.open`
+                needs that, because it takes over only a hidden path. For `open`, `os.mkdir` and
+                links, a restart also takes over a visible path that the same code has created.
         """
         record, locks = self._record, self._files.locks
         path = self.view.path_of(file) if record.has_outputs and not record.is_inside else ""
@@ -267,7 +284,9 @@ class FileHooks(ExitStack):
             original(src, dst, **kwargs)
             return
         action = self.writes.decide_removal(src, Operation.RENAME)
-        if action is Action.HIDE:  # `out` keeps its results, and the first `out.old` appears again
+        # A repeated set-up renames `out` to `out.old`, but `out` now holds the training's results.
+        # So `out` only appears absent, and the `out.old` of the first start is no longer hidden.
+        if action is Action.HIDE:
             self._files.outputs.show(view.path_of(dst))
         if action in (Action.HIDE, Action.SKIP):
             return

@@ -1,7 +1,9 @@
-"""Back up the job's files in the launcher while the job's code is repeated, and repair them (I27).
+"""Back up the job's files in the launcher while the job's code is repeated, and repair them.
 
-The hooks in a worker see only Python's calls. A restart's set-up may also run `os.system("rm -rf
-out")`, or let native code empty a database. So the launcher keeps two kinds of backup.
+The *launcher* is the `unbroken run` process, which outlives the workers. A restart repeats the
+script's *set-up*, which is the code before a training loop. The hooks in a worker see only Python's
+calls, but that set-up may also run `os.system("rm -rf out")`, or let native code empty a database.
+So the launcher keeps two kinds of backup.
 
 The *full backup* has all the job's files, and exists only during a repeated set-up:
 
@@ -18,6 +20,18 @@ fold again, and must read the first fold's `best.pt`:
 1. `back_up_training_outputs` keeps that version when the first training finishes.
 2. `restore_training_outputs` puts it in place when the restart passes that training.
 3. `settle` puts the newest version back.
+
+A backup is a `VersionStore`, and each version in it is a `Kept` (see `versions.py`):
+
+    is_own       the job has certainly written the file. Any other may be another job's.
+    is_result    the job has written the file in a training, or in later code
+    is_stream    the job keeps the file open or appends to it, as with a log or a database
+    is_at(path)  the file at that path has this version's size and time
+    is_whole     the backup still has this version's content
+    is_linked    the backup has only a hard link, so a write to the file would change it too
+
+To *put back* a version gives it the file's name again. To *set aside* a version keeps it under
+another name until a person deletes it.
 """
 
 from __future__ import annotations
@@ -85,7 +99,7 @@ class FileKeeper:
     """The backups of one launcher. `cluster/attached/service.py` calls it for the workers.
 
     Args:
-        store: The folder for all backups, below the first run folder.
+        store: The folder for all backups, below the run folder of the command's first training.
         skipped: The folders that are not the job's. The caller may add more.
         say: Prints a message for the user.
     """
@@ -97,7 +111,7 @@ class FileKeeper:
         self._backup: VersionStore | None = None
         self._lock = contextlib.ExitStack()
         self._is_full = False
-        """False if the backup only has the files that old versions have replaced."""
+        """False if `_put_in_place` has begun the backup, for only the files that it replaces."""
         self._in_use: Collection[str] = ()
         self._in_place: dict[str, Kept] = {}
         """The old versions that `restore_training_outputs` has put in place, by path."""
@@ -117,13 +131,16 @@ class FileKeeper:
         return self._backup is not None and self._is_full
 
     def back_up(self, files: KnownFiles, in_use: Collection[str]) -> None:
-        """Make the full backup. Call before a set-up is repeated.
+        """Make the full backup. Call before a set-up is repeated, unless `has_full_backup`.
+
+        If a repeated set-up fails, its backup also serves the next one, because it is the older.
 
         Args:
             files: The job's files, from its launch records.
             in_use: Files that are left out, because a process of the job still writes them, such as
                 the log of a shell script that waits for the training.
         """
+        # End any partial backup of `_put_in_place`, so that the newest versions are backed up.
         self.settle(Comparison(is_repeat=False, open_files=in_use))
         self._settle_abandoned()
         self._join_closed(in_use)
@@ -149,7 +166,8 @@ class FileKeeper:
     def put_back_removed(self) -> None:
         """Put back the job's own files that the set-up has removed, without waiting for `settle`.
 
-        Call when a run is opened. Its trainer may need its own checkpoints for the restore.
+        Call when the script reaches a training, before its state is restored. The trainer may need
+        its own checkpoints for that.
         """
         if self._backup is not None and self._is_full:
             for kept in _changed_files(self._backup):
@@ -157,7 +175,10 @@ class FileKeeper:
                     self._restore(kept)
 
     def put_back_log(self, path: str) -> None:
-        """Put back one file that the set-up has removed or emptied, and is about to continue."""
+        """Put back one file that the set-up has removed or emptied, and needs before `settle`.
+
+        That is a log which the script is about to continue, or a file in a dataset's cache.
+        """
         kept = None if self._backup is None else self._backup.files.get(path)
         if kept is not None and not kept.is_at(path) and kept.is_whole:
             comparison = Comparison()
@@ -185,6 +206,11 @@ class FileKeeper:
     def settle(self, comparison: Comparison) -> None:
         """Compare the files with the backup, repair them, and delete the backup.
 
+        Args:
+            comparison: The circumstances, and afterwards the outcome. Its `is_repeat` says that all
+                code since the backup had run before. Otherwise a change may be wanted, so the
+                changed file stays and the old version is set aside (see `decide.repair_for`).
+
         Raises:
             Refused: A result is lost, or the set-up has converted the user's data a second time.
         """
@@ -193,7 +219,8 @@ class FileKeeper:
             return
         self._backup = None
         comparison.is_repeat &= self._is_full
-        # First take back `restore_training_outputs`. A file without a backup had been removed.
+        # First take back `restore_training_outputs`. If the backup lacks such a path, later code
+        # had removed the file before the failure, so it is removed again.
         for path, shown in self._in_place.items():
             if shown.is_at(path) and path in backup.files:
                 put_back(backup.files[path])
@@ -213,7 +240,9 @@ class FileKeeper:
     def before_overwrite(self, path: str, *, in_place: bool) -> None:
         """Secure the kept versions of a file that Python is about to overwrite.
 
-        A large version has no copy. It gets a hard link, and the job then writes to a new inode.
+        A large file usually has no copy. The full backup has a hard link to it. The backup of a
+        training's outputs gets its link only now, because a link would keep a deleted file's space.
+        The job then writes to a new inode, so that the links keep the old content.
 
         Args:
             path: The file.
@@ -247,6 +276,7 @@ class FileKeeper:
     def set_aside(self, path: str) -> bool:
         """Keep a copy of a file for good, and tell the user where. Returns False if that fails."""
         backup = VersionStore(self._new_folder())
+        # With `is_stream`, even a large file is copied instead of linked, if there is room.
         kept = backup.describe(path, os.lstat(path), is_stream=True)
         is_kept = not backup.add([kept])
         if is_kept:
@@ -433,6 +463,8 @@ class FileKeeper:
             self._is_full = False
         backup = self._backup
         path = version.path
+        # Secure the present file first. A partial backup takes it now. If the full backup does not
+        # know it, and it is no old version that was put there, it is set aside.
         if status := status_of(path):
             if path not in backup.files and not self._is_full:
                 backup.add([backup.describe(path, status, is_own=True, is_result=True)])
@@ -513,7 +545,9 @@ def _changed_files(backup: VersionStore) -> list[Kept]:
 def put_back_displaced(store: str, say: Callable[[str], None]) -> None:
     """Put back the files of lost steps that the job did not live to write again.
 
-    Call after a job's last process, which may have died in its repeated steps.
+    The *lost steps* are those after the snapshot from which a restart resumes. `undo.py` moves
+    their files into the `lost-*` folders until those steps are repeated. Call after a job's last
+    process, which may have died before that.
     """
     for folder in glob.glob(os.path.join(glob.escape(store), "lost-*")):
         Displaced(folder, say).put_back()

@@ -1,4 +1,4 @@
-"""Tell the launcher where a training is, so that its `FileKeeper` knows when to repair files (I27).
+"""Tell the launcher where a training is, so that its `FileKeeper` knows when to repair files.
 
 The requests do not go through `LaunchRecord.call`: the launcher's backup must end even if an error
 has turned the record off.

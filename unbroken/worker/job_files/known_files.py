@@ -3,6 +3,8 @@
 If Python has written `out/train.log`, then `out` is an *output folder*, and a new `out/model.bin`
 is probably the job's too, although native code or a child process wrote it. What those write
 elsewhere is not listed, because it cannot be told from another job's files.
+
+The *set-up* is the script's code before a training, which each restart runs again.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ Suppose that `train.log` has rows up to step 95, and the job resumes from step 9
    to the run folder first.
 
 The file is cut only if `tallies.py` shows that the job wrote every byte after that length.
+
+The *set-up* is the script's code before a training, which each restart runs again. The
+*replay* is all that a restart runs before the interrupted training goes on.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ may be a cache, such as a tokenised data set. The exception is a *description* o
 
 A *section* counts where the program is: 0 before its first training, 1 in it, 2 after it, and so
 on.
+
+The *set-up* is the script's code before a training, which each restart runs again.
+A *start* is one execution of the script from its first line. A *launch* is one `unbroken run`
+command with all its restarts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Tell which phase a process is in. The file hooks choose their rules by the result."""
+"""Tell which phase a process is in. The file hooks choose their rules by the result.
+
+The *set-up* is the script's code before a training, which each restart runs again.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,12 @@
 `JobFiles` has three groups of methods. The file hooks ask it for the process's phase and for facts
 about a path. They report reads and writes to it. And the training session tells it when a run is
 opened, has a snapshot, is resumed and is closed.
+
+The *set-up* is the script's code before a training, which each restart runs again.
+A *start* is one execution of the script from its first line. A *launch* is one `unbroken run`
+command with all its restarts. The *replay* is all that a restart runs before the interrupted
+training goes on. A *section* counts where the program is: 0 before its first training, 1 in it, 2
+after it, and so on. A *result* is a file that the job has written in or after a training.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ and the same call would fail. The code before and after a training is not undone
 gets success instead. So does a call in a repeated step that `undo.py` could not prepare for.
 
 A *moment* is a section of the program, and the number of finished steps.
+
+The *set-up* is the script's code before a training, which each restart runs again.
+A *start* is one execution of the script from its first line.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Make a hot standby wait before it changes something that the running job uses.
 
-A hot standby runs the script's set-up while the job is still training, so that it can take a failed
-worker's place at once. That is its *promotion*. Until then, it must not remove `out`, begin a
-second tracker run or take the job's port, so it waits at such a call.
+A *hot standby* is a spare process. It runs the script's *set-up*, which is the code before the
+training, while the job is still training. So it can take a failed worker's place at once, which is
+its *promotion*. Until then, it must not remove `out`, begin a second tracker run or take the job's
+port, so it waits at such a call.
 
 Its set-up may still use the caches of libraries and its own temporary files, and run programs that
-only read. `Writes` also lets it log, by postponing the text. What these hooks cannot see is held by
-`standby/native_writes.py`.
+only read. `Writes` also lets it log, by postponing the text. These hooks cannot see native code or
+child processes. `standby/native_writes.py` makes those wait, except on the paths allowed here.
 """
 
 from __future__ import annotations
@@ -39,7 +40,11 @@ _CLIENTS = (
     "httpcore2.",
     "multiprocess.",
 )
-"""These libraries act for their caller, so the caller decides whether a standby waits."""
+"""These libraries act for their caller, so the caller decides whether a standby waits.
+
+A download through `requests` goes ahead for `huggingface_hub`, and waits for `wandb`. Each name
+ends with a dot, as the result of `calling_module` does, so that only whole names match.
+"""
 
 _FRAMEWORKS = (
     "torch.",
@@ -64,12 +69,16 @@ _access = os.access
 
 
 def exists(path: str) -> bool:
-    """Return True also for a path that is hidden from the job."""
+    """Return True if the path is on the disk, even if `view.py` hides it from the job."""
     return _access(path, os.F_OK)
 
 
 def guarded_standby() -> Parking | None:
-    """Return the standby's state, on which it can wait, or None if this process need not wait."""
+    """Return the standby's state, on which it can wait, or None if this process need not wait.
+
+    That is None in a worker, and so also after the promotion. The launcher guards a standby if the
+    job is attached, has `--standby hot`, or needs the standby for a planned change.
+    """
     standby = parking()
     return standby if standby is not None and standby.rules.is_guarded else None
 
@@ -78,7 +87,9 @@ class PostponedWrite(NamedTuple):
     """A write that a standby makes only after its promotion.
 
     Attributes:
-        is_complete: Returns True if the script has closed the file, and it is no log.
+        write: Writes the postponed text to the real file.
+        is_complete: Returns True if the script has opened the file with mode "w" and has closed it.
+            A log, to which the training adds rows, is never complete.
         is_unchanged: Returns True if it is complete, and the job's file has the same text.
     """
 
@@ -91,12 +102,14 @@ class PostponedWrite(NamedTuple):
 class StandbyGuard(ExitStack):
     """Holds a standby at its side effects. Closing it removes its hooks.
 
-    The file hooks call `before_change`. `watch` adds hooks for processes and sockets.
+    The file hooks call `before_change` and `before_read`. `standby/collectives.py` calls
+    `before_collective`, through `JobFiles`. `watch` adds hooks for processes and sockets.
 
     Attributes:
         postponed: The writes that wait for the promotion.
-        recreated: The outputs that the set-up has made again since its last collective. The other
-            ranks still hide them.
+        recreated: The job's files and folders that this set-up has made again since its last
+            collective. They still appear absent to the other ranks' standbys, so
+            `JobFiles.before_collective` passes this list on and empties it.
     """
 
     def __init__(self) -> None:
@@ -113,6 +126,7 @@ class StandbyGuard(ExitStack):
         caller = calling_module()
         if caller == "tempfile." and not exists(path):
             self._temporary += (path + os.sep,)
+        # `CACHES` names the modules that look after their own files, such as `triton`.
         if caller.startswith(CACHES) or (path + os.sep).startswith(self._temporary):
             return False
         is_cache = (
@@ -199,7 +213,8 @@ class StandbyGuard(ExitStack):
 def _locked_build(path: str) -> str:
     """Return the folder of the torch extension whose lock this is, or "".
 
-    Its compiler must not be held, because the job may need that lock.
+    The standby may then change that whole folder. Otherwise its compiler would wait for the
+    promotion while the standby has the lock, and a worker that needs the extension would hang.
     """
     folder, name = os.path.split(path)
     return folder if name == "lock" and exists(os.path.join(folder, "build.ninja")) else ""
@@ -211,7 +226,11 @@ def _is_trusted() -> bool:
 
 
 def _describe_program(command: Any) -> str:
-    """Return "runs PROGRAM", or "" if it only reads. The arguments may hold a secret."""
+    """Return "runs PROGRAM", or "" if the program only reads.
+
+    The text is printed, so it leaves out what may be a secret: the arguments, and the value in a
+    line such as `TOKEN=abc upload`.
+    """
     words = [command] if isinstance(command, str | bytes | os.PathLike) else command
     line = " ".join(map(os.fsdecode, words))
     return "" if _READS_ONLY.fullmatch(line) else f"runs {line.partition(' ')[0].partition('=')[0]}"

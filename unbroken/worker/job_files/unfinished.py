@@ -7,6 +7,9 @@ host puts the previous versions back, and moves the new files aside until it has
 
 A cache may also be a folder. The files in a new folder therefore stay on the list of a training
 program's first set-up, until that reads one of them, goes on to write elsewhere or opens its run.
+
+The *set-up* is the script's code before a training, which each restart runs again.
+A *start* is one execution of the script from its first line.
 """
 
 from __future__ import annotations

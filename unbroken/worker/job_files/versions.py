@@ -8,6 +8,8 @@ point loses nothing.
 
 `Displaced` is a store for files that have been moved out of the way, and that go back unless the
 job writes them again.
+
+The *set-up* is the script's code before a training, which each restart runs again.
 """
 
 from __future__ import annotations

@@ -7,6 +7,22 @@ so must a restart. The outputs that `outputs.py` has marked as *hidden* therefor
 `View` also redirects a read to a kept version of a file, and a path with a new time in its name to
 the first start's path. Its hooks are installed only while any of this is needed, so a first start
 has none of them.
+
+The terms in this module:
+
+    set-up        the script's code before a training loop, which each restart runs again
+    launch        one `unbroken run` command, given by a person
+    start         one execution of the script from its first line. A launch may have many.
+    record        the launch record, which lists what each start has read and written
+    output        a path that the job has written
+    from later    written by an earlier start after the code that runs now, as a checkpoint is
+    lost steps    the steps after the snapshot from which a restart resumes
+    kept version  the launcher's copy of a file as this code first read it, such as the `best.pt`
+                  of a finished training, or an input that the job has overwritten since
+
+`record.call(function)` runs our own code with the hooks off, and `record.is_inside` is True
+meanwhile. `job_caller()` is None if a call comes from unbroken, or from a library that looks after
+its own files, such as `wandb`. Nothing is hidden from those.
 """
 
 from __future__ import annotations
@@ -72,8 +88,8 @@ class View(ExitStack):
     """What the job sees of the file system. Closing it removes its hooks.
 
     Attributes:
-        aliases: For each output that this start has named after another time, the first start's
-            name.
+        aliases: For each output with the current time in its name, the path that the first start
+            has used instead. `Writes` adds them.
     """
 
     def __init__(self, files: JobFiles) -> None:
@@ -133,7 +149,7 @@ class View(ExitStack):
         if not self._is_hooked or record.is_inside:
             return file
         path = self.path_of(file)
-        is_cache = files.outputs.is_cache(path)
+        is_cache = files.outputs.is_cache(path)  # a dataset has written it in an earlier start
         facts = {
             Fact.CONTENT_LOST: path in files.undo.unavailable and job_caller() is not None,
             Fact.IN_USE: is_cache and files.is_from_later(path),
@@ -150,8 +166,9 @@ class View(ExitStack):
             return file
         if files.versions and (version := record.call(files.kept_version, path)):
             return version
-        # A set-up's own file can be read even if it is hidden: a visible cache may need a file
-        # beside it whose name looks like a description of the run.
+        # A hidden file that only the set-up has written can still be opened, although `os.stat`
+        # does not find it. A cache that stays visible may need a file such as `config.json`, which
+        # is hidden because its name looks like the run's settings.
         is_read_file = operation is Operation.READ and not files.outputs.is_folder(path)
         may_be_cache = is_read_file and not files.is_from_later(path)
         is_hidden = not may_be_cache and record.call(self._is_hidden, path)
@@ -179,7 +196,8 @@ class View(ExitStack):
     def _warn_of_hidden_checkpoint(self, path: str) -> None:
         """Say once why a later launch does not find a checkpoint.
 
-        A script that resumes by itself looks just like a person who wants to go back.
+        The script may only be looking for its newest checkpoint, or a person may want to go back to
+        an older one. The calls are the same, so rank 0 only warns.
         """
         record = self._record
         if self._has_announced or record.storage.rank or not record.history.is_new_launch:
@@ -198,11 +216,13 @@ class View(ExitStack):
         Args:
             file: The path that is about to change.
             dir_fd: The folder that the path is relative to.
-            if_exists: The call changes nothing unless the path does, or does not, exist.
+            if_exists: True waits only if the path exists, as for a removal. False waits only if it
+                does not, as for `os.mkdir`. None waits in both cases.
         """
         guard = self._files.standby_guard
         if self._record.is_inside:
             return
+        # After the promotion, `before_change` makes the writes that the standby has postponed.
         if self._files.phase is ProcessPhase.STANDBY or guard.postponed:
             path = self.path_of(file, dir_fd)
             if if_exists is None or exists(path) == if_exists:
@@ -221,6 +241,8 @@ class View(ExitStack):
         A rank may wait at a barrier for the folder that rank 0 makes.
         """
         record, files = self._record, self._files
+        # A hot standby or a child of `multiprocessing` stores no entries. Standbys tell each other
+        # their paths at each collective instead.
         if record.storage.is_paused:
             return
         if (
@@ -231,7 +253,11 @@ class View(ExitStack):
         files.outputs.hidden -= self._created_in_round()
 
     def _created_in_round(self) -> set[str]:
-        """Return the outputs that any rank has recorded since the workers were last started."""
+        """Return the outputs that any rank has recorded since the workers were last started.
+
+        That period is a *round*. The private copy of the record has this node's ranks. The shared
+        copy, in the run folder, has the other nodes' too.
+        """
         record = self._record
         lines = record.storage.read_private()
         if record.process.has_other_nodes:
@@ -313,6 +339,7 @@ class View(ExitStack):
         record, files = self._record, self._files
         if not record.is_set_up():
             return set()
+        # `listed_folders` are the folders that may hold a hidden path.
         if folder not in files.outputs.listed_folders or job_caller() is None:
             return set()
         self._catch_up()

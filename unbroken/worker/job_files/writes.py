@@ -6,6 +6,26 @@ the table in `decide.py`, carries the action out, and records the path as an out
 For example, a set-up saves the initial model with `open("out/best.pt", "wb")`. At the first start,
 the path is only recorded. At a restart, the file holds the best model of the training. That is a
 *result*, so it is moved aside for as long as the set-up runs, and then gets its name back.
+
+The terms in this module:
+
+    set-up         the script's code before a training loop, which each restart runs again
+    start          one execution of the script from its first line: the first one, or a restart
+    record         the launch record, which lists what each start has read and written
+    output         a path that the job has written
+    result         an output of a training, or of later code
+    hidden         on the disk, but absent for a restart, because the first start did not find it
+    left over      on the disk only because an earlier start has got this far
+    lost steps     the steps after the snapshot from which a restart resumes
+    repeated code  what a restart or a hot standby runs before the interrupted training goes on.
+                   That is also called the replay, and does not include the lost steps.
+    moment         the section (0 before the first training, 1 in it, 2 after it, and so on), and
+                   the number of finished steps. "Here" in `was_created_here` means at this moment.
+
+`record.call(function)` runs our own code with the hooks off. It returns None without a call if such
+code is running already, or if an error of ours has turned the record off. `job_caller()` is None if
+the call comes from unbroken, or from a library that looks after its own files, such as `triton` or
+`wandb`. Such a call is not recorded.
 """
 
 from __future__ import annotations
@@ -62,7 +82,7 @@ class Target(NamedTuple):
         path: The absolute path under which the file is recorded.
         name: What to pass to the operating system.
         action: What the table has chosen for the call.
-        is_reused: The file exists, but not for the job, so `O_EXCL` must not fail.
+        is_reused: The file is left over from an earlier start, so `O_EXCL` must not fail.
         continues_log: The file is a log that must keep its rows, even with mode "w".
         may_be_log: The file is opened as text.
     """
@@ -105,6 +125,8 @@ class Writes:
             return open_file()
         record, files = self._record, self._files
         if target.continues_log and "w" in mode and not _can_write_in_place(target.path):
+            # A mounted bucket cannot add to a file. The script's text is discarded until `Logs` has
+            # written the old rows again, and has connected this file object to the new file.
             opened = open_file(opener=lambda *_: _real_open(os.devnull, os.O_WRONLY))
             record.call(files.logs.write_anew, target.path, opened)
             return opened
@@ -129,7 +151,8 @@ class Writes:
     def before_native(self, file: Any) -> Callable[[], object]:
         """Record a file that `torch.save` or safetensors is about to write outside Python.
 
-        Returns the function to call once the file is complete.
+        Their wrappers are in `own_checkpoints.py`. Returns the function to call once the file is
+        complete.
         """
         target = self.prepare(file, Operation.OVERWRITE)
         if target is None:
@@ -144,16 +167,24 @@ class Writes:
         return is_written.set
 
     def _note_background_save(self, path: str, is_open: Callable[[], bool]) -> None:
+        """Note a checkpoint that a thread is writing, so that snapshots and a stop wait for it."""
         if self._files.phase in STEPS and not is_loading_data():
             self._record.call(self._files.background.file_opened, path, is_open)
 
     def _list_as_unfinished(self, path: str, *, is_native: bool = False) -> bool:
+        """Have a restart take this write back if a failure interrupts it (see `unfinished.py`).
+
+        Returns True if the file is listed. The caller must then report the end of the write.
+        """
         if path in self._moved_aside:  # its previous version is safe already
             return False
         return bool(self._record.call(self._files.list_as_unfinished, path, is_native=is_native))
 
     def _note_own_save(self, path: str) -> None:
-        """Note a file that may be the script's own checkpoint. A dataset only writes its cache."""
+        """Note a file that may be the script's own checkpoint, so that unbroken takes one too.
+
+        A file that a dataset writes is only its cache.
+        """
         if self._files.phase in STEPS and not is_loading_data():
             self._files.own_saves.writing(path)
 
@@ -223,10 +254,12 @@ class Writes:
         }
         action = action_for(phase, operation, facts)
 
-        # A log is cut instead of undone, and the source of a rename has noted both names.
+        # A restart cuts a log back to its length at the snapshot, so a log needs no undo. For a
+        # rename, `before_removal` has noted both names already.
         is_log = continues_log or is_lightning_csv or is_of_kind(path, Kind.TRACKER)
         if Action.NOTE_FOR_UNDO in action and in_place and not is_log:
-            # A dangling link stands in for a file that a lost step has removed.
+            # `undo.py` makes a dangling link for a file that a lost step has removed, so that the
+            # repeated steps find its name. Nothing can be written through that link.
             is_stand_in = path in files.undo.unavailable and os.path.islink(path)
             self._note_for_undo(path)
             if is_stand_in and overwrites:
@@ -345,7 +378,9 @@ class Writes:
         `before_removal` first.
 
         Raises:
-            Refused: A repeated set-up is about to move more of the user's data than the first.
+            Refused: A repeated set-up is about to move more of the user's data than the first. For
+                example, it moves a tenth of the files to a validation folder at each start. The
+                files that the first set-up has left beside those are *spared data*.
         """
         path = "" if self._record.is_inside else self._view.path_of(file, dir_fd)
         if not path or os.getpid() != self._record.pid or job_caller() is None:
@@ -381,8 +416,10 @@ class Writes:
         if Action.NOTE_FOR_UNDO in action:
             self._note_for_undo(path, new_name and self._view.path_of(new_name))
         files.repeats.removed(path, self._record.moment)
-        # The new folders count as complete from here on. The set-up could not fill them again from
-        # an archive that it has removed, and a renamed folder has been published.
+        # A folder that the first set-up creates may be a half-built cache, which a restart would
+        # take away. Such folders count as complete after a removal, because the set-up could not
+        # fill them again from an archive that is gone. The same holds once it has moved a user's
+        # file, or has given a folder its final name. Renaming a file of its own changes nothing.
         if not new_name or os.path.isdir(path) or not files.outputs.is_own(path):
             files.unfinished.end_folders(files.unfinished.in_new_folders)
         if not new_name:
@@ -471,6 +508,10 @@ def _operation_of(mode: str) -> Operation:
 
 
 def _is_checkpoint_file(path: str) -> bool:
+    """Return True if a thread that has this file open is probably saving a checkpoint.
+
+    A format such as `.h5` does not count, because a thread may keep such a file open for good.
+    """
     is_named = is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED)
     has_suffix = bool(os.path.splitext(path)[1])  # `log-step5` is no checkpoint
     return is_named and has_suffix and not is_of_kind(path, Kind.STREAM)
