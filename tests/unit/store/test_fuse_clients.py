@@ -104,7 +104,7 @@ def test_an_established_holder_gives_way_only_after_a_late_renewal(
         established._renew_if_own()
     os.truncate(established.path, 0)
     newcomer = acquire("second")
-    established._renewed_s -= leases.EXPIRY_S * was_late
+    established._renewed_s -= 3 * leases.Timeouts().renew_s * was_late
     established._renew_if_own()
     newcomer._renew_if_own()
     assert read_lease(str(tmp_path)).host == keeper
