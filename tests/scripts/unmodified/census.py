@@ -68,7 +68,6 @@ def declared_values():
 
 
 plain = {"origins": defaultdict(set), "declared": set()}
-lines = {}
 
 
 def note_plain():
@@ -115,6 +114,7 @@ def take_census(*, may_write=True):
         note_plain()
         return
     phase = sys.modules["unbroken.worker.job_files.current"].job_files().phase.value
+    lines = vars(sys).setdefault("census", {})  # a restart would restore a variable of the script
     if phase not in lines:
         lines[phase] = json.dumps({"phase": phase, **compare()})
     for phase, line in lines.items():
