@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.rigs.phases import process_in
 from tests.rigs.recorded import RecordedJob
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching.phase import ProcessPhase
 
 MODULES = ["os", "shutil", "pathlib", "tempfile", "file", "fileio"]
 IO_CLASSES = ["CIOTest", "PyIOTest", "CMiscIOTest", "CTextIOWrapperTest"]

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.rigs.paths import ROOT
-from unbroken.core.interpreter.phase import ProcessPhase
+from unbroken.patching.phase import ProcessPhase
 
 pytestmark = [
     pytest.mark.long,
