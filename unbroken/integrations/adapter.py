@@ -321,8 +321,10 @@ class Adapter:
         require_attributes(owner, replacements, self.package, self.lowest, self.untested)
         for name in replacements:
             self.original[name] = decorated(getattr(owner, name), unmetered)
-        hooks = {name: decorated(value, metered) for name, value in replacements.items()}
-        self.exit_stack.enter_context(Patch(self.declaration, owner, **hooks))
+        patch = Patch(
+            self.declaration, owner, decorate=lambda hook: decorated(hook, metered), **replacements
+        )
+        self.exit_stack.enter_context(patch)
 
     def open(self) -> bool:
         """Restore the newest snapshot into the objects of `describe`, or create the run from them.

@@ -90,6 +90,8 @@ class Patch:
         declaration: The row of `patching/table.py` that names these attributes.
         owner: A module, a class or an instance.
         may_add: Allow attributes that the owner lacks.
+        decorate: Gets each value, and returns what to install. It can put a meter around all
+            that the patch adds to a call.
         **replacements: The new values, by name. A callable object that is no function needs a
             method `switch_off`, for the case that `undo` describes.
 
@@ -100,7 +102,14 @@ class Patch:
     """
 
     def __init__(
-        self, declaration: Declaration, owner: Any, /, *, may_add: Any = False, **replacements: Any
+        self,
+        declaration: Declaration,
+        owner: Any,
+        /,
+        *,
+        may_add: Any = False,
+        decorate: Any = None,
+        **replacements: Any,
     ) -> None:
         declared = _attribute_names(declaration)
         if "*" not in declared and (undeclared := sorted(replacements.keys() - declared)):
@@ -117,6 +126,8 @@ class Patch:
             value, switch_off = replacement, getattr(replacement, "switch_off", None)
             if not declaration.is_permanent and isinstance(value, _FUNCTION_TYPES):
                 value, switch_off = _with_switch(value, getattr(owner, name, value))
+            if decorate is not None:
+                value = decorate(value)
             self._changes[name] = _Change(vars(owner).get(name, _ABSENT), value, switch_off)
             _assign(owner, name, value)
         # The record would keep an instance alive, with its tensors.

@@ -68,7 +68,7 @@ def test_each_call_of_patch_names_only_the_attributes_of_its_row():
                 num_calls += 1
                 assert len(node.args) == 2, f"{module}:{node.lineno} names no row"
                 if row := ROWS.get(getattr(node.args[0], "attr", "")):
-                    names = {word.arg for word in node.keywords} - {None, "may_add"}
+                    names = {word.arg for word in node.keywords} - {None, "may_add", "decorate"}
                     undeclared += [(module, name) for name in names - attributes_of(row)]
     assert num_calls > 100
     assert undeclared == []

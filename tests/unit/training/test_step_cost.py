@@ -1,7 +1,7 @@
 """The function calls that unbroken adds to short steps. Unlike times, they do not drift."""
 
 import sys
-from collections import Counter
+from collections import Counter, OrderedDict
 from itertools import count
 
 import pytest
@@ -19,6 +19,7 @@ from unbroken.training.snapshots.free_cores import FreeCores
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
+OPTIMIZERS = sys.modules["torch.optim.optimizer"]
 MEETING_EVERY = 40
 FIRST = 25
 """The first step that is counted. The spike detector has warmed up by then."""
@@ -138,6 +139,8 @@ def count_steps(job, folder, *, is_protected):
 def test_I30_short_steps_make_few_calls_and_the_meter_sees_them(
     job, directory, tmp_path, monkeypatch
 ):
+    for when in ("pre", "post"):  # an earlier test's run may have been left open, as by a kill
+        monkeypatch.setattr(OPTIMIZERS, f"_global_optimizer_{when}_hooks", OrderedDict())
     meet_every(monkeypatch, MEETING_EVERY)
     ours = count_steps(job, tmp_path, is_protected=True)
     plain = count_steps(job, tmp_path, is_protected=False)
