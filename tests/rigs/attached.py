@@ -117,12 +117,13 @@ class Job:
 
     def standbys(self):
         """Return the pids of the hot standbys."""
-        found = set()
+        parents = {}
         for child in psutil.Process(self.process.pid).children(recursive=True):
             with contextlib.suppress(psutil.Error):
                 if "hot standby" in " ".join(child.cmdline()):
-                    found.add(child.pid)
-        return found
+                    parents[child.pid] = child.ppid()
+        # A standby's child, such as its tracer, has the same title until it starts its program.
+        return {pid for pid, parent in parents.items() if parent not in parents}
 
     def wait_for(self, condition, what, timeout_s=600):
         """Wait for a condition that needs the job to be running."""
