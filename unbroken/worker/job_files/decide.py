@@ -66,7 +66,7 @@ class Action(enum.Flag):
     PASS = enum.auto()
     """Make the call as it is."""
     KEEP_VERSION = enum.auto()
-    """First tell whoever may need the present version, such as the launcher's backup."""
+    """First tell the backups that may need the present version, such as the launcher's."""
     NOTE_FOR_UNDO = enum.auto()
     """First record the path's state, so that a restart can take this step's change back."""
     MOVE_RESULT_ASIDE = enum.auto()

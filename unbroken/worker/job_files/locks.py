@@ -1,6 +1,6 @@
 """Remove the lock files that our dead processes have left, and name any other that blocks a set-up.
 
-Some locks are only a path. Whoever creates it holds the lock, and removing it releases the lock.
+Some locks are only a path. Its creator holds the lock, and removing the path releases the lock.
 The kernel does not free such a lock when its holder dies. For example, torch creates `lock` while
 it builds a C++ extension. If that rank is killed, each restart would wait for the file for ever.
 
@@ -190,7 +190,7 @@ class Locks:
             self.close()
 
     def _write(self) -> None:
-        # Without a list, the lock is still named to whoever waits for it.
+        # Without a list, the lock is still named by a set-up that waits for it.
         with self._mutex, contextlib.suppress(OSError):
             if self._file is None:
                 os.makedirs(self._folder, exist_ok=True)
