@@ -39,7 +39,7 @@ def test_a_bad_sample_is_removed_and_the_workers_are_turned_off(tmp_path, driver
     bad = 70 if driver == "lightning" else 69  # not in the first step, which has another remedy
     folder.file_of(bad).write_text("truncated")
     errors = launch(folder, driver, "--workers 1").finish(5).errors
-    assert f"sample {bad}" in errors and "remove that sample" in errors
+    assert f"sample {bad}" in errors and "remove that sample" in errors, errors
     before = len(folder.updates(RANKS))
     for row in (69, 70, 71):
         folder.file_of(row).unlink()
