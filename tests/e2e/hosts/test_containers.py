@@ -36,9 +36,13 @@ def test_process_1_reaps_orphans_and_frees_the_run_with_a_read_only_tmp(tmp_path
         orphan = int(pod.run("sh", "-c", "sleep 1 & echo $!"))
         until(lambda: str(orphan) not in pod.run("ls", "/proc").split(), "the orphan is reaped")
 
-        sidecar = ["unshare", "--pid", "--fork", "--mount-proc"]
-        status = pod.run(*sidecar, "unbroken", "status", run, "--json")
-        assert json.loads(status)["state"] == "running"
+        def state_beside():
+            sidecar = ["unshare", "--pid", "--fork", "--mount-proc"]
+            return json.loads(pod.run(*sidecar, "unbroken", "status", run, "--json"))["state"]
+
+        # A sidecar reads what the job publishes every few seconds.
+        until(lambda: state_beside() != "recovering", "the recovery is published")
+        assert state_beside() == "running"
 
         pod.init.terminate()
         assert pod.process.wait(TIMEOUT_S) == 143, "0 would complete the Job"
