@@ -1,6 +1,7 @@
 """The function calls that unbroken adds to short steps. Unlike times, they do not drift."""
 
 import sys
+import weakref
 from collections import Counter, OrderedDict
 from itertools import count
 
@@ -14,6 +15,7 @@ from tests.rigs.trailed_job import train
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.ports import COST_CLOCK
+from unbroken.data import fetch_watch
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.snapshots.free_cores import FreeCores
 
@@ -141,6 +143,7 @@ def test_I30_short_steps_make_few_calls_and_the_meter_sees_them(
 ):
     for when in ("pre", "post"):  # an earlier test's run may have been left open, as by a kill
         monkeypatch.setattr(OPTIMIZERS, f"_global_optimizer_{when}_hooks", OrderedDict())
+    monkeypatch.setattr(fetch_watch, "_observers", weakref.WeakSet())
     meet_every(monkeypatch, MEETING_EVERY)
     ours = count_steps(job, tmp_path, is_protected=True)
     plain = count_steps(job, tmp_path, is_protected=False)
