@@ -16,6 +16,7 @@ from unbroken.agent.copy_news import CopyNews
 from unbroken.cli.app import app
 from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import HealthOptions
+from unbroken.core.host.os import AT_FDCWD, _system_call
 from unbroken.core.journal.events import COPIED, COPY_COLLECT_FAILED, COPY_FAILED, COPY_REFUSED
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol.messages import Hello
@@ -85,12 +86,18 @@ class Training:
         self._batch = next(self._batches)  # the save is made at the boundary
 
     def block(self):
-        (self.copy / "packs").rename(f"{self.copy}.away")
-        (self.copy / "packs").write_text("in the way")
+        self.copy.with_suffix(".away").write_text("in the way")
+        self._exchange_packs()
 
     def unblock(self):
-        (self.copy / "packs").unlink()
-        os.rename(f"{self.copy}.away", self.copy / "packs")
+        self._exchange_packs()
+        self.copy.with_suffix(".away").unlink()
+
+    def _exchange_packs(self):
+        """Swap two names at once. The copier would create `packs` between two renames."""
+        packs, away = bytes(self.copy / "packs"), bytes(self.copy.with_suffix(".away"))
+        rename_exchange = 2
+        _system_call("renameat2", AT_FDCWD, packs, AT_FDCWD, away, rename_exchange)
 
     def lines(self, words):
         self._errors += self._capsys.readouterr().err
