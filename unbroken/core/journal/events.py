@@ -295,9 +295,26 @@ class Rollback(_Rollback, total=False):
     discards: str
 
 
+class Compared(TypedDict):
+    """What a step after a resume has in common with its first attempt.
+
+    Attributes:
+        generation: The generation of the first attempt.
+        equal: The results that are bit-identical: "batch", "loss", or both. Only a loss depends on
+            the restored weights.
+        close: The results that differ, but no more than nondeterministic kernels explain.
+    """
+
+    generation: int
+    equal: list[str]
+    close: list[str]
+
+
 SPIKE = EventType[Open]("spike")
 """The `reason`, and outside `Run` the other fields of `core.journal.spikes.SpikeRecord`."""
 ROLLBACK = EventType[Rollback]("rollback")
+COMPARED = EventType[Compared]("compared")
+"""A resume has passed a comparison. A later `DIVERGED` of the generation overrules it."""
 DIVERGED = EventType[Reason]("diverged")
 """A resume is not exact. The reason has the phrase of `core.journal.inexact`."""
 UNCHECKED = EventType[Reason]("unchecked")
