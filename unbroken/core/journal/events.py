@@ -310,15 +310,21 @@ class Compared(TypedDict):
     close: list[str]
 
 
+class Found(Reason, total=False):
+    """A finding about a resume. Older releases did not store the `evidence`."""
+
+    evidence: str
+
+
 SPIKE = EventType[Open]("spike")
 """The `reason`, and outside `Run` the other fields of `core.journal.spikes.SpikeRecord`."""
 ROLLBACK = EventType[Rollback]("rollback")
 COMPARED = EventType[Compared]("compared")
 """A resume has passed a comparison. A later `DIVERGED` of the generation overrules it."""
-DIVERGED = EventType[Reason]("diverged")
+DIVERGED = EventType[Found]("diverged")
 """A resume is not exact. The reason has the phrase of `core.journal.inexact`."""
-UNCHECKED = EventType[Reason]("unchecked")
-"""What a resume relies on without a proof. The certificate lists it."""
+UNCHECKED = EventType[Found]("unchecked")
+"""A suspicion, which makes a resume "not verified". See `core.journal.inexact`."""
 ROUNDED = EventType[Nothing]("rounded")
 """The first recomputed step that differs, but no more than nondeterministic kernels explain."""
 CORRUPTION = EventType[Open]("corruption")

@@ -68,6 +68,7 @@ class LoopState:
         training: The models, optimizers and generators, with those that engines bring.
         ranks_per_batch: How many ranks compute the same samples.
         assumption: What this rank's restore relies on without a proof, or "".
+        findings: What is known against the resume.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class LoopState:
         self._clock = clock
         self._has_begun = False
         self.assumption = ""
+        self.findings = data.findings
         adopt_engines(parts, wrapped)
         self.device = device_of(parts.models)
         self._held = None if holds is None else self._track_held(holds)
@@ -202,6 +204,7 @@ class LoopState:
         if not own_reason and self._held is not None:
             own_reason = self._held.mismatch
         session = self._session
+        self.findings.share(session)
         of_ranks = session.exchange.share((own_reason, self.assumption), tuple[str, str])
         reason, assumption = map(max, zip(*of_ranks, strict=True))
         step = session.counters.step

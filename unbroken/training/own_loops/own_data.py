@@ -33,6 +33,7 @@ from unbroken.training.external_source import ExternalSource
 from unbroken.training.launches.relaunch import JobComparison, JobFacts
 from unbroken.training.own_loops.batch_digest import DIGEST_ELEMENTS
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, unsynced
+from unbroken.training.own_loops.findings import ResumeFindings
 from unbroken.training.own_loops.identity.job import JobCheck
 from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
 from unbroken.worker.link import Fits, tell
@@ -82,6 +83,8 @@ class OwnLoopData(ExternalSource):
     resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
     loader_change: Callable[[Mapping[str, Any]], SplitChange | None] | None = None
     mismatch: Callable[[], str] = str
+    findings: ResumeFindings = dataclasses.field(default_factory=ResumeFindings)
+    """What is known against the resume."""
     is_resplit: bool = False
     """Whether the batch split has changed since the run was created.
 
