@@ -67,7 +67,7 @@ OWN_TIMER = re.compile(r"DeepEP|CPU wait exception|HCCL|\bEI00\d\d")
 PINNING = re.compile(r"pin_memory\b(?! ?= ?False)")
 """Code that allocates host memory through the device's driver."""
 
-COMMUNICATION = re.compile(r"^(\w+\.)*Dist(Backend)?Error|\b[NRX]CCL ([eE]rror|exception)")
+COMMUNICATION = re.compile(r"^(\w+\.)*Dist(Backend)?Error|\b[NRX]CCL (Last )?([eE]rror|exception)")
 """An error of a collective library. If no rule knows it, its rank may only have waited."""
 
 _RUNTIME = r"(CUDA|HIP|Cuda|cuda|CUDA driver|CUDA runtime|Triton) (?:[eE]rror|failure|exception)"
@@ -224,6 +224,7 @@ _COLLECTIVES = (
         r"ncclInvalid(Usage|Argument)|Duplicate GPU detected|no socket interface found|Unable to "
         r"find address for",
     ),
+    Rule("script", r"invalid (usage|argument) \(run with NCCL_DEBUG"),
     Rule("script", r"EADDRINUSE|[aA]ddress already in use"),
     Rule("mismatch", r"op\.preamble\.length <= op\.nbytes"),
     Rule(
@@ -231,6 +232,14 @@ _COLLECTIVES = (
         r"Timed out waiting \d+ms for (send|recv)|collective operation timeout|timed out in "
         r"monitoredBarrier|failed to pass monitoredBarrier|NCCL timeout in:|\bncclTimeout\b",
     ),
+    # The NCCL backend of torch 2.15 and later. It prints NCCL's results as texts, without names.
+    Rule(
+        "timeout",
+        r"Aborting process on rank \d+ due to timeout - |NCCL operation timed out|Work timed out "
+        r"during finalize|^Operation timed out after \d+ ms$",
+    ),
+    # Its watchdog leaves out NCCL's last error, which would tell a broken link from a dead peer.
+    Rule("network", r"(hit async|Async) error( on rank \d+)?: remote process exited"),
     Rule("timeout", r"(DistStoreError|got error): (wait timeout|Socket Timeout)"),
     Rule("timeout", r"backend reported TIMEOUT"),  # torch's `ErrorType`
     Rule("timeout", r"DeepEP error: .*timeout|CPU wait exception \("),
@@ -264,7 +273,7 @@ _AMBIGUOUS = (
     Rule(
         "device",
         r"\b(CUDA|HIP|XPU|NPU|cuDNN|CUDA driver|MIOpen) error|Triton Error \[(CUDA|HIP)\]|Cuda "
-        r"failure|ncclUnhandledCudaError",
+        r"failure|ncclUnhandledCudaError|unhandled cuda error",
     ),
     Rule("device", rf"^(\w+\.)*AcceleratorError\b|{KERNEL_FAULT}"),
     Rule("device", r"FFT_(EXEC_FAILED|INTERNAL_ERROR)|RAND_STATUS_(LAUNCH|PREEXISTING)_FAILURE"),
@@ -288,7 +297,7 @@ _AMBIGUOUS = (
     Rule(
         "network",
         r"^(\w+\.)*Dist(Network|Store)Error|gloo/transport/|connectFullMesh|ncclSystemError|"
-        r"ncclRemoteError",
+        r"ncclRemoteError|unhandled system error",
     ),
     Rule(
         "unknown",

@@ -28,7 +28,9 @@ _REPORT = re.compile(
     r"fault from GPU|^(CUDA|HIP) error|^Failed: (Cuda|NCCL) error|ERROR: Unexpected bus error|"
     r"\|CCL_ERROR\|"
 )
-_PREAMBLE = re.compile(r"^(\[[EF]\d* [^\]]*\] |\s*what\(\):\s+)?(\[(PG|Rank) [^\]]*\] )*")
+_PREAMBLE = re.compile(
+    r"^(\[[EF]\d* [^\]]*\] |\s*what\(\):\s+)?(\[(PG|Rank) [^\]]*\] |\[TC\](\[[^\]]*\])* )*"
+)
 
 
 def read_output(output: str) -> Reading | None:

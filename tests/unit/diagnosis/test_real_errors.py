@@ -646,3 +646,59 @@ def test_an_extension_that_prints_a_kernels_fault_and_exits_reports_the_device()
 def test_too_many_open_files_name_the_limit(tmp_path):
     failure = ended(tmp_path, {0: WHEREVER_RAISED["unknown"][0]})
     assert "ulimit -n" in Cause.of(failure, "n1").remedy
+
+
+def new_watchdog(first, reason):
+    """The output of the NCCL backend of torch 2.15."""
+    lines = [first, f"Aborting process on rank 1 due to {reason}"] if reason else [first]
+    prefix = "[rank1]:[E101 10:00:00.1 ProcessGroupNCCL.cpp:400] [TC][rank=1][name=0]"
+    return "".join(f"{prefix} {line}\n" for line in lines)
+
+
+def async_error(text):
+    return new_watchdog(
+        f"nccl hit async error on rank 1: {text}", f"error - nccl hit async error: {text}"
+    )
+
+
+TIMED_OUT = "Operation timed out after 600412 ms"
+NEW_TIMEOUT = new_watchdog(TIMED_OUT, "timeout - timeout watchdog detected operation timeout")
+DETAILS = "(run with NCCL_DEBUG=INFO for details)"
+NEW_NCCL = "RuntimeError: NCCL Async Error: {} \nNCCL Last Error: {}"
+
+
+@pytest.mark.parametrize(
+    ("end", "kind"),
+    [
+        ((ABORT, NEW_TIMEOUT), "timeout"),
+        ((ABORT, new_watchdog(TIMED_OUT, "timeout - collective operation timed out")), "timeout"),
+        ((ABORT, new_watchdog(TIMED_OUT, "")), "timeout"),
+        ((ABORT, async_error(REMOTE)), "network"),
+        ((ABORT, async_error(f"unhandled system error {DETAILS}")), "network"),
+        ((ABORT, async_error(f"unhandled cuda error {DETAILS}")), "device"),
+        (
+            (
+                ABORT,
+                new_watchdog(
+                    "CUDA error during end event query: CUDA error: unspecified launch failure",
+                    "error - timeout watchdog detected operation error",
+                ),
+            ),
+            "device",
+        ),
+        ("RuntimeError: NCCL operation timed out", "timeout"),
+        ("RuntimeError: Work timed out during finalize", "timeout"),
+        ("RuntimeError: NCCL communicator was aborted after a previous error", "peer"),
+        (NEW_NCCL.format(REMOTE, IB), "network"),
+        (NEW_NCCL.format(REMOTE, "socketProgress: Connection closed by remote peer"), "peer"),
+        (NEW_NCCL.format(f"invalid usage {DETAILS}", ""), "script"),
+        (NEW_NCCL.format("internal error - please report this issue", ""), "unknown"),
+    ],
+)
+def test_the_errors_of_the_new_nccl_backend_have_the_kinds_of_the_old_one(tmp_path, end, kind):
+    failure = ended(tmp_path, {1: end})
+    assert failure.kind == kind and "[TC]" not in failure.error
+
+
+def test_a_timeout_of_the_new_nccl_backend_loses_against_another_ranks_error(tmp_path):
+    assert ended(tmp_path, {1: (ABORT, NEW_TIMEOUT), 3: "ValueError: a bad sample"}).rank == 3
