@@ -119,6 +119,12 @@ _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
     ),
     (
         "storage",
+        r"\.triton/|/torchinductor_",
+        "Give each node a compile cache on its own disk, with TRITON_CACHE_DIR and "
+        "TORCHINDUCTOR_CACHE_DIR.",
+    ),
+    (
+        "storage",
         "SIGBUS",
         "A memory-mapped file failed. Check the data's file system, and the free space in "
         "/dev/shm.",

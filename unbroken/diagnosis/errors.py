@@ -7,13 +7,14 @@ raises about its own values.
 
 from __future__ import annotations
 
+import errno
 import re
 import traceback
 from typing import NamedTuple
 
 from unbroken.core.restarts.failures import CauseKind, Part
 from unbroken.diagnosis import error_rules as rules
-from unbroken.diagnosis.stacks import Stack, is_in
+from unbroken.diagnosis.stacks import Stack, is_in, without_standard
 from unbroken.diagnosis.tracebacks import Link, parse_chain, parse_traceback
 
 MAX_TEXT_CHARS = 8000
@@ -26,6 +27,12 @@ _LOADER_FILES = (
     "-packages/torchdata/",
 )
 _SOCKET_FILES = ("/socket.py", "/ssl.py", "/http/client.py", "/asyncio/", "/urllib3/", "/httpcore")
+_CACHE_FILES = (
+    "/triton/runtime/cache.py",
+    "/triton/compiler/compiler.py",
+    "/torch/_inductor/codecache.py",
+)
+_RACE_ERRNOS = (errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.EBUSY)
 _QUOTED = re.compile(
     r"""(?P<library>(failure( \d{1,3})?|(Client|Server) error|CUDA error \S+:\d+) )?(?<!\w)"""
     r"""b?('(\\.|[^'\\\n])*'|"(\\.|[^"\\\n])*")(?!\w)"""
@@ -146,7 +153,7 @@ def _read_outage(link: Link) -> Reading | None:
         return None
     if found := _ERRNO.match(words):
         number, has_path = int(found[1]), bool(found[2])
-        if number in rules.FILE_ERRNOS:
+        if number in rules.FILE_ERRNOS or _is_cache_race(number, link.stack):
             return Reading("storage", line=_line_at(found, link.text))
         if number in rules.CONNECTION_ERRNOS:
             is_socket = is_in(link.stack[:1], *_SOCKET_FILES) or not words.startswith(
@@ -165,6 +172,15 @@ def _read_outage(link: Link) -> Reading | None:
     if words.startswith("TimeoutError") and is_in(link.stack[:1], "/socket.py", "/ssl.py"):
         return Reading("service", line=link.text)
     return None
+
+
+def _is_cache_race(number: int, stack: Stack) -> bool:
+    """Return True if a compiler's cache has changed under it, as when nodes share that folder."""
+    # A compiler that is not installed gives ENOENT too.
+    if number not in _RACE_ERRNOS or is_in(stack[:1], "/subprocess.py"):
+        return False
+    libraries = [frame for frame in without_standard(stack) if "unbroken/" not in frame.module]
+    return is_in(libraries[:1], *_CACHE_FILES)
 
 
 def _own_words(link: Link) -> str:

@@ -702,3 +702,20 @@ def test_the_errors_of_the_new_nccl_backend_have_the_kinds_of_the_old_one(tmp_pa
 
 def test_a_timeout_of_the_new_nccl_backend_loses_against_another_ranks_error(tmp_path):
     assert ended(tmp_path, {1: (ABORT, NEW_TIMEOUT), 3: "ValueError: a bad sample"}).rank == 3
+
+
+@pytest.mark.parametrize(
+    ("files", "kind"),
+    [
+        (["site-packages/triton/runtime/cache.py"], "storage"),
+        (["pathlib.py", "site-packages/triton/compiler/compiler.py"], "storage"),
+        (["site-packages/torch/_inductor/codecache.py"], "storage"),
+        (["subprocess.py", "site-packages/torch/_inductor/codecache.py"], "script"),
+        (["site-packages/PIL/Image.py"], "script"),
+    ],
+)
+def test_a_file_that_vanishes_from_a_compile_cache_is_no_error_of_the_script(files, kind):
+    stack = tuple(Frame(f"/env/lib/python3.11/{file}", 1, "put") for file in files)
+    error = "FileNotFoundError: [Errno 2] No such file or directory: '/home/u/.triton/cache/a/b'"
+    assert read_error(error, stack).kind == kind
+    assert ("TRITON_CACHE_DIR" in Cause(kind=kind, error=error).remedy) == (kind == "storage")
