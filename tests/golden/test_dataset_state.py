@@ -26,8 +26,9 @@ def test_stored_attributes_are_restored():
 def test_stored_fingerprints_are_compared():
     dealer = Dealer()
     dealer.plan = np.array([3, 2, 1, 0])
-    with pytest.warns(UserWarning, match="has not restored Dealer.dealt, so"):
-        DatasetState({"Dealer 0": dealer}).compare(bytes.fromhex(GOLDEN["fingerprints"]))
+    state = DatasetState({"Dealer 0": dealer})
+    state.compare(bytes.fromhex(GOLDEN["fingerprints"]))
+    assert state.losses.attributes == {("Dealer 0", "dealt")}
 
 
 class Reader:
@@ -54,5 +55,6 @@ def test_stored_caches_files_and_guards_are_read(tmp_path, monkeypatch):
     state.end_fetch()
     reader.cache[0] = np.ones(1 << 18)
     state.begin_fetch()
-    with pytest.warns(UserWarning, match="has not restored Reader.cache, so"):
-        state.end_fetch()
+    assert not state.losses.mismatch
+    state.end_fetch()
+    assert state.losses.refilled == {("Reader 0", "cache")}

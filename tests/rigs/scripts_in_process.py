@@ -89,6 +89,14 @@ class Script:
     def certificate(self):
         return unbroken.open(self.run).certify()
 
+    def verdict(self):
+        """Return what the certificate says of the last resume."""
+        return self.certificate().resumes[-1].verdict
+
+    def findings(self):
+        """Return all that the certificate holds against a resume, including suspicions."""
+        return [reason for resume in self.certificate().resumes for reason in resume.reasons]
+
     def _execute(self, code, fail_after, environment):
         def tick():
             self.num_updates += 1

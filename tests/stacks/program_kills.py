@@ -54,6 +54,7 @@ def test_weights_logs_and_files_equal_the_plain_commands(
     assert bool(was_standby[-1]) == bool(flags)
     assert results(program, job.folder) == expected
     assert job.errors.count("Resumed") >= 3 and not re.search(
-        "unbroken: WARNING|inexact|cannot be saved|was recomputed", job.errors
+        "unbroken: WARNING|inexact|cannot be saved|not be restored|not be given|has not restored",
+        job.errors,
     )
     assert_certified(job)

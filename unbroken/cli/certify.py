@@ -22,8 +22,10 @@ from unbroken.core.journal.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.certificate.certify import Certificate
+    from unbroken.checkpoint.certificate.resumes import Resume
 
 MAX_SAMPLES_SHOWN = 16
+MAX_REASONS_SHOWN = 3
 
 ANSWERS = {
     "exact": "The run equals its reference bit for bit, up to step {step:,}.",
@@ -32,6 +34,8 @@ ANSWERS = {
     "inexact": "The run is intact up to step {step:,}, but a restart has changed its results.",
     "approximate": "The run is intact up to step {step:,}, but some steps lack samples.",
 }
+NOT_COMPARED = "no step could be compared with its first attempt"
+_VERDICTS = ("verified", "not verified", "inexact")
 _CHECK_RESULTS = {True: "yes", False: "no", None: "not checked"}
 
 
@@ -109,6 +113,31 @@ def _facts(certificate: Certificate) -> Table:
     return table
 
 
+def answer(certificate: Certificate) -> str:
+    """Return the line for a certified run. It names the resume that says most against the run."""
+    line = ANSWERS[certificate.grade].format(step=certificate.final_step)
+    resumes = certificate.resumes
+    if not resumes or certificate.grade == "exact":  # the reference has confirmed all of them
+        return line
+    worst = max(resumes, key=lambda one: (_VERDICTS.index(one.verdict), bool(one.reasons)))
+    num_alike = sum(one.verdict == worst.verdict for one in resumes)
+    if num_alike == 1 == len(resumes):
+        return f"{line} The resume {_describe(worst)}."
+    if worst.verdict == "verified":
+        return f"{line} All {num_alike:,} resumes are verified."
+    return (
+        f"{line} Resumes that are {worst.verdict}: {num_alike:,} of {len(resumes):,}. "
+        f"The resume {_describe(worst)}."
+    )
+
+
+def _describe(resume: Resume) -> str:
+    text = f"from step {resume.step:,} is {resume.verdict}"
+    if resume.verdict == "verified":
+        return text
+    return f"{text}: {'; '.join(resume.reasons[:MAX_REASONS_SHOWN]) or NOT_COMPARED}"
+
+
 def _print(certificate: Certificate, *, details: bool) -> None:
     """Print the answer, and whatever has changed the results. The rest needs `details`."""
     from unbroken.checkpoint.certificate.certify import NO_STEPS
@@ -119,7 +148,7 @@ def _print(certificate: Certificate, *, details: bool) -> None:
         )
         return
     if certificate.certified:
-        console().print(ANSWERS[certificate.grade].format(step=certificate.final_step))
+        console().print(answer(certificate))
     else:
         console().print("The run cannot be certified, because of the problems below.")
     if details:
@@ -165,6 +194,8 @@ def _print_limits(certificate: Certificate, *, details: bool) -> None:
 
 
 def _print_details(certificate: Certificate) -> None:
+    for resume in certificate.resumes:
+        console().print(f"the resume {_describe(resume)}")
     for rescue in certificate.rescues:
         console().print(f"after a failure: {rescue}")
     for one in certificate.condemned:

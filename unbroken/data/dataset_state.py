@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import copy
 import os
-import warnings
 import weakref
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
@@ -30,8 +29,7 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset
 
-from unbroken.core.errors import EnvironmentChanged
-from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
 from unbroken.data.attribute_history import (
     ABSENT,
@@ -56,6 +54,12 @@ _FEW_OBJECTS = 4
 """More objects than this share the bytes that are compared whole."""
 
 _FEW_ITEMS = 64
+
+_ADVICE = (
+    "An attribute is left out if it is too large, is no plain data, or may describe such a value "
+    "or a missing file. If the samples depend on it, give the dataset state_dict() and "
+    "load_state_dict()."
+)
 
 Attributes = dict[str, dict[str, Any]]
 """By the key of their object, and by name."""
@@ -91,33 +95,29 @@ class _Outcome(Enum):
 class Losses:
     """The attributes that a restart has not restored.
 
-    Args:
-        warns: False in a loader's worker, which reports them to the training process.
+    A loader's worker reports both sets to the training process.
 
     Attributes:
-        mismatch: Names the first ones for the certificate, or is "".
+        attributes: They may not matter. For example, each new worker may set them up alike.
+        refilled: The caches in which an entry has come back with another value.
+        mismatch: The findings about both sets.
     """
 
-    def __init__(self, *, warns: bool = True) -> None:
+    def __init__(self) -> None:
         self.attributes: set[Name] = set()
-        self.mismatch = ""
-        self._warns = warns
+        self.refilled: set[Name] = set()
+        self.mismatch: list[Finding] = []
 
-    def add(self, attributes: Iterable[Name]) -> None:
-        """Warn of those that are new."""
-        new = set(attributes) - self.attributes
-        self.attributes |= new
-        if not new or not self._warns:
-            return
-        reason = f"the restart has not restored {', '.join(_spell(new))}"
-        self.mismatch = self.mismatch or reason
-        warnings.warn(
-            f"{INEXACT_RESUME}: {reason}, so the samples may differ from now on. An attribute is "
-            "left out if it is too large, is no plain data, or may describe such a value or a "
-            "missing file. Give the dataset state_dict() and load_state_dict().",
-            EnvironmentChanged,
-            stacklevel=4,
-        )
+    def add(self, attributes: Iterable[Name] = (), *, refilled: Iterable[Name] = ()) -> None:
+        """Add a finding about the attributes that are new."""
+        if new := set(attributes) - self.attributes:
+            self.attributes |= new
+            reason = f"the restart has not restored {', '.join(_spell(new))}"
+            self.mismatch.append(Finding.suspected(reason, _ADVICE))
+        if new := set(refilled) - self.refilled:
+            self.refilled |= new
+            reason = f"{', '.join(_spell(new))} was filled again with other entries"
+            self.mismatch.append(Finding.differed(reason, _ADVICE))
 
 
 class DatasetState:
@@ -143,7 +143,7 @@ class DatasetState:
         *,
         is_stream: bool = False,
     ) -> None:
-        self.losses = Losses(warns=fetches is not Fetches.IN_THIS_WORKER)
+        self.losses = Losses()
         self.left: set[Name] = set()
         self._fetches = fetches
         self._is_worker = fetches is Fetches.IN_THIS_WORKER
@@ -269,7 +269,7 @@ class DatasetState:
         self.losses.add(name for name in stale if not self._checks_as_cache(*name, stored))
 
     def compare(self, saved: bytes, *, has_gone_on: bool = False) -> None:
-        """Warn of the attributes that differ from their fingerprints in a result of `read`.
+        """Add to `losses` what differs from its fingerprint in a result of `read`.
 
         If the script `has_gone_on` to the next epoch, those that it has set since do not count, and
         the others get the values that an early `write` has held back.
@@ -391,9 +391,8 @@ class DatasetState:
 
     def _check_caches(self, key: str) -> None:
         live, caches = vars(self._objects[key]), self._histories[key].caches
-        self.losses.add(
-            [(key, name) for name, one in caches.items() if one.finds_other_entry(live.get(name))]
-        )
+        names = [name for name, one in caches.items() if one.finds_other_entry(live.get(name))]
+        self.losses.add(refilled=[(key, name) for name in names])
 
     def _guards(self, outcomes: Mapping[Name, _Outcome]) -> list[Name]:
         """Return the script's integers and texts beside something of its own that is not saved.

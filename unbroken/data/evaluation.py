@@ -20,6 +20,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, SequentialSampler
 
+from unbroken.core.journal.inexact import Finding
 from unbroken.data.loader_graph import objects_below
 from unbroken.data.positioned import generators_of
 from unbroken.data.ray_loader import unwrap_ray
@@ -100,6 +101,10 @@ class EvaluationLoaders:
             for key, value in (("evaluation_workers", running), ("evaluation_orders", orders))
             if value
         }
+
+    def mismatch(self) -> list[Finding]:
+        """Return the findings about the datasets in the loaders' workers."""
+        return [finding for _, workers in self._tracked for finding in workers.mismatch]
 
     def restore(self, rank_state: Mapping[str, Any]) -> None:
         """Go back to the state that holds the entries of `state`.

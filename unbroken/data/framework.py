@@ -16,8 +16,9 @@ import torch
 from torch.utils.data import DataLoader
 
 from unbroken.core.interpreter.meter import metered, unmetered_next
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.leaving import leave_request
-from unbroken.data.positioned import STREAM, PositionedLoader, warn_of_other_samples, with_live_host
+from unbroken.data.positioned import STREAM, PositionedLoader, other_samples, with_live_host
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.packing import decode, encode
 from unbroken.state.rng import RngState
@@ -102,9 +103,9 @@ class FrameworkLoader(PositionedLoader):
         if self._workers is not None:
             self._workers.tolerates_errors = True
 
-    def mismatch(self) -> str:
+    def mismatch(self) -> list[Finding]:
         hook = self._fetches or self._workers
-        return (hook.mismatch if hook is not None else "") or super().mismatch()
+        return (hook.mismatch if hook is not None else []) + super().mismatch()
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         super().restore(saved, is_resplit=is_resplit)
@@ -246,7 +247,7 @@ class _Fetches:
         record: The "count" of the epoch's fetches, and the "number", "digest" and generators
             ("streams") of the one ahead of training.
         has_caught_up: Whether a restart has gone beyond the saved count.
-        mismatch: Why the data that was read again differs, or "".
+        mismatch: Has a finding if the data that was read again differs.
     """
 
     def __init__(
@@ -255,7 +256,7 @@ class _Fetches:
         self._loader = loader
         self._stride = batches_per_fetch
         self._digest_of = digest_of
-        self.mismatch = ""
+        self.mismatch: list[Finding] = []
         self._host = RngState(0, torch.device("cpu"))
         self._saved: Mapping[str, Any] = {}
         self._catch_up: Callable[[], None] | None = None
@@ -314,7 +315,7 @@ class _Fetches:
                 is_saved_fetch
                 and self._saved.get("digest", self.record["digest"]) != self.record["digest"]
             ):
-                self.mismatch = warn_of_other_samples(self._loader)
+                self.mismatch = [other_samples(self._loader)]
         return batch
 
 

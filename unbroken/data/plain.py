@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader
 
-from unbroken.data.positioned import PositionedLoader, warn_of_other_samples
+from unbroken.core.journal.inexact import Finding
+from unbroken.data.positioned import PositionedLoader, other_samples
 from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.split import SplitChange
 from unbroken.data.workers import ResumableWorkers
@@ -83,7 +84,7 @@ class PlainLoader:
         self._saved: Mapping[str, Any] = {}
         self._is_resplit = False
         self._is_converted = False
-        self._mismatch = ""
+        self._mismatch: list[Finding] = []
 
     @property
     def length(self) -> int | None:
@@ -222,10 +223,10 @@ class PlainLoader:
         if self._workers is not None:
             self._workers.tolerates_errors = True
 
-    def mismatch(self) -> str:
+    def mismatch(self) -> list[Finding]:
         """See `PositionedLoader.mismatch`."""
-        of_workers = self._workers.mismatch if self._workers is not None else ""
-        return self._mismatch or of_workers or self._position.mismatch()
+        of_workers = self._workers.mismatch if self._workers is not None else []
+        return self._mismatch + of_workers + self._position.mismatch()
 
     def _begin_workers(self, epoch: int, position: int, *, is_resumed: bool) -> None:
         is_first = not self._has_begun
@@ -262,7 +263,7 @@ class PlainLoader:
         # Augmentation may share the global generators with the model.
         self._host.write(self._latest["streams"])
         if self._digest_of(next(batches, None)) != self._latest["digest"]:
-            self._mismatch = warn_of_other_samples(self._loader)
+            self._mismatch = [other_samples(self._loader)]
         self._position.restore_objects(self._saved)
 
     def end_epoch(self) -> None:

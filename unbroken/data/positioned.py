@@ -11,7 +11,6 @@ fetch is seeded from (seed, epoch, batch, rank).
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -19,8 +18,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from unbroken.core.errors import EnvironmentChanged
-from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
 from unbroken.data.epoch_order import size_of
 from unbroken.data.failed import tolerant_iterator
@@ -111,13 +109,14 @@ class PositionedLoader:
     def _tolerant_iterator(self) -> Any:
         return tolerant_iterator(self._loader)
 
-    def mismatch(self) -> str:
-        """Return why the data after this restart is known or likely to differ from an uninterrupted
-        run's, or "".
-        """
-        if self._batches is not None and self._batches.mismatch:
-            return self._batches.mismatch
-        return self._order.unsaved or self._order.dataset.losses.mismatch
+    def mismatch(self) -> list[Finding]:
+        """Return what is known against the data after this restart."""
+        found = [*self._order.dataset.losses.mismatch]
+        if self._batches is not None:
+            found += self._batches.mismatch
+        if self._order.unsaved:
+            found.append(Finding.suspected(self._order.unsaved))
+        return found
 
     def member_ids(self) -> set[int]:
         """See `OrderState.member_ids`."""
@@ -345,21 +344,14 @@ class PositionedLoader:
                 generator.set_state(state)
 
 
-def warn_of_other_samples(loader: Any) -> str:
-    """Warn that a dataset that was read again has not repeated its samples, and return the reason
-    for the certificate.
-    """
-    reason = (
-        f"the dataset ({type(getattr(loader, 'dataset', loader)).__name__}) did not repeat its "
-        "samples"
+def other_samples(loader: Any) -> Finding:
+    """Return the finding that a dataset that was read again has not repeated its samples."""
+    name = type(getattr(loader, "dataset", loader)).__name__
+    return Finding.differed(
+        f"the dataset ({name}) did not repeat its samples",
+        "This epoch may repeat or omit some. Shuffle with a generator of its own, or give it "
+        "state_dict() and load_state_dict().",
     )
-    warnings.warn(
-        f"{INEXACT_RESUME}: {reason}, so this epoch may repeat or omit some. "
-        "Shuffle with a generator of its own, or give it state_dict() and load_state_dict().",
-        EnvironmentChanged,
-        stacklevel=5,
-    )
-    return reason
 
 
 def with_live_host(state: Mapping[str, Any], streams: RngState) -> dict[str, Any]:

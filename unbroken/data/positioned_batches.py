@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import random
 import traceback
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import count
@@ -32,9 +31,8 @@ import torch
 from msgspec import Struct
 from torch.utils.data import BatchSampler
 
-from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.interpreter.meter import metered
-from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.dataset_state import Attributes
 from unbroken.data.epoch_order import Dealer, Record
@@ -130,7 +128,7 @@ class PositionedBatches(BatchSampler):
         self.dealer = Dealer.of(inner)
         self.epoch_order: Record = {}
         self.trace: dict[str, Any] = {}
-        self.mismatch = ""
+        self.mismatch: list[Finding] = []
         self.has_new_draws = False
         """Whether the sampler has used the global generators beyond the replayed position."""
 
@@ -342,7 +340,7 @@ class PositionedBatches(BatchSampler):
             latest = batch
             yield batch
         if trace.get("batch") not in (None, fingerprint_of(latest)):
-            self._warn_of_other_order()
+            self._note_other_order()
 
         # This runs at the first new draw. If the last batch was fetched ahead, the script has gone
         # on since the checkpoint.
@@ -386,15 +384,15 @@ class PositionedBatches(BatchSampler):
                 trace.get("assigned", {}), number, assigned, _MAX_ASSIGNMENTS
             )
 
-    def _warn_of_other_order(self) -> None:
+    def _note_other_order(self) -> None:
         names = ", ".join(type(one).__name__ for one in self._order.samplers.values())
-        self.mismatch = f"the sampler ({names}) did not repeat its order"
-        warnings.warn(
-            f"{INEXACT_RESUME}: {self.mismatch}, so this epoch may repeat or omit samples. "
-            "Keep its state in attributes, or derive the order from set_epoch().",
-            EnvironmentChanged,
-            stacklevel=3,
+        advice = (
+            "This epoch may repeat or omit samples. Keep its state in attributes, or derive the "
+            "order from set_epoch()."
         )
+        self.mismatch = [
+            Finding.differed(f"the sampler ({names}) did not repeat its order", advice)
+        ]
 
     def _with_globals(self, state: dict[str, Any]) -> dict[str, Any]:
         return state | {"streams": self._globals.read()}

@@ -131,6 +131,11 @@ class SplitChange:
         return done - done % (accumulation or int(self.now.get("accumulation", 1)))
 
     def __str__(self) -> str:
+        return f"{INEXACT_RESUME} with {self.description}"
+
+    @property
+    def description(self) -> str:
+        """What has changed, and how the data continues."""
         before, now = self.before.get, self.now.get
         changes = ", ".join(
             f"{label} {before(name, 1)} -> {now(name, 1)}"
@@ -144,7 +149,7 @@ class SplitChange:
         )
         if self.keeps_steps:
             data += ", and each step keeps its samples and their weights"
-        return f"{INEXACT_RESUME} with another batch split ({changes}): {data}"
+        return f"another batch split ({changes}): {data}"
 
 
 def with_split(metadata: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:

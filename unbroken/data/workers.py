@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
 from unbroken.data.dataset_state import (
     DatasetState,
@@ -115,8 +116,9 @@ class _InWorker:
             state["epochs"] = {
                 name: attributes[name] for name in _EPOCH_NAMES if type(attributes.get(name)) is int
             }
-        lost, left = self._dataset.losses.attributes, self._dataset.left
-        return batch, worker, encode(state), encode((lost, left)) if lost or left else b""
+        losses = self._dataset.losses
+        report = losses.attributes, losses.refilled, self._dataset.left
+        return batch, worker, encode(state), encode(report) if any(report) else b""
 
 
 class WorkerStates:
@@ -172,8 +174,8 @@ class _Batches:
     def __next__(self) -> Any:
         batch, worker, state, report = next(self._inner)
         if report:
-            lost, left = decode(report)
-            self.losses.add(lost)
+            lost, refilled, left = decode(report)
+            self.losses.add(lost, refilled=refilled)
             announce_left(left)
         self.states.add(worker, state, ends_round=worker == self._inner._num_workers - 1)
         return batch
@@ -238,7 +240,7 @@ class ResumableWorkers:
         )
 
     @property
-    def mismatch(self) -> str:
+    def mismatch(self) -> list[Finding]:
         """Names the attributes of the workers' datasets that a restart has not restored."""
         return self._losses.mismatch
 

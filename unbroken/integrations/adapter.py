@@ -41,6 +41,7 @@ from typing_extensions import Self
 
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.interpreter.meter import METER, decorated, metered, unmetered
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
@@ -160,7 +161,7 @@ class TrainingSetup:
     resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
     loader_change: Callable[[Mapping[str, Any]], SplitChange | None] | None = None
     inexact: str = ""
-    mismatch: Callable[[], str] = str
+    mismatch: Callable[[], str | list[Finding]] = str
     continues_imports: bool = False
     refuses_other_job: bool = True
     discovery: Callable[[], Roots] = Roots
@@ -677,7 +678,7 @@ class Adapter:
             inexact=order.loader.inexact if order.has_loader else setup.inexact,
             resplit=setup.resplit,
             loader_change=setup.loader_change,
-            mismatch=lambda: order.loader.mismatch() if order.has_loader else setup.mismatch(),
+            mismatch=self._data_mismatch,
             max_steps=setup.max_steps,
             kept_batch=setup.kept_batch,
         )
@@ -700,6 +701,13 @@ class Adapter:
             ),
             **self.run_options,
         )
+
+    def _data_mismatch(self) -> list[Finding]:
+        order = self.resume_order
+        found = order.loader.mismatch() if order.has_loader else self._described.mismatch()
+        if isinstance(found, str):
+            found = [Finding.differed(found)] if found else []
+        return found + order.evaluation.mismatch()
 
     def _roots(self) -> Roots:
         given = self._described.discovery()

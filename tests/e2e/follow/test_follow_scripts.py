@@ -4,6 +4,7 @@ same script in plain PyTorch.
 
 import itertools
 import random
+import re
 from collections import OrderedDict
 from types import SimpleNamespace
 
@@ -363,9 +364,11 @@ class Hidden:
         ("Hidden", lambda: DataLoader(Augmented(), 2, sampler=Hidden())),
     ],
 )
-def test_data_that_cannot_be_repeated_is_named_and_lowers_the_grade(directory, name, make_loader):
-    with pytest.warns(unbroken.EnvironmentChanged, match=f"{name}.* did not repeat"):
-        interrupted(regression, directory, make_loader, kills=[(1, 5)])
+def test_data_that_cannot_be_repeated_is_named_and_lowers_the_grade(
+    directory, name, make_loader, capfd
+):
+    interrupted(regression, directory, make_loader, kills=[(1, 5)])
+    assert re.search(f"WARNING: inexact resume: .*{name}.* did not repeat", capfd.readouterr().err)
     certificate = unbroken.open(directory).certify()
     assert certificate.grade == "inexact" and name in str(certificate.differences)
 
@@ -380,8 +383,8 @@ class CachedDraws(Augmented):
         return self.cache[index][:4]
 
 
-def test_a_cache_that_returns_other_entries_an_epoch_later_lowers_the_grade(directory):
-    with pytest.warns(unbroken.EnvironmentChanged, match="CachedDraws.cache"):
-        interrupted(regression, directory, lambda: DataLoader(CachedDraws(), 2), kills=[(0, 4)])
+def test_a_cache_that_returns_other_entries_an_epoch_later_lowers_the_grade(directory, capfd):
+    interrupted(regression, directory, lambda: DataLoader(CachedDraws(), 2), kills=[(0, 4)])
+    assert "WARNING: inexact resume: CachedDraws.cache" in capfd.readouterr().err
     certificate = unbroken.open(directory).certify()
     assert certificate.grade == "inexact" and "CachedDraws.cache" in str(certificate.differences)

@@ -40,9 +40,7 @@ def test_I24_a_restart_continues_with_all_that_has_changed(directory, driver, ki
     )
     # The script itself overwrites it after `follow`.
     if (driver, kind) == (scripts.accelerate, scripts.Anchor):
-        assert (
-            grade == "inexact" and "could not be given its earlier values" in capfd.readouterr().err
-        )
+        assert grade == "inexact" and "the script has overwritten" in capfd.readouterr().err
     else:
         assert (is_equal, grade) == (True, "sequence") and "WARNING" not in capfd.readouterr().err
 
@@ -77,7 +75,8 @@ def test_I21_what_cannot_be_saved_is_named_at_once_and_in_the_certificate(direct
     assert driver(directory, scripts.LateOptimizer) == driver(None, scripts.LateOptimizer)
     assert "could not be given its earlier values" in capfd.readouterr().err
     end_agent(directory)
-    assert unbroken.open(directory).certify().grade == "inexact"
+    (resume,) = unbroken.open(directory).certify().resumes
+    assert resume.verdict == "not verified" and "keeper" in resume.reasons[0]
 
 
 @pytest.mark.long

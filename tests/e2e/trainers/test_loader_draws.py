@@ -125,7 +125,7 @@ def test_a_failure_after_the_end_of_a_stream_repeats_its_last_step(directory):
 @LONG
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning])
 def test_a_stream_that_shuffles_with_the_models_generator_is_reported(
-    driver, directory, monkeypatch
+    driver, directory, monkeypatch, capfd
 ):
     def shuffle(self):
         waiting = list(range(self.num))
@@ -135,12 +135,9 @@ def test_a_stream_that_shuffles_with_the_models_generator_is_reported(
     monkeypatch.setattr(scripts.Stream, "__iter__", shuffle)
     with pytest.raises(scripts.Failure):
         driver(directory, Loading(stream=True, samples=40), 9)
-    with pytest.warns(unbroken.EnvironmentChanged, match="did not repeat its samples"):
-        driver(
-            directory,
-            Loading(stream=True, samples=40),
-            **({"max_epochs": 1} if driver is scripts.lightning else {}),
-        )
+    limits = {"max_epochs": 1} if driver is scripts.lightning else {}
+    driver(directory, Loading(stream=True, samples=40), **limits)
+    assert "did not repeat its samples" in capfd.readouterr().err
     assert unbroken.open(directory).certify().grade == "inexact"
 
 

@@ -211,7 +211,7 @@ def train(kind, fetch, saved=None, **options):
         data.after_epoch()
         done = 0
         checkpoints.append(stored_and_rebuilt(checkpoint(placed, streams, epoch + 1, 0)))
-    return seen, checkpoints, placed.mismatch()
+    return seen, checkpoints, "; ".join(finding.reason for finding in placed.mismatch())
 
 
 def checkpoint(placed, streams, *position):
@@ -265,7 +265,6 @@ def test_so_has_one_with_a_worker(kind, is_persistent):
 
 
 @FETCHES
-@pytest.mark.filterwarnings("ignore:.*has not restored")
 @pytest.mark.parametrize(
     ("kind", "name"),
     [
@@ -289,8 +288,7 @@ def test_what_cannot_be_saved_is_named(kind, name, fetch, monkeypatch):
 
 @pytest.mark.long
 def test_what_a_worker_cannot_save_is_named():
-    with pytest.warns(UserWarning, match="ReadsItsFile.position"):
-        ((is_right, named),) = resumes(ReadsItsFile, iter, [2], num_workers=1)
+    ((is_right, named),) = resumes(ReadsItsFile, iter, [2], num_workers=1)
     assert not is_right
     assert "ReadsItsFile.position" in named
 
@@ -504,8 +502,7 @@ class CountsEpochsForALargeOrder(ResamplesForEachEpoch):
     ],
 )
 def test_what_is_left_out_and_affects_the_samples_is_named(kind, step, name):
-    with pytest.warns(UserWarning, match=name):
-        ((is_right, named),) = resumes(kind, iter, [step])
+    ((is_right, named),) = resumes(kind, iter, [step])
     assert not is_right
     assert name in named
 
@@ -521,8 +518,7 @@ def test_a_cache_in_a_worker_costs_only_itself(kind, is_persistent):
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [CachesItsAugmentation, LargeVocabulary])
 def test_a_worker_reports_a_table_that_is_no_cache(kind):
-    with pytest.warns(UserWarning, match=kind.__name__):
-        ((is_right, named),) = resumes(kind, iter, [2], num_workers=1, persistent_workers=True)
+    ((is_right, named),) = resumes(kind, iter, [2], num_workers=1, persistent_workers=True)
     assert not is_right
     assert kind.__name__ in named
 
@@ -536,7 +532,6 @@ def test_a_cache_is_named_once(caplog):
     assert sum("Once.cache" in record.getMessage() for record in caplog.records) == 1
 
 
-@pytest.mark.filterwarnings("ignore:.*has not restored")
 @pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("change", ["none", "emptied", "another folder"])
 def test_notes_about_files_are_restored_only_with_the_files(change, num_workers, tmp_path):

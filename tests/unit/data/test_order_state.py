@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader
 
 from tests.rigs.samplers import SAMPLERS, SIZE, Base, CountsEpochs
 from tests.rigs.sources import one_ahead, stored_and_rebuilt
-from unbroken.core.errors import EnvironmentChanged
 from unbroken.data.order_state import OrderState
 from unbroken.data.positioned import PositionedLoader
 from unbroken.data.split import SplitChange
@@ -29,6 +28,10 @@ class Augmented(Base):
 
     def __getitem__(self, index: int) -> float:
         return index + self.rng.random()
+
+
+class Mismatch(Exception):
+    """The loader has findings about its resume."""
 
 
 def train(
@@ -70,6 +73,8 @@ def train(
                 {"position": (epoch, done), "rng": streams.read(), "loader": placed.state()}
             )
         done = 0
+    if mismatch := placed.mismatch():
+        raise Mismatch(*mismatch)
     return seen, checkpoints
 
 
@@ -99,7 +104,7 @@ def test_an_order_that_cannot_be_restored_is_reported() -> None:
             return iter(random.Random(next(seeds)).sample(range(SIZE), SIZE))
 
     _, checkpoints = train(Hidden(), iter, peeks=False)
-    with pytest.warns(EnvironmentChanged, match="Hidden.* did not repeat its order"):
+    with pytest.raises(Mismatch, match=r"DIFFERED.*Hidden.* did not repeat its order"):
         train(Hidden(), iter, peeks=False, saved=checkpoints[1])
 
 

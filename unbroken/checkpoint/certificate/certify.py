@@ -9,8 +9,8 @@ Grades:
   superseded step to its replay.
 - "tolerance" is "sequence" for a run that resumed from a quantised checkpoint, within its recorded
   error. It is never exact afterwards.
-- "inexact" is "sequence" for a run known to differ from an uninterrupted one: a recomputed step or
-  the batch split changed.
+- "inexact" is "sequence" for a run with an inexact resume: a comparison has differed, or a known
+  change alters the result. A suspicion leaves the grade alone. See `resumes`.
 - "approximate" is "sequence" for a run in which `--compensate reweight` or `extrapolate` replaced
   some gradients.
 - "none" means that the checks for "sequence" failed.
@@ -27,11 +27,19 @@ from msgspec import Struct
 
 from unbroken.checkpoint.certificate.history import (
     MAX_PROBLEMS,
+    NO_LOSS,
     Approximation,
     Attempt,
     History,
     read_history,
     records_steps,
+)
+from unbroken.checkpoint.certificate.resumes import (
+    MOVING_BUCKETS,
+    Resume,
+    judge_resumes,
+    repeated_steps,
+    unreported_difference,
 )
 from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
 from unbroken.core.errors import Damaged
@@ -57,14 +65,6 @@ from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
 
 Grade = Literal["exact", "sequence", "inexact", "approximate", "tolerance", "none"]
-
-_NO_LOSS = 0x7FF8 << 48
-"""The bits of the NaN that the journal stores when the script did not report a loss."""
-
-_MOVING = (
-    "DDP rebuilds its buckets after the first step, so that a resumed process on 3 or more ranks "
-    "may add in another order; find_unused_parameters=True keeps them"
-)
 
 _ROUNDED = "the kernels are nondeterministic, so repeated steps were compared up to rounding"
 
@@ -166,6 +166,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
             `Store`.
         total_steps: The planned length of the run, if it is recorded.
         unchecked: What the certificate says nothing about.
+        resumes: Whether each resume is verified, not verified or inexact, oldest first.
     """
 
     certified: bool
@@ -198,6 +199,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
     finished: bool | None = None
     total_steps: int | None = None
     unchecked: list[str] = []
+    resumes: list[Resume] = []
 
 
 def certify(
@@ -220,7 +222,8 @@ def certify(
     repository = Repository.open(tier, lineage)
     history, problems = _examine(repository)
     sequence = not problems
-    superseded_equal = _superseded_equal(history)
+    repeated = list(repeated_steps(history))
+    superseded_equal = all(one.is_equal for one in repeated) if repeated else None
     losses_equal = root_equal = None
     if against is not None:
         progress.begin("Comparing with the reference")
@@ -247,12 +250,13 @@ def certify(
     differences = _differences(history, repository.facts.options)
     if any(attempt.has_rounded for attempt in history.attempts):
         differences.append(_ROUNDED)
-    elif superseded_equal is False and not any(attempt.diverged for attempt in history.attempts):
+    elif unreported_difference(history, repeated) is not None:
         differences.append(f"{INEXACT_RESUME}: a step was recomputed with a different loss")
+    resumes = judge_resumes(history, repeated, repository.facts.options)
     approximations = [one for part in history.chain() for one in part.approximations]
     if approximations and sequence:
         grade = "approximate"
-    if grade == "sequence" and is_inexact(differences):
+    if grade == "sequence" and any(resume.verdict == "inexact" for resume in resumes):
         grade = "inexact"
     events = last_events(tier, lineage, repository.log.state.generations)
     records_end = START.name in events and "attempt" in events[START.name].facts
@@ -292,6 +296,7 @@ def certify(
         rescues=_rescues(history),
         finished=is_finished(events) if records_end else None,
         total_steps=planned_steps(events),
+        resumes=resumes,
         unchecked=[]
         if against is not None
         else _unchecked(history, has_recomputed=superseded_equal is not None),
@@ -304,7 +309,7 @@ def _unchecked(history: History, *, has_recomputed: bool) -> list[str]:
     resumes = [attempt.start for attempt in history.attempts[1:] if attempt.start is not None]
     if not resumes:
         return unchecked
-    if not has_recomputed:
+    if not has_recomputed and not any(attempt.equals for attempt in history.attempts):
         unchecked.append("that a resume repeats the same computation: no step was computed twice")
     unrecorded = [start for start in resumes if not start.facts.get("inputs_compared")]
     if unrecorded:
@@ -312,7 +317,12 @@ def _unchecked(history: History, *, has_recomputed: bool) -> list[str]:
             f"that code, settings files and packages were unchanged in {len(unrecorded)} of "
             f"{len(resumes)} resumes"
         )
-    unchecked += dict.fromkeys(one.unchecked for one in history.attempts if one.unchecked)
+    unchecked += dict.fromkeys(
+        f"whether this has changed the results: {finding.reason}"
+        for attempt in history.attempts
+        for finding in attempt.findings
+        if not finding.is_inexact
+    )
     unchecked.append("the contents of data files and of installed packages")
     return unchecked
 
@@ -425,7 +435,7 @@ def _losses_equal(mine: array[int], theirs: array[int], problems: list[str]) -> 
 
     Returns None if the loop never reported one, as a plain loop under reduce="ring" may.
     """
-    if mine and all(bits == _NO_LOSS for bits in mine):
+    if mine and all(bits == NO_LOSS for bits in mine):
         return None
     if len(theirs) < len(mine):
         problems.append(
@@ -460,33 +470,6 @@ def _steps_lost(history: History) -> int:
         taken_over = range(following.base + 1, following.base + 1 + following.num_continued)
         lost += sum(step not in taken_over for step, _ in attempt.superseded())
     return lost
-
-
-def _superseded_equal(history: History) -> bool | None:
-    """Compare the loss of each superseded step with its replay.
-
-    Returns None if no step was computed twice.
-
-    The comparison stops at the first step that only one side skipped, because of a late-detected
-    anomaly, since the weights differ from there. It also stops at a resume from a quantised
-    checkpoint, and at steps that were discarded as corrupt.
-    """
-    surviving, skipped = history.losses(), history.skipped()
-    lossy = [attempt for one in history.chain() for attempt, _ in one.lossy]
-    pairs: list[tuple[int, int]] = []
-    trusted = len(surviving)
-    for attempt in reversed(history.attempts):
-        trusted = trusted if attempt.verified_step is None else min(trusted, attempt.verified_step)
-        for step, loss in attempt.superseded():
-            if step > trusted or (step in attempt.skipped) != (step in skipped):
-                break
-            if any(
-                attempt.generation.number < later.generation.number and step > later.base
-                for later in lossy
-            ):
-                break
-            pairs.append((loss, surviving[step - 1]))
-    return all(loss == replay for loss, replay in pairs) if pairs else None
 
 
 def _fell_back(state: LogState) -> bool:
@@ -531,9 +514,11 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
         for text in attempt.begin.differences
     ]
     found += [
-        f"generation {attempt.generation.number}: {attempt.diverged}"
+        f"generation {attempt.generation.number}: {INEXACT_RESUME}: {finding.reason}"
         for attempt in history.attempts
-        if attempt.diverged and not (attempt.begin and is_inexact(attempt.begin.differences))
+        if not (attempt.begin and is_inexact(attempt.begin.differences))  # it explains the rest
+        for finding in attempt.findings
+        if finding.is_inexact
     ]
     found += [
         f"generation {attempt.generation.number}: {attempt.irreproducible}"
@@ -578,5 +563,5 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
             "equal world size only"
         )
     if options.get("buckets") == "moving":
-        found.append(_MOVING)
+        found.append(MOVING_BUCKETS)
     return found

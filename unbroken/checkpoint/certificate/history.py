@@ -24,6 +24,7 @@ from unbroken.core.journal import rescues
 from unbroken.core.journal.corruption import Corruption, collect
 from unbroken.core.journal.events import (
     APPROXIMATED,
+    COMPARED,
     CONTINUED,
     DIVERGED,
     IRREPRODUCIBLE,
@@ -33,6 +34,7 @@ from unbroken.core.journal.events import (
     START,
     UNCHECKED,
 )
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.journal.records import (
     BeginRecord,
     BranchEntry,
@@ -51,6 +53,9 @@ from unbroken.store.logs.log import branch_of, reach
 from unbroken.store.repository import Repository
 
 MAX_PROBLEMS = 100
+
+NO_LOSS = 0x7FF8 << 48
+"""The bits of the NaN that the journal stores when the script did not report a loss."""
 
 
 MAX_LISTED_SAMPLES = 1_000_000
@@ -85,11 +90,14 @@ class Attempt:
     begin: BeginRecord | None = None
     losses: array[int] = field(default_factory=lambda: array("Q"))
     roots: dict[int, str] = field(default_factory=dict)
+    is_continued: bool = False
     num_continued: int = 0
-    diverged: str = ""
+    findings: list[Finding] = field(default_factory=list)
+    """What its events hold against its resume."""
+    equals: set[int] = field(default_factory=set)
+    """The generations with which it has compared a loss or the weights, and found no difference."""
     has_rounded: bool = False
     irreproducible: str = ""
-    unchecked: str = ""
     verified_step: int | None = None
     """If it ended with a corruption or other wrong steps: the last step that was not suspect."""
     skipped: dict[int, str] = field(default_factory=dict)
@@ -323,8 +331,10 @@ class _Reader:
             self._attempt.loaded_generation = record.facts.get("generation")
         elif record.name == ROUNDED.name:
             self._attempt.has_rounded = True
-        elif record.name == DIVERGED.name:
-            self._attempt.diverged = str(record.facts.get("reason"))
+        elif record.name in (DIVERGED.name, UNCHECKED.name):
+            self._attempt.findings.append(Finding.of_record(record))
+        elif record.name == COMPARED.name:
+            self._take_comparison(record)
         elif (
             record.name == APPROXIMATED.name
             and self._attempt.base < record.step <= self._attempt.end
@@ -338,11 +348,10 @@ class _Reader:
             if record.facts.get("discards") == "true" and at_most.isdecimal():
                 self._attempt.verified_step = int(at_most)
         elif record.name == CONTINUED.name and isinstance(steps := record.facts.get("steps"), int):
+            self._attempt.is_continued = True
             self._attempt.num_continued = steps
         elif record.name == IRREPRODUCIBLE.name:
             self._attempt.irreproducible = str(record.facts.get("reason"))
-        elif record.name == UNCHECKED.name:
-            self._attempt.unchecked = str(record.facts.get("reason"))
         elif collect(self._history.corruptions, record):
             self._attempt.verified_step = self._history.corruptions[-1].verified_step
         for commit in self._heads.pop(number, ()):
@@ -370,6 +379,15 @@ class _Reader:
                 "which the log does not say"
             )
         self._attempt.begin = record
+
+    def _take_comparison(self, record: EventRecord) -> None:
+        results = (record.facts.get(key) for key in ("equal", "close"))
+        # An equal batch says nothing about the restored weights.
+        names = [name for one in results if isinstance(one, list) for name in one]
+        if ("loss" in names or "weights" in names) and isinstance(
+            number := record.facts.get("generation"), int
+        ):
+            self._attempt.equals.add(number)
 
     def _take_approximation(self, number: int, record: EventRecord) -> None:
         history = self._history

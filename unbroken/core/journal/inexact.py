@@ -18,6 +18,8 @@ from unbroken.core.journal.records import EventRecord
 INEXACT_RESUME: Final = "inexact resume"
 """Part of the storage format. Never reword it."""
 
+_WITH = f"{INEXACT_RESUME} with "
+
 
 class Evidence(str, Enum):
     """What a finding rests on. The values are stored."""
@@ -53,6 +55,26 @@ class Finding(Struct, frozen=True):
     @classmethod
     def suspected(cls, reason: str, advice: str = "") -> Finding:
         return cls(Evidence.SUSPECTED, reason, advice)
+
+    @classmethod
+    def of_text(cls, text: str, evidence: Evidence = Evidence.CHANGED) -> Finding:
+        """Read a stored text, such as one of a `BeginRecord`'s differences.
+
+        It has this `evidence` if it carries the phrase, and is a suspicion otherwise.
+        """
+        if INEXACT_RESUME not in text:
+            return cls.suspected(text)
+        return cls(evidence, text.removeprefix(f"{INEXACT_RESUME}: ").removeprefix(_WITH))
+
+    @classmethod
+    def of_record(cls, record: EventRecord) -> Finding:
+        """Read a `DIVERGED` or `UNCHECKED` event of any release."""
+        reason, evidence = str(record.facts.get("reason")), record.facts.get("evidence")
+        if record.name == UNCHECKED.name:
+            # Older releases stored "that ...".
+            return cls.suspected(reason if evidence else f"it is assumed {reason}")
+        is_known = evidence == Evidence.CHANGED.value
+        return cls.of_text(reason, Evidence.CHANGED if is_known else Evidence.DIFFERED)
 
     @property
     def is_inexact(self) -> bool:

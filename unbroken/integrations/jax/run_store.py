@@ -33,13 +33,12 @@ from unbroken.core.errors import (
 from unbroken.core.journal.events import (
     CLOSED,
     CONTINUED,
-    DIVERGED,
     METRICS,
     ONCE,
     START,
     UNPROTECTED,
 )
-from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.journal.once import OnceKeys
 from unbroken.core.journal.records import CommitEntry, EventRecord, StepRecord
 from unbroken.core.limits import PERSIST_TIMEOUT_S
@@ -288,12 +287,13 @@ class RunStore(Store):
             else bytes(reader.open_checked(saving.repository, base).get(MARKER)).decode()
         )
         if before != now:
-            reason = (
-                f"{INEXACT_RESUME}: step {step} was computed with {before}, and continues with "
-                f"{now}"
-            )
-            warnings.warn(reason, EnvironmentChanged, stacklevel=2)
-            self.record(DIVERGED.record(step, {"reason": reason}))
+            reason = f"step {step} was computed with {before}, and continues with {now}"
+            # Other devices add in another order. Another version of JAX may compute the same bits.
+            has_same_devices = before.partition(" on ")[2] == now.partition(" on ")[2]
+            finding = Finding.suspected(reason) if has_same_devices else Finding.changed(reason)
+            record = finding.record(step)
+            warnings.warn(record.facts["reason"], EnvironmentChanged, stacklevel=2)
+            self.record(record)
 
 
 def _used_keys(repository: Repository) -> Iterator[str]:

@@ -18,7 +18,7 @@ class DroppedPart:
     """Stands in for an attribute of an iterator that the script is about to replace.
 
     If the script uses it after all, for example to close it, every operation does nothing. The
-    first use adds `path` to the list `missing`, so that the resume is reported as inexact. After
+    first use adds `path` to the list `missing`, so that the resume is not called verified. After
     very many uses it raises `RuntimeError`.
     """
 

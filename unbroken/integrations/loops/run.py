@@ -36,7 +36,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
@@ -92,10 +92,12 @@ NOT_REACHED = (
 )
 
 
-SHORT_CUT = (
-    "Reading {iterators} from the start would take minutes, so it continues from the position in "
-    "its arguments. A few items were compared. Any other state in it begins anew."
+SHORT_CUT = "{iterators} is assumed to have no state beside its arguments"
+SHORT_CUT_ADVICE = (
+    "Reading it from the start would take minutes, so it continues from the position in its "
+    "arguments. A few items were compared."
 )
+LEAVE_OUT_TOGETHER = "Make all ranks leave out a batch together."
 
 
 _EPOCHS_UNTIL_TRUSTED = 2
@@ -161,8 +163,6 @@ class LoopRun(Adapter):
         self._learning_rate: float | None = None
         self._referenced: set[str] | None = None
         """The paths of the set-up's objects that the variables referred to at the last snapshot."""
-        self._inexact_reason = ""
-        """Why this process's resume may be inexact, or ""."""
         self._digests = StateDigests(graph, trained)
         self._loss = StepLoss()
         self._reread_warning = RereadWarning()
@@ -256,6 +256,7 @@ class LoopRun(Adapter):
         # These have just had a stronger warning, so the general one leaves them out.
         unrestorable = [path for path in position.lost if path in self._unrestorable.names]
         self._setup_check.report_lost(unrestorable, is_silent=True)
+        self._setup_check.note_unwatched([one for one in position.lost if one in self._graph.lost])
         self._setup_check.report_lost(position.lost)
         gradients = gradient_state(self._trained.optimizers.values(), self._stepped_optimizer_ids)
         state: dict[str, Any] = {
@@ -291,10 +292,10 @@ class LoopRun(Adapter):
             else None
         )
 
-    def _mismatch(self) -> str:
-        """Return why the resume has not been exact, or ""."""
-        of_loaders = (tracker.positioner.mismatch() for tracker in LOADERS.trackers.values())
-        return self._inexact_reason or next(filter(None, of_loaders), "")
+    def _mismatch(self) -> list[Finding]:
+        """Return the findings about the loaders."""
+        trackers = LOADERS.trackers.values()
+        return [finding for tracker in trackers for finding in tracker.positioner.mismatch()]
 
     # -- the hooks ---------------------------------------------------------------------------------
 
@@ -766,8 +767,8 @@ class LoopRun(Adapter):
         saved = self.own_loop.rank_state
         if "position" not in saved:
             raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
-        self._inexact_reason = self._setup_check.compare(
-            saved, self.own_loop.completed, is_resplit=LOADERS.is_resplit
+        self.own_loop.state.findings.add(
+            self._setup_check.compare(saved, self.own_loop.completed, is_resplit=LOADERS.is_resplit)
         )
         self._iterations_per_step = saved.get("update_interval", 1)
         self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
@@ -813,9 +814,10 @@ class LoopRun(Adapter):
         if level.cursor is not None and level.cursor.trackers and can_drop(level):
             take_batches(level, drift.lag, ())
             LOADERS.take_step_batches()
-            self._inexact_reason = problem = f"{problem}, so the other ranks leave out as many"
-        if process_rank() == 0:
-            logger.warning(f"WARNING: {problem}. Make all ranks leave out a batch together.")
+            problem += ", so the other ranks leave out as many"
+            self.own_loop.state.findings.add(Finding.changed(problem, LEAVE_OUT_TOGETHER))
+        elif process_rank() == 0:
+            logger.warning(f"WARNING: {problem}. {LEAVE_OUT_TOGETHER}")
 
     def _continue_resume(self, resume: Resume, level: Level) -> None:
         """Move the innermost level to its saved iteration, and restore the variables for it.
@@ -830,9 +832,7 @@ class LoopRun(Adapter):
             with uncatchable(leave=self.leave):
                 raise self._not_reached_error(resume)
         if level.cursor is not None and (change := convert_new_loader(level.cursor)):
-            self._inexact_reason = str(change).removeprefix(f"{INEXACT_RESUME} with ")
-            if process_rank() == 0:
-                logger.warning(f"WARNING: {change}")
+            self.own_loop.state.findings.add(Finding.changed(change.description))
         resume.skip_iterations(self._levels)
         if resume.is_innermost_depth(depth):
             self._begin_training(level.live_at_head)
@@ -865,9 +865,9 @@ class LoopRun(Adapter):
         assert self._live_names is not None
         stack = Stack(self._levels, self._live_names)
         resume.restore_snapshot(stack)
+        findings = self.own_loop.state.findings
         if iterators := ", ".join(f"`{text}`" for text in resume.short_cuts):
-            logger.info(f"Rank {process_rank()}: {SHORT_CUT.format(iterators=iterators)}")
-            self.own_loop.state.assumption = f"that {iterators} has no state beside its arguments"
+            findings.add(Finding.suspected(SHORT_CUT.format(iterators=iterators), SHORT_CUT_ADVICE))
         saved = self.own_loop.rank_state
         restore_gradients(self._trained.optimizers.values(), saved["gradients"])
         megatron_core.restore(self._trained.megatron, saved, is_resplit=LOADERS.is_resplit)
@@ -880,13 +880,10 @@ class LoopRun(Adapter):
             if not self._graph.selected.leaves(path)
         )
         self._setup_check.report_lost(unrestored, is_silent=True)
-        problems = [
-            f"{join_names(unrestored)} could not be restored" if unrestored else "",
-            LOADERS.mismatch,
-        ]
-        if problem := next(filter(None, problems), ""):
-            logger.warning(f"WARNING: inexact resume on rank {process_rank()}: {problem}")
-        self._inexact_reason = self._inexact_reason or problem
+        if unrestored:
+            findings.add(Finding.suspected(f"{join_names(unrestored)} could not be restored"))
+        if LOADERS.mismatch:
+            findings.add(Finding.differed(LOADERS.mismatch))
 
     def _not_reached_error(self, resume: Resume) -> Refused:
         """Return the error for a restarted script that has not come to the saved loop."""

@@ -1,4 +1,4 @@
-"""Warn if a restarted script or its set-up differs from the one that took the snapshot.
+"""Find out if a restarted script or its set-up differs from the one that took the snapshot.
 
 A snapshot stores only what training has changed, and takes the rest from the restarted script's
 set-up. So the resume is exact only if that set-up is the same. This module stores and compares the
@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.data.split import SplitChange
@@ -31,6 +32,11 @@ CANNOT_BE_SAVED = (
     "{} cannot be saved, so a restart may change the result. UNBROKEN_VARIABLES=NAME saves all "
     "attributes of an object from before the loop, and UNBROKEN_VARIABLES=-NAME leaves a variable "
     "to the script. Otherwise create it at the start of each epoch"
+)
+
+UNWATCHED = (
+    "Snapshots leave out {}, so a resume will not count as verified. If the training does not "
+    "depend on it, set UNBROKEN_VARIABLES=-NAME."
 )
 
 _PER_PROCESS_NAME = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
@@ -108,8 +114,10 @@ class SetupCheck:
             None,
         )
 
-    def compare(self, rank_state: Mapping[str, Any], step: int, *, is_resplit: bool) -> str:
-        """Warn of edited files and changed integers. Returns that finding, or "".
+    def compare(
+        self, rank_state: Mapping[str, Any], step: int, *, is_resplit: bool
+    ) -> Finding | None:
+        """Return the finding about edited files and changed integers, which may not matter.
 
         `rank_state` is from the snapshot at `step`. `is_resplit` says that the number of ranks or
         the batch size has changed.
@@ -127,20 +135,25 @@ class SetupCheck:
         # Integers such as the steps per epoch are then expected to change.
         if is_resplit:
             changed = []
-        problem = (
-            f"{join_names([*edited, *changed])} has changed since step {step}"
-            if edited or changed
-            else ""
-        )
-        if problem and process_rank() == 0:
-            logger.warning(f"WARNING: inexact resume: {problem}")
-        return problem
+        if not edited and not changed:
+            return None
+        return Finding.suspected(f"{join_names([*edited, *changed])} has changed since step {step}")
+
+    def note_unwatched(self, paths: Sequence[str]) -> None:
+        """Name objects such as a queue or a connection, instead of warning of them.
+
+        Only their type speaks against them. Nothing shows that the training reads or changes them.
+        """
+        new = [path for path in paths if path not in self._reported]
+        self.report_lost(new, is_silent=True)
+        if new and process_rank() == 0:
+            logger.info(UNWATCHED.format(join_names(new, limit=MAX_NAMED)))
 
     def report_lost(self, paths: Sequence[str], *, is_silent: bool = False) -> None:
         """Warn of objects that cannot be saved, once for each path.
 
         Under `unbroken check`, the paths are also written to a file for its report. With
-        `is_silent`, nothing is logged, because the caller has a warning of its own.
+        `is_silent`, nothing is logged, because the caller has a message of its own.
         """
         new = [path for path in paths if path not in self._reported]
         self._reported.update(new)

@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from unbroken.core.journal.events import DIVERGED, UNCHECKED
-from unbroken.core.journal.inexact import INEXACT_RESUME
 from unbroken.core.launch.permissions import (
     Permission,
 )
@@ -67,7 +65,6 @@ class LoopState:
     Attributes:
         training: The models, optimizers and generators, with those that engines bring.
         ranks_per_batch: How many ranks compute the same samples.
-        assumption: What this rank's restore relies on without a proof, or "".
         findings: What is known against the resume.
     """
 
@@ -86,7 +83,6 @@ class LoopState:
         self._config = config
         self._clock = clock
         self._has_begun = False
-        self.assumption = ""
         self.findings = data.findings
         adopt_engines(parts, wrapped)
         self.device = device_of(parts.models)
@@ -147,7 +143,7 @@ class LoopState:
         self._completed = completed
         self._saved = generation.loader_state
         is_resumed = generation.plan.source != "fresh"
-        self._is_unchecked = self._may_differ_later = is_resumed
+        self._is_unchecked = self._is_resumed = is_resumed
         if self._data.job is not None:
             self._data.job.end()
         if self._held is not None and is_resumed:
@@ -185,38 +181,21 @@ class LoopState:
         self._has_begun = True
         if self._held is not None:
             self._held.begin()
-        self._named.restore(self._saved.pop("named", {}))
+            self.findings.add(*self._held.mismatch, self._held.left)
+        self.findings.add(self._named.restore(self._saved.pop("named", {})))
         self._data.named_state = lambda: self._named.state(has_stepped=self._completed() > 0)
         self.logs.resume()
 
     def check_restore(self) -> None:
-        """Lower the certificate's grade if any rank could not reproduce its data or held state.
+        """Journal what all ranks have found against the resume.
 
         Call on all ranks in each step. Only the first one after a restart has a collective.
         """
-        if not self._is_unchecked:
-            # A dataset's cache is compared as it fills again.
-            if self._may_differ_later and (reason := self._data.mismatch()):
-                self._note_inexact(reason)
-            return
-        self._is_unchecked = False
-        own_reason = self._data.mismatch() or self._named.mismatch
-        if not own_reason and self._held is not None:
-            own_reason = self._held.mismatch
-        session = self._session
-        self.findings.share(session)
-        of_ranks = session.exchange.share((own_reason, self.assumption), tuple[str, str])
-        reason, assumption = map(max, zip(*of_ranks, strict=True))
-        step = session.counters.step
-        if reason:
-            self._note_inexact(reason)
-        if assumption:
-            session.journal.note(UNCHECKED.record(step, {"reason": assumption}))
-
-    def _note_inexact(self, reason: str) -> None:
-        self._may_differ_later = False
-        step, text = self._session.counters.step, f"{INEXACT_RESUME}: {reason}"
-        self._session.journal.note(DIVERGED.record(step, {"reason": text}))
+        if self._is_resumed:  # in later steps too: a dataset's cache is compared as it fills again
+            self.findings.add(*self._data.mismatch())
+        if self._is_unchecked:
+            self._is_unchecked = False
+            self.findings.share(self._session)
 
     def before_boundary(self, *, last: bool) -> None:
         if self._held is not None:

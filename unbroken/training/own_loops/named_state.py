@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.decoder import Missing
@@ -47,9 +48,6 @@ class NamedState:
 
     Args:
         objects: Returns the discovered objects by path, at which the `names` begin.
-
-    Attributes:
-        mismatch: Why the last restore is incomplete, or "".
     """
 
     def __init__(
@@ -60,7 +58,6 @@ class NamedState:
         objects: Callable[[], Mapping[str, Any]],
         device: torch.device,
     ) -> None:
-        self.mismatch = ""
         self._parts = parts
         self._wrappers = wrappers
         self._names = names
@@ -80,19 +77,20 @@ class NamedState:
                 self._warn(NOT_FOUND.format(name))
         return state
 
-    def restore(self, saved: Mapping[str, Any]) -> None:
-        """Call after all code that a restart repeats."""
+    def restore(self, saved: Mapping[str, Any]) -> Finding | None:
+        """Call after all code that a restart repeats. Returns what is incomplete, if anything."""
         places = self._places()
         missing: list[str] = []
         for name, content in saved.items():
             is_restored = name in places and self._put(places[name], content)
             missing += content["unsaved"] if is_restored else [name]
         if missing:
-            self.mismatch = f"{', '.join(missing)} could not be restored"
-        elif saved and any(map(_moves_buckets_of_hook, self._wrappers.values())):
-            self.mismatch = "DDP's communication hook gets other buckets in the first step"
-        if self.mismatch:
-            self._warn(f"inexact resume: {self.mismatch}")
+            return Finding.suspected(f"{', '.join(missing)} could not be restored")
+        if saved and any(map(_moves_buckets_of_hook, self._wrappers.values())):
+            return Finding.suspected(
+                "DDP's communication hook gets other buckets in the first step"
+            )
+        return None
 
     def _put(self, place: _Place, content: Mapping[str, Any]) -> bool:
         try:

@@ -14,6 +14,7 @@ from msgspec import msgpack, structs
 from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.core.errors import Refused
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
 from unbroken.core.order.scaling import RULES
@@ -72,8 +73,7 @@ class OwnLoopData(ExternalSource):
         resplit: Converts a saved `rank_state` in place to another batch split. Returns the value
             for `SplitChange.converted`.
         loader_change: See `TrainingSetup`.
-        mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its
-            first step.
+        mismatch: Returns the findings about this rank's data. Called after the steps of a resume.
     """
 
     given: Mapping[str, Any]
@@ -82,7 +82,7 @@ class OwnLoopData(ExternalSource):
     inexact: str = ""
     resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
     loader_change: Callable[[Mapping[str, Any]], SplitChange | None] | None = None
-    mismatch: Callable[[], str] = str
+    mismatch: Callable[[], list[Finding]] = list
     findings: ResumeFindings = dataclasses.field(default_factory=ResumeFindings)
     """What is known against the resume."""
     is_resplit: bool = False

@@ -112,6 +112,6 @@ def test_I13_a_restart_continues_at_its_step_to_the_plain_bits(tmp_path, capfd, 
     assert script.attached(fail_after=4, every=1) is None
     assert script.attached(every=1) == expected
     assert script.num_updates == 5
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()
     assert "WARNING" not in capfd.readouterr().err
     assert script.attached() == expected and script.num_updates == 0

@@ -73,7 +73,7 @@ def test_a_loader_begins_an_endless_pass_at_its_first_use_and_later_a_new_one(
     expected = script.plain()
     assert script.attached(fail_after, every=1) is None
     assert script.attached() == expected
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()
 
 
 @pytest.mark.matrix(quick=1)
@@ -84,7 +84,7 @@ def test_the_resume_is_exact_and_silent(shape, tmp_path, runtime, capfd, caplog)
     assert script.attached(fail_after=8) is None
     assert script.attached() == expected
     assert "WARNING:" not in capfd.readouterr().err + caplog.text
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()
 
 
 def test_the_repeated_start_of_an_iteration_logs_nothing(tmp_path, runtime, monkeypatch):

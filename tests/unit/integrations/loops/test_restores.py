@@ -279,7 +279,7 @@ def test_I13_two_resumes_are_exact_and_silent(name, tmp_path, runtime, capsys):
     assert script.attached(every=4) == expected
     assert script.num_updates == 3
     assert "WARNING" not in capsys.readouterr().err
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()
 
 
 @pytest.mark.parametrize(
@@ -291,7 +291,7 @@ def test_I24_the_use_of_a_dropped_iterators_unsaved_part_is_named(close, tmp_pat
     script.attached(fail_after=8)
     assert script.attached() == expected
     assert "epochs.batches.queue could not be restored" in capsys.readouterr().err
-    assert script.certificate().grade == "inexact"
+    assert script.verdict() == "not verified"
 
 
 def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
@@ -311,7 +311,7 @@ def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
     script.attached(fail_after=8)
     script.attached()
     assert "batches.num_good could not be restored" in capsys.readouterr().err
-    assert script.certificate().grade == "inexact"
+    assert script.verdict() != "verified"
 
 
 @pytest.mark.parametrize(
@@ -336,7 +336,7 @@ def test_I24_a_value_that_the_restore_has_changed_is_named(
     monkeypatch.setattr(decoder.Decoder, "new", new_with_a_fault)
     script.attached()
     assert f"{name} could not be restored" in capsys.readouterr().err
-    assert script.certificate().grade == "inexact"
+    assert script.verdict() != "verified"
 
 
 LOSSES = {

@@ -7,9 +7,11 @@ import os
 import pytest
 
 from tests.rigs.scripts_in_process import Script
+from unbroken.cli.certify import answer
 from unbroken.core.errors import Refused
 
 LOOP = "\nfor step in range(15):\n    update(torch.randn(4, 8) + hidden)"
+LOOP_WITH_LOSS = LOOP.replace("update(", "loss = update(")
 
 # The set-up, the value that goes into each batch, and the name that the first snapshot must give,
 # if it can know one.
@@ -67,6 +69,8 @@ HIDDEN = {
         "numbers",
     ),
 }
+UNWATCHED = {"running", "base", "cells", "ready", "advance.__self__"}
+"""Only their type is known, so they cause no warning."""
 
 
 def script_with(folder, case):
@@ -89,17 +93,47 @@ def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail
     script, name = script_with(tmp_path, case), HIDDEN[case][2]
     script.attached(fail_after)
     at_first_snapshot = capsys.readouterr().err
-    assert (
-        (f"WARNING: {name} cannot be saved" in at_first_snapshot)
-        if name
-        else ("WARNING" not in at_first_snapshot)
-    )
+    assert (f"Snapshots leave out {name}" if name in UNWATCHED else name) in at_first_snapshot
+    assert ("WARNING" in at_first_snapshot) == bool(name and name not in UNWATCHED)
     assert script.attached() is not None
     said = capsys.readouterr().err
-    if name or fail_after == 8:
-        assert "WARNING" in said and script.certificate().grade == "inexact"
-    else:
-        assert "No step could be compared" in said
+    assert not name or f"not verified: {name} could not be restored" in said
+    assert script.verdict() == "inexact" or (fail_after == 7 and script.verdict() == "not verified")
+    assert ("WARNING" in said) == (script.verdict() == "inexact")
+
+
+@pytest.mark.filterwarnings(
+    "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
+)
+@pytest.mark.parametrize("handle", ["open(folder / 'table', 'w+')", "__import__('queue').Queue()"])
+def test_I34_a_handle_that_training_never_reads_is_only_a_suspicion(tmp_path, capsys, handle):
+    script = Script(tmp_path, f"table = {handle}" + LOOP_WITH_LOSS.replace("hidden", "bool(table)"))
+    expected = script.plain()
+    script.attached(fail_after=8)
+    assert script.attached() == expected
+    assert "WARNING" not in capsys.readouterr().err
+    certificate = script.certificate()
+    assert certificate.grade == "sequence" and certificate.resumes[0].compared
+    assert answer(certificate).endswith("step 6 is not verified: table could not be restored.")
+
+
+def test_I34_a_resume_that_repeats_its_step_is_verified(tmp_path):
+    script = Script(tmp_path, LOOP_WITH_LOSS.replace("hidden", "1"))
+    script.attached(fail_after=8)
+    script.attached()
+    assert answer(script.certificate()).endswith("The resume from step 6 is verified.")
+
+
+def test_I34_an_edit_that_leaves_the_steps_equal_is_not_inexact(tmp_path):
+    script = Script(tmp_path, LOOP.replace("hidden", "1"))
+    script.attached(fail_after=8)
+    script.write(LOOP.replace("hidden", "(2 - 1)"))
+    script.attached()
+    (resume,) = script.certificate().resumes
+    assert (resume.verdict, resume.reasons) == (
+        "not verified",
+        ["train.py has changed since step 6"],
+    )
 
 
 def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
@@ -113,7 +147,7 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
     script.attached(fail_after=8)
     assert "WARNING: optimizer cannot be saved" in capsys.readouterr().err
     script.attached()
-    assert script.certificate().grade == "inexact"
+    assert script.verdict() != "verified"
 
 
 DIFFERENCES = {
@@ -191,7 +225,7 @@ def test_a_librarys_object_that_counts_is_restored(tmp_path, capsys, tick):
     script.attached(fail_after=tick)
     assert script.attached() == expected
     assert "WARNING" not in capsys.readouterr().err
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()
 
 
 def test_a_counter_beside_something_opaque_is_named_although_no_step_is_repeated(tmp_path, capsys):
@@ -199,8 +233,8 @@ def test_a_counter_beside_something_opaque_is_named_although_no_step_is_repeated
     script.attached(fail_after=7)
     assert "WARNING" not in capsys.readouterr().err
     script.attached()
-    assert "WARNING: points.num_generated could not be given" in capsys.readouterr().err
-    assert script.certificate().grade == "inexact"
+    assert "not verified: points.num_generated could not be given" in capsys.readouterr().err
+    assert script.verdict() != "verified"
 
 
 @pytest.mark.filterwarnings(
@@ -215,4 +249,4 @@ def test_the_queue_and_the_file_of_a_logger_are_no_hidden_state(tmp_path, capsys
     script.attached(8)
     assert script.attached() is not None
     assert "WARNING" not in capsys.readouterr().err
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()

@@ -124,7 +124,7 @@ def test_two_resumes_are_exact_and_silent(name, tmp_path, runtime, capsys):
     assert script.attached() == expected
     assert script.num_updates == num_updates - 9
     assert "WARNING" not in capsys.readouterr().err
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()
 
 
 def test_a_descriptor_of_the_earlier_start_is_not_restored(tmp_path, runtime):

@@ -47,7 +47,7 @@ def test_no_step_is_skipped_and_a_setting_leaves_the_variable(tmp_path, monkeypa
 
     monkeypatch.setenv("UNBROKEN_VARIABLES", "-ticket")
     assert script.attached() == script.plain()
-    assert script.certificate().grade != "inexact"
+    assert not script.findings()
 
 
 @pytest.mark.parametrize("fail_after", [None, 5])

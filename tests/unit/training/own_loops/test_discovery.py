@@ -148,7 +148,7 @@ def test_a_value_that_the_restore_has_changed_is_named(monkeypatch):
     monkeypatch.setattr(
         decoder.Decoder, "fill", lambda self, window, items: window.append(items[0])
     )
-    assert Process(build, snapshot).held.mismatch.startswith("Callback.window could not")
+    assert Process(build, snapshot).held.mismatch[0].reason.startswith("Callback.window could not")
 
 
 def test_a_callback_keeps_the_task_that_its_start_hook_has_added():
@@ -194,14 +194,15 @@ def test_what_describes_a_handle_or_the_launch_is_named_and_the_best_loss_is_res
     build = callback_with(lock=lambda: None, is_open=bool, elapsed=float, best=lambda: math.inf)
     process = Process(build)
     vars(process.holder).update(lock=threading.Lock(), is_open=True, elapsed=3.5, best=0.25)
-    assert vars(Process(build, process.snapshot()).holder) == {
+    restarted = Process(build, process.snapshot())
+    assert vars(restarted.holder) == {
         "lock": None,
         "is_open": False,
         "elapsed": 0,
         "best": 0.25,
     }
-    said = capfd.readouterr().err
-    assert "not restored: Callback.is_open, Callback.elapsed." in said and "WARNING" not in said
+    assert restarted.held.left.reason.endswith("not restored: Callback.is_open, Callback.elapsed")
+    assert not restarted.held.left.is_inexact and "WARNING" not in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -358,8 +359,8 @@ def test_a_counter_beside_something_opaque_is_named_after_a_restart(num_draws):
     for _ in range(num_draws):
         first.holder.sampler.random(1)
     restarted = Process(keep_sampler_with_handle, first.snapshot())
-    assert restarted.held.mismatch == (
-        "Callback.sampler could not be given its earlier values" if num_draws else ""
+    assert [finding.reason for finding in restarted.held.mismatch] == (
+        ["Callback.sampler could not be given its earlier values"] if num_draws else []
     )
 
 

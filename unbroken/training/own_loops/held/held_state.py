@@ -25,6 +25,7 @@ from typing import Any
 import msgspec
 import torch
 
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.ports import Clock
 from unbroken.state import names, sharded, tensors
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
@@ -64,7 +65,7 @@ class HeldState:
     Attributes:
         optimized: By path, the parameters that are in a registered optimizer but in no model, such
             as the weights of a loss. They are always saved.
-        mismatch: Why the last restore is incomplete, or "".
+        mismatch: The findings about values that should have been restored, and were not.
         is_thorough: Set it to make each scan hash all tensors that seem unchanged.
     """
 
@@ -82,7 +83,7 @@ class HeldState:
         self._device = device
         self._clock = clock
         self.optimized = _parameters_outside_models(parts)
-        self.mismatch = ""
+        self.mismatch: list[Finding] = []
         self.is_thorough = False
         mark_task_handles()
 
@@ -116,6 +117,11 @@ class HeldState:
         self._is_resharded = False
         # From `resume` until `settle`, notices writes to the tensors that `restore` has filled.
         self._overwrite_detector: TensorChangeDetector | None = None
+
+    @property
+    def left(self) -> Finding | None:
+        """The finding about what a restore has left to the script. Read it after `begin`."""
+        return messages.left_to_script(self._record.left) if self._record.left else None
 
     def objects(self) -> dict[str, Any]:
         """Return the script's objects by path. Call after the start-up hooks."""
@@ -171,9 +177,8 @@ class HeldState:
     # -- saving ------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Finish and report a restore, if any, and enable `scan`. Call after the start-up hooks."""
+        """Finish a restore, if any, and enable `scan`. Call after the start-up hooks."""
         self.settle()
-        messages.report_restore(self.mismatch, self._record.left)
         self._script_tensors.note_writes_of_hooks(self._ensure_selection().graph)
         self._is_scanning = True
 
@@ -315,7 +320,8 @@ class HeldState:
             return
         self._must_settle = False
         selection = self._ensure_selection()
-        inexact = [*self._record.lost, *self._overwritten_since_restore(selection.graph)]
+        if overwritten := self._overwritten_since_restore(selection.graph):
+            self.mismatch.append(messages.overwritten(overwritten))
         restorer = RecordRestorer(
             self._record,
             selection,
@@ -325,10 +331,10 @@ class HeldState:
             device=self._device,
             is_resharded=self._is_resharded,
         )
-        inexact += restorer.restore(self._walk)
-        inexact += self._differing_unsaved_values(selection.graph)
-        if inexact:
-            self.mismatch = messages.describe_mismatch(inexact)
+        missing = [*self._record.lost, *restorer.restore(self._walk)]
+        missing += self._differing_unsaved_values(selection.graph)
+        if missing:
+            self.mismatch.append(messages.not_restored(missing))
 
     def _overwritten_since_restore(self, graph: HeldGraph) -> set[str]:
         """Return the paths of the restored tensors that the script has written again.

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 
 from unbroken.core.errors import describe
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
 from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.training.own_loops.held.record import top_object_of
@@ -59,26 +60,28 @@ class SaveReporter:
             )
 
 
-def describe_mismatch(paths: Iterable[str]) -> str:
-    """Return why a resume is inexact, given the paths that do not have their earlier values."""
-    return f"{_listed_objects(paths)} could not be given its earlier values"
+def overwritten(paths: Iterable[str]) -> Finding:
+    """Return the finding about restored tensors whose hashes have changed before the first step."""
+    return Finding.differed(
+        f"the script has overwritten {_listed_objects(paths)} after the restore",
+        "Set it up before the run is opened.",
+    )
 
 
-def report_restore(mismatch: str, left: Sequence[str]) -> None:
-    """On rank 0, warn of an inexact resume, and list the paths that are left to the script.
+def not_restored(paths: Iterable[str]) -> Finding:
+    """Return the finding about values that differ from the earlier process's, and may be unused."""
+    return Finding.suspected(
+        f"{_listed_objects(paths)} could not be given its earlier values",
+        "If the training depends on it, seed it, or name it in UNBROKEN_VARIABLES.",
+    )
 
-    `mismatch` is a result of `describe_mismatch`, or "".
-    """
-    if mismatch and _is_rank_zero():
-        logger.warning(
-            f"WARNING: {mismatch}, so the result may differ from that of an uninterrupted run. "
-            "Seed it, or name it in UNBROKEN_VARIABLES"
-        )
-    if left and _is_rank_zero():
-        logger.info(
-            f"These are left to the script, and not restored: {_listed(left, MAX_NAMES_IN_NOTE)}. "
-            "If the training depends on one of them, name it in UNBROKEN_VARIABLES."
-        )
+
+def left_to_script(paths: Sequence[str]) -> Finding:
+    """Return the finding about values that snapshots leave out on purpose, such as a cache."""
+    return Finding.suspected(
+        f"these are left to the script, and not restored: {_listed(paths, MAX_NAMES_IN_NOTE)}",
+        "If the training depends on one of them, name it in UNBROKEN_VARIABLES.",
+    )
 
 
 def report_failed_scan(error: Exception) -> None:

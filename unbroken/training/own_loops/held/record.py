@@ -93,10 +93,9 @@ class Record(msgspec.Struct, omit_defaults=True):
             same tensors.
         left: The paths that are left to the script: they are not saved and probably do not matter,
             such as a cache. A restart lists them.
-        lost: The paths that cannot be saved and probably matter. A restart then reports that it is
-            inexact, which means that it may train differently from an uninterrupted run.
+        lost: The paths that cannot be saved and probably matter. A resume is then not verified.
         counters: By path, the integer counters in library objects that have changed. A restart does
-            not restore them, and is inexact if its own counters differ.
+            not restore them, and is not verified if its own counters differ.
         has_container_attributes: Whether the script has subclasses of dict, list, deque or set
             whose attributes were searched too. Older versions did not search those attributes.
         saved, copies: The first format's counterparts of `changes`, by path.

@@ -55,7 +55,7 @@ class RecordRestorer:
         self._device = device
 
     def restore(self, walk_again: Callable[[], HeldGraph]) -> list[str]:
-        """Restore all values, and return the paths that make the resume inexact.
+        """Restore all values, and return the paths that keep the resume from being verified.
 
         These are the values with tensors for which the script has no place, and the values that
         differ from the snapshot afterwards. A value without tensors that has no place is added to
