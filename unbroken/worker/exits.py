@@ -7,13 +7,10 @@ training and go on, and its `finally` would save an unfinished model as the fina
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import runpy
 import sys
 import traceback
 from collections.abc import Callable, Iterator
-from datetime import datetime, timezone
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -23,19 +20,11 @@ from unbroken.core.log import print_refusal
 from unbroken.core.ports import environment
 from unbroken.core.readable.error_text import encodable, without_class
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES
-from unbroken.diagnosis.batch import describe_batch
 from unbroken.worker import stages
+from unbroken.worker.error_report import error_report, in_words, programs_frames
 from unbroken.worker.last_words import has_own_hook, is_first_report
 from unbroken.worker.link import LAUNCH_FILE, Failed, Refusing, Staged, tell
 from unbroken.worker.restarting import exit_without_unwinding
-
-_STARTERS = (
-    runpy.run_path.__code__.co_filename,
-    *(f"{PACKAGE}worker/{name}.py" for name in ("__main__", "script", "forkserver/server")),
-)
-
-unwrappers: list[Callable[[BaseException], BaseException]] = []
-"""Each returns the error that a framework has brought from another process, or its argument."""
 
 
 @contextlib.contextmanager
@@ -140,7 +129,7 @@ def report_refusal(error: BaseException) -> bool:
         and is_first_report(cause, cause.__traceback__)
     ):
         traceback.print_exception(cause)
-    text = encodable(without_class(_in_words(error)))
+    text = encodable(without_class(in_words(error)))
     if tell(Refusing(text)) is None and is_first_report(error, None):
         print_refusal(text, expects_bar="tqdm.std" in sys.modules)
     return True
@@ -156,23 +145,6 @@ def _needs_no_traceback(error: BaseException) -> bool:
     return is_consequence(error)
 
 
-def programs_frames(frames: TracebackType | None) -> TracebackType | None:
-    """Leave out the frames that only start the program."""
-    while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_STARTERS):
-        frames = frames.tb_next
-    return frames
-
-
-def _in_words(error: BaseException) -> str:
-    """Return an exception's message and notes, without the source location that a SyntaxError
-    prints first.
-    """
-    for unwrap in unwrappers:
-        error = unwrap(error)
-    lines = traceback.format_exception_only(error)
-    return "".join(lines[-1:] if isinstance(error, SyntaxError) else lines).strip()
-
-
 def write_error_file(error: BaseException, frames: TracebackType | None) -> None:
     """Write the error atomically in TorchElastic's format.
 
@@ -181,14 +153,7 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
     path = environment("TORCHELASTIC_ERROR_FILE")
     if os.path.exists(path):
         return
-    extra = {
-        "py_callstack": encodable("".join(traceback.format_exception(type(error), error, frames))),
-        "timestamp": str(int(datetime.now(timezone.utc).timestamp())),
-        # An extension: tells the launcher whether a retry can help.
-        "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
-        "batch": describe_batch(frames),
-    }
-    text = json.dumps({"message": {"message": encodable(_in_words(error)), "extraInfo": extra}})
+    text = error_report(error, frames)
     if path:
         store_error(path, text)
     else:  # the launcher may be on another host

@@ -29,9 +29,9 @@ from unbroken.core.ports import environment
 from unbroken.worker import head_start, recording, stages
 from unbroken.worker.attach.placeholder import fork_program
 from unbroken.worker.attach.trainings import before_training
+from unbroken.worker.error_report import programs_frames
 from unbroken.worker.exits import (
     exit_code_of,
-    programs_frames,
     report_error,
     report_exit,
     write_error_file,

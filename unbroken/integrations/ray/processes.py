@@ -17,7 +17,7 @@ from unbroken.core.ports import environment
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker.attach.trainings import before_training
-from unbroken.worker.exits import unwrappers
+from unbroken.worker.error_report import unwrappers
 
 
 def patch_services(module: ModuleType) -> None:
