@@ -17,7 +17,7 @@ from msgspec import msgpack
 from unbroken.core.journal.records import Piece
 from unbroken.state.flatten import flatten, has_state, view
 from unbroken.state.packing import SCALARS, decode, encode
-from unbroken.state.rebuild import rebuild
+from unbroken.state.restore import build_for_owner
 
 _MISSING = object()
 _STREAM_PACKAGES = ("datasets.", "litdata.", "streaming.")
@@ -86,7 +86,9 @@ def _load(owner: Any, is_plain: bool, data: bytes) -> None:
     owner.load_state_dict(
         decode(data)
         if is_plain
-        else rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
+        else build_for_owner(
+            {piece.pointer: (piece, raw) for piece, raw in pieces}, "/state", owner
+        )
     )
     for stream, attributes in streams:
         stream.__dict__ = attributes

@@ -357,7 +357,10 @@ class ModelState:
         self._restore_order(pieces)
         self._fill(pieces)
         for name, module in self._with_extra_state().items():
-            module.set_extra_state(rebuild(pieces, f"/model/extra_state/{pointers.token(name)}"))
+            pointer = f"/model/extra_state/{pointers.token(name)}"
+            # Transformer Engine's `get_extra_state` is slow, and holds no object.
+            live = module.get_extra_state() if Builder(pieces).holds_object(pointer) else None
+            module.set_extra_state(build_for(pieces, pointer, live))
         if self.run_load_code(pieces, run_hooks=run_hooks):
             self._drop_caches()
             self._fill(pieces)  # load code may convert or reset tensors

@@ -155,6 +155,14 @@ class Builder:
             or scalars.is_array(dtype)
         )
 
+    def holds_object(self, pointer: str, depth: int = 0) -> bool:
+        """Return True if there is an object with `state_dict()` at or under `pointer`."""
+        if depth > MAX_DEPTH:
+            raise Damaged(pointer, f"is nested more than {MAX_DEPTH} deep")
+        return self.node(pointer)[0].dtype == OBJECT or any(
+            self.holds_object(child, depth + 1) for child in self.children(pointer)
+        )
+
     def build(self, pointer: str, depth: int = 0) -> Any:
         """Build a new value from the pieces at `pointer`. It owns its memory."""
         if depth > MAX_DEPTH:

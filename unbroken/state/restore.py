@@ -21,6 +21,7 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.limits import MAX_DEPTH
+from unbroken.core.log import logger
 from unbroken.state import (
     generators,
     module_hooks,
@@ -32,7 +33,7 @@ from unbroken.state import (
     tensors,
     wrappers,
 )
-from unbroken.state.flatten import OBJECT, has_state
+from unbroken.state.flatten import OBJECT, flatten, has_state
 from unbroken.state.rebuild import DICT_LIKE, LIST_LIKE, Builder, Pieces
 
 _WRAPPERS = ("module.", "_orig_mod.")
@@ -658,15 +659,57 @@ def _adopt(builder: Builder, pointer: str, built: Any, live: Any) -> Any:
         return live
     if isinstance(built, torch.Tensor) and isinstance(live, torch.Tensor):
         return built if live.is_meta else built.to(live.device)
-    if isinstance(built, dict) and isinstance(live, dict) and not builder.is_structured(pointer):
+    if builder.is_structured(pointer):
+        return _adopt_fields(builder, pointer, built, live)
+    if isinstance(built, dict) and isinstance(live, dict):
         for key in filter(live.__contains__, built):
             built[key] = _adopt(builder, f"{pointer}/{pointers.token(key)}", built[key], live[key])
-    elif type(built) in (list, tuple) and isinstance(live, list | tuple):
-        return type(built)(
-            _adopt(builder, f"{pointer}/{i}", built[i], child)
-            for i, child in enumerate(_padded(live, len(built)))
-        )
+    elif type(built) in (list, tuple, deque) and isinstance(live, list | tuple | deque):
+        pairs = zip(built, _padded(live, len(built)), strict=True)
+        items = [_adopt(builder, f"{pointer}/{i}", *pair) for i, pair in enumerate(pairs)]
+        return deque(items, built.maxlen) if type(built) is deque else type(built)(items)
     return built
+
+
+def _adopt_fields(builder: Builder, pointer: str, built: Any, live: Any) -> Any:
+    """Adopt the objects in a structured value, such as a module in a dataclass."""
+    if type(built) is not type(live) or not builder.holds_object(pointer):
+        return built
+    fields, live_fields = builder.entries(pointer), structured.describe(live) or {}
+    for key in fields.keys() & live_fields.keys():
+        below = f"{pointer}/{pointers.token(key)}"
+        fields[key] = _adopt(builder, below, fields[key], live_fields[key])
+    return builder.create(pointer, fields)
+
+
+def build_for_owner(pieces: Pieces, pointer: str, owner: Any) -> Any:
+    """Like `build_for`, for state that no later check compares. A lost type causes a warning."""
+    state = build_for(pieces, pointer, owner.state_dict())
+    kept = {item.piece.pointer for item in flatten(state, pointer) if item.piece.dtype == OBJECT}
+    stored = [name for name, (piece, _) in pieces.items() if piece.dtype == OBJECT]
+    warn_of_lost_types(pieces, [name for name in stored if name not in kept])
+    return state
+
+
+def warn_of_lost_types(pieces: Pieces, objects: Sequence[str]) -> None:
+    """Name the values that a restore gives to the program as dicts.
+
+    Args:
+        pieces: What is restored. A structured value stays a dict if its class is not imported.
+        objects: The pointers of the objects with `state_dict()` that have no live counterpart.
+    """
+    names = list(objects)
+    for pointer, (piece, data) in pieces.items():
+        if pointer.endswith(structured.CLASS_KEY) and piece.dtype == "py:str":
+            name = bytes(data).decode(errors="replace")
+            if not structured.can_create(name):
+                names.append(f"{pointer.rpartition('/')[0]} ({name})")
+    if names:
+        more = f" and {len(names) - 3} more" if names[3:] else ""
+        logger.warning(
+            f"WARNING: saved as objects, but restored as dicts: {', '.join(names[:3])}{more}. "
+            "Create the object before training begins, or save its state_dict() instead."
+        )
 
 
 def load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:

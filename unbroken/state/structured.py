@@ -93,6 +93,12 @@ def create(described: Fields, into: Any = None) -> Any:
     )
 
 
+def can_create(name: str) -> bool:
+    """Return True if `create` finds the class with this stored name."""
+    kind = _find_class(name)
+    return kind is not None and _codec(kind) is not None
+
+
 def is_mutable(value: Any) -> bool:
     """Return True for a structured value that `create` can update in place."""
     kind: type = type(value)

@@ -49,7 +49,7 @@ from unbroken.state.optimizer_pieces import optimizer_items
 from unbroken.state.optimizer_state import OptimizerState, members, unwrapped
 from unbroken.state.precision import PrecisionChange
 from unbroken.state.rebuild import Builder
-from unbroken.state.restore import build_for
+from unbroken.state.restore import build_for, warn_of_lost_types
 from unbroken.state.rng import RngState
 from unbroken.state.stages import Stages
 from unbroken.state.tree import Item, flatten, load_into, rebuild, view
@@ -530,6 +530,7 @@ class TrainingState:
         for entries, key in vacant.values():
             entries[key] = None
         self.vacant = tuple(vacant)
+        warn_of_lost_types(pieces, _objects_below(pieces, "/loader"))
         # A scheduler's load code may have set the learning rate.
         for optimizer in optimizers.values():
             optimizer.restore_options(pieces)
@@ -745,6 +746,11 @@ class TrainingState:
 def group_items(groups: dict[str, list[dict[str, Any]]]) -> list[Item]:
     """Return the pieces of each optimizer's parameter groups."""
     return flatten(folded(groups), "/optimizer/groups", kind="optimizer_option")
+
+
+def _objects_below(pieces: Pieces, top: str) -> list[str]:
+    below = (pointer for pointer in pieces if pointer.startswith(f"{top}/"))
+    return [pointer for pointer in below if pieces[pointer][0].dtype == OBJECT]
 
 
 def _vacant(

@@ -238,10 +238,12 @@ habit(
             <epoch>
             mark("save")
 
+    callbacks = []
+    <callbacks>
     lightning.Trainer(
         max_epochs=EPOCHS, accelerator="cpu", devices=world, log_every_n_steps=2,
         logger=lightning.pytorch.loggers.CSVLogger(out),
-        enable_progress_bar=False, enable_model_summary=False,
+        callbacks=callbacks, enable_progress_bar=False, enable_model_summary=False,
     ).fit(Net(), loader)
     """,
     compare={"*.ckpt": Compare(tensors)},

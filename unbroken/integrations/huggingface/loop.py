@@ -113,6 +113,7 @@ class TrainerLoop(Adapter):
             seed=trainer.args.seed,
             has_start_hooks=self._has_start_hooks(),
             on_open=self._opened,
+            on_rewind=self._after_hooks,
             resplit=self._resplit,
             continues_imports=True,
             discovery=lambda: Roots(ignored_names=SAVED_BY_NAME),
@@ -132,6 +133,12 @@ class TrainerLoop(Adapter):
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         self._own.restore(saved)
+        self._progress.finish_restore()
+
+    def _after_hooks(self) -> None:
+        self._progress.finish_restore()
+        if self.is_resumed:
+            self._own.finish_restore(self.own_loop.rank_state)
 
     def require_started(self) -> None:
         """Raise Refused if a step begins outside `_run_epoch`, before it can train a restored model

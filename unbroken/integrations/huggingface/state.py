@@ -6,12 +6,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from copy import deepcopy
 from functools import partial
 from itertools import chain, takewhile
 from typing import Any
 
-from unbroken.integrations.plain_values import as_json, copied, filled, storable, with_live
+from unbroken.core.interpreter.restore_parts import restore_value
+from unbroken.core.limits import MAX_DEPTH
+from unbroken.integrations.object_values import ObjectCodec
+from unbroken.integrations.plain_values import (
+    as_json,
+    copied,
+    filled,
+    storable,
+    stored_copy,
+    with_live,
+)
+from unbroken.integrations.private_state import PrivateState
 from unbroken.training.own_loops.held.roots import named_by_class
 
 COUNTED = (
@@ -56,6 +66,8 @@ _OF_ENTROPY = ("entropy_coef", "_last_world_entropy")
 script.
 """
 
+_JSON_LEAVES = {type(None), bool, int, float, str}
+
 WRAPPED = (
     "_run_epoch",
     "get_batch_samples",
@@ -88,13 +100,16 @@ class Progress:
         self.epoch = 0
         self.updates = 0
         self.stopped = False
+        self._loaded_callbacks: dict[int, str] = {}
+        """By its step, the JSON that was loaded. See `finish_restore`."""
 
     def state_dict(self) -> dict[str, Any]:
         state = self._trainer.state
         return {
             "state": {name: as_json(getattr(state, name, None)) for name in COUNTED},
             "place": {"epoch": self.epoch, "updates": self.updates, "stopped": self.stopped},
-            "callbacks": json.dumps(self._callbacks(), sort_keys=True, default=_number),
+            "callbacks": self._loaded_callbacks.get(state.global_step)
+            or json.dumps(self._callbacks(), sort_keys=True),
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -105,10 +120,20 @@ class Progress:
         self.updates = place["updates"]
         self.stopped = place["stopped"]
         before = json.loads(saved["callbacks"])
+        self._loaded_callbacks = {self._trainer.state.global_step: saved["callbacks"]}
         for name, callbacks in _stateful(self._trainer).items():
-            for callback, kept in zip(callbacks, before.get(name, []), strict=False):
-                for attribute, value in kept["attributes"].items():
-                    setattr(callback, attribute, value)
+            pairs = zip(named_by_class(callbacks).items(), before.get(name, []), strict=False)
+            for (label, callback), kept in pairs:
+                assign = partial(_assign, callback, kept["attributes"])
+                restore_value(f"the callback {label}", assign)
+
+    def finish_restore(self) -> None:
+        """Describe the live callbacks again. Call once `RankPart` is restored.
+
+        Until then, an attribute that was a tensor may still be the set-up's None, and the check of
+        the restore would find a JSON value that the snapshot lacks.
+        """
+        self._loaded_callbacks = {}
 
     def take_over(self, foreign: Mapping[str, Any], updates_per_epoch: int) -> None:
         """Take the position and callback state from a `trainer_state.json`."""
@@ -126,8 +151,7 @@ class Progress:
             if not isinstance(saved, list):
                 saved = [saved]
             for callback, kept in zip(callbacks, saved, strict=False):
-                for attribute, value in kept.get("attributes", {}).items():
-                    setattr(callback, attribute, value)
+                _assign(callback, kept.get("attributes", {}))
 
     def _callbacks(self) -> dict[str, list[Any]]:
         return {
@@ -168,6 +192,10 @@ class RankPart:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._log = LogText()
+        self._objects = ObjectCodec(
+            getattr(trainer, "model", None), self._named_objects, trainer.args.device
+        )
+        self._private = PrivateState(trainer.callback_handler.callbacks, _own_attributes)
         self.step_offset = 0
         """The number of steps taken, minus the number that the current global batch size would have
         needed for the same data.
@@ -196,7 +224,7 @@ class RankPart:
             "sums": {
                 name: as_json(getattr(trainer, name)) for name in _OF_RANK if hasattr(trainer, name)
             },
-            "trl": copied(storable(of_trl, "trainer")),
+            "trl": copied(storable(of_trl, "trainer", self._objects)),
             "log": self._log.text(trainer.state.log_history),
             "best_model_checkpoint": trainer.state.best_model_checkpoint,
             "step_offset": self.step_offset,
@@ -206,7 +234,23 @@ class RankPart:
             for label, callback in self._callbacks().items()
             if (attributes := _attributes(callback, is_json=False))
         }
-        return state | ({"callbacks": storable(others, "callbacks")} if others else {})
+        if others:
+            state["callbacks"] = storable(others, "callbacks", self._objects)
+        if private := self._private.state():
+            state["private"] = private
+        return state
+
+    def _named_objects(self) -> dict[str, Any]:
+        """Return what a snapshot holds elsewhere, apart from the model."""
+        trainer = self._trainer
+        optimizer = trainer.optimizer
+        return {
+            "trainer": trainer,
+            "state": trainer.state,
+            "wrapped optimizer": optimizer,
+            "optimizer": getattr(optimizer, "optimizer", optimizer),
+            "scheduler": trainer.lr_scheduler,
+        } | named_by_class(trainer.callback_handler.callbacks)
 
     def _callbacks(self) -> dict[str, Any]:
         return named_by_class(chain.from_iterable(_stateful(self._trainer).values()))
@@ -218,14 +262,34 @@ class RankPart:
         trainer._tr_loss.copy_(saved["tr_loss"])
         for name, value in saved["sums"].items():
             setattr(trainer, name, value)
-        for name, value in with_live(saved.get("trl", {}), lambda: vars(trainer)).items():
-            setattr(trainer, name, filled(getattr(trainer, name), value, trainer.args.device))
+        for name, stored in saved.get("trl", {}).items():
+            restore_value(f"trainer.{name}", partial(self._restore_of_trl, name, stored))
         trainer.state.log_history = json.loads(saved["log"])
         trainer.state.best_model_checkpoint = saved["best_model_checkpoint"]
         for label, callback in self._callbacks().items():
-            attributes = deepcopy(saved.get("callbacks", {}).get(label, {}))
-            for name, value in with_live(attributes, partial(vars, callback)).items():
-                setattr(callback, name, value)
+            if stored := saved.get("callbacks", {}).get(label):
+                restore = partial(self._restore_callback, label, callback, stored)
+                restore_value(f"the callback {label}", restore)
+
+    def finish_restore(self, saved: Mapping[str, Any]) -> None:
+        """Restore the callbacks' private state. Call after the start-up hooks."""
+        self._private.restore(saved.get("private", {}))
+        self._objects.report_missing()
+
+    def _restore_of_trl(self, name: str, stored: Any) -> None:
+        trainer = self._trainer
+        live = getattr(trainer, name)
+        value = with_live(stored, lambda: live, self._objects, name)
+        setattr(trainer, name, filled(live, value, trainer.args.device))
+
+    def _restore_callback(self, label: str, callback: Any, stored: Mapping[str, Any]) -> None:
+        read_live = partial(_own_attributes, callback)
+        _assign(callback, with_live(stored_copy(stored), read_live, self._objects, label))
+
+
+def _assign(callback: Any, attributes: Mapping[str, Any]) -> None:
+    for name, value in attributes.items():
+        setattr(callback, name, value)
 
 
 def _is_flat(entry: Any) -> bool:
@@ -246,26 +310,28 @@ def _stateful(trainer: Any) -> dict[str, list[Any]]:
     return found
 
 
+def _own_attributes(callback: Any) -> dict[str, Any]:
+    state = callback.state() if callable(getattr(callback, "state", None)) else None
+    return state.get("attributes", {}) if isinstance(state, dict) else {}
+
+
 def _attributes(callback: Any, *, is_json: bool) -> dict[str, Any]:
     """Return the attributes in a callback's `state()` that JSON can give back, or the others."""
-    state = callback.state()
-    attributes = state.get("attributes", {}) if isinstance(state, dict) else {}
+    attributes = _own_attributes(callback)
     return {name: value for name, value in attributes.items() if _is_json(value) == is_json}
 
 
-def _is_json(value: Any) -> bool:
-    try:
-        json.dumps(value, sort_keys=True, default=_number)
-    except (TypeError, ValueError):
-        return False
-    return True
-
-
-def _number(value: Any) -> Any:
-    """One of NumPy or torch for JSON. TypeError for what a load could not give back."""
-    if getattr(value, "ndim", None) == 0:
-        return as_json(value)
-    raise TypeError(type(value))
+def _is_json(value: Any, depth: int = 0) -> bool:
+    """Return True if JSON keeps the value as it is. It would turn a tuple into a list, a key into
+    text, and sort the keys.
+    """
+    if type(value) not in (list, dict) or depth > MAX_DEPTH:
+        return type(value) in _JSON_LEAVES
+    if type(value) is dict:
+        if not set(map(type, value)) <= {str} or list(value) != sorted(value):
+            return False
+        value = value.values()
+    return set(map(type, value)) <= _JSON_LEAVES or all(_is_json(one, depth + 1) for one in value)
 
 
 def _text(value: Any) -> str:

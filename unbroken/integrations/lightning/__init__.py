@@ -106,6 +106,7 @@ _USED = {
         "_last_train_dl_reload_epoch",
         "on_iteration_done",
     ),
+    "strategy": ("_lightning_optimizers",),
     "fit_loop.epoch_loop": ("_results", "_should_check_val_fx"),
     "fit_loop.epoch_loop.val_loop": ("_combined_loader", "_last_val_dl_reload_epoch"),
 }
@@ -221,7 +222,6 @@ class FittedLoop(Adapter):
             one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None
         ]
         self._progress = Progress(trainer)
-        self._own = RankPart(trainer)
         self._skipped_step = SkippedStep(trainer, self._skipped)
         self.batch = LightningBatch(trainer, self.exit_stack)
         self.has_no_run = False
@@ -281,7 +281,8 @@ class FittedLoop(Adapter):
 
     def describe(self) -> TrainingSetup:
         trainer = self.trainer
-        self._models = OwnModels(trainer)
+        self._own = RankPart(trainer)
+        self._models = OwnModels(trainer, self._own.objects.stored_modules)
         (loader,) = self._fit._combined_loader.flattened
         is_fsdp = "FSDPStrategy" in _classes(trainer.strategy)
         setup = TrainingSetup(
@@ -431,6 +432,7 @@ class FittedLoop(Adapter):
 
     def _after_hooks(self) -> None:
         saved = self.own_loop.rank_state
+        self._own.finish_restore(saved["own"])
         if self._was_paused:
             builtin.restart_timers(self.trainer)
         # The validation loaders get their earlier age, so that they are reloaded and seeded at the
@@ -533,6 +535,7 @@ class FittedLoop(Adapter):
             self._open_and_position()
             self.original["run"]()
         if self._is_resuming and not self.loop_phase.has_started:  # the run was finished already
+            self._own.finish_restore(self.own_loop.rank_state["own"])
             self.own_loop.settle()
             self._save_if_leaving(is_finished=True)
             restore_for_lightning(self.trainer, self.own_loop, self._models)

@@ -8,23 +8,28 @@ import math
 import os
 import warnings
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import ExitStack
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
 from unbroken.core.errors import LayoutMismatch, SaveWarning
+from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.lightning import callbacks as builtin
-from unbroken.integrations.plain_values import storable, with_live
+from unbroken.integrations.object_values import ObjectCodec
+from unbroken.integrations.plain_values import storable, stored_copy, with_live
+from unbroken.integrations.private_state import PrivateState
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
+from unbroken.training.own_loops.held.roots import named_by_class
 
 _SHOWN = (
     "_callback_metrics",
@@ -238,11 +243,15 @@ class Progress:
 class RankPart:
     """This rank's own part: callbacks, what the user's hooks save, metrics that are still being
     summed.
+
+    Create it when the model and the callbacks are set up, and before the restore.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._module = trainer.lightning_module
+        self.objects = ObjectCodec(self._module, self._named_objects, trainer.strategy.root_device)
+        self._private = PrivateState(trainer.callbacks, builtin.state_of)
         self._is_training = False
         self._cut: dict[str, Any] = {}
 
@@ -253,15 +262,33 @@ class RankPart:
 
     def cut_pass(self) -> None:
         """Keep the metric sums of an unfinished epoch before Lightning resets them."""
-        self._cut = deepcopy(self._of_pass())
+        self._cut = stored_copy(self._of_pass())
 
     def state(self) -> dict[str, Any]:
+        private = self._private.state()
         return {
-            **storable(self._of_script(asks_hooks=self._is_training), "trainer"),
+            **storable(self._of_script(asks_hooks=self._is_training), "trainer", self.objects),
+            **({"private": private} if private else {}),
             "cut": self._cut,
             **self._of_pass(),
             **builtin.hidden_state(self._trainer),
         }
+
+    def _named_objects(self) -> dict[str, Any]:
+        """Return what a snapshot holds elsewhere, apart from the model."""
+        trainer = self._trainer
+        by_kind = {
+            "optimizer": trainer.optimizers,
+            "wrapped optimizer": trainer.strategy._lightning_optimizers,
+            "scheduler": [config.scheduler for config in trainer.lr_scheduler_configs],
+            "datamodule": [] if trainer.datamodule is None else [trainer.datamodule],
+        }
+        numbered = {
+            f"{kind} {number}": one
+            for kind, found in by_kind.items()
+            for number, one in enumerate(found)
+        }
+        return {"trainer": trainer} | numbered | named_by_class(trainer.callbacks)
 
     def _of_script(self, *, asks_hooks: bool) -> dict[str, Any]:
         trainer = self._trainer
@@ -282,11 +309,11 @@ class RankPart:
             for key, one in self._trainer.fit_loop.epoch_loop._results.items()
             if not one.has_reset
         }
-        shown = storable({name: getattr(connector, name) for name in _SHOWN}, "logger_connector")
+        shown = {name: getattr(connector, name) for name in _SHOWN}
         return {
             "metrics": {name: _sums(metric) for name, metric in self._metrics()},
             "logged": {key: {"how": _how(one), "sums": _sums(one)} for key, one in logged.items()},
-            "shown": _plain(shown),
+            "shown": _detached(storable(shown, "logger_connector", self.objects)),
         }
 
     def restore(self, saved: Mapping[str, Any], without_dirpath: list[Any]) -> None:
@@ -294,37 +321,89 @@ class RankPart:
 
         ModelCheckpoints in `without_dirpath` keep their previous directory.
         """
-        has_hooks = bool(saved["hooks"]) or "hook_edits" in saved
+        trainer = self._trainer
+        callbacks = named_by_class(trainer.callbacks)
+        # The hooks come first, and see these states in their checkpoint.
+        states: dict[str, Any] = {}
+        of_datamodule: dict[str, Any] = {}
 
-        def copy_of(part: str) -> Any:
-            """The script's code may keep or change what it is given."""
-            return with_live(
-                deepcopy(saved.get(part, {})), lambda: self._of_script(asks_hooks=has_hooks)[part]
-            )
+        def decode_callback(callback: Any) -> None:
+            key = callback.state_key
+            if stored := saved["callbacks"].get(key):
+                states[key] = self._copy_of(stored, callback.state_dict, key)
 
-        if has_hooks:
-            checkpoint = self._checkpoint()
-            checkpoint["callbacks"] |= copy_of("callbacks")
-            if saved["datamodule"]:
-                checkpoint[type(self._trainer.datamodule).__qualname__] = copy_of("datamodule")
-            for key, edits in copy_of("hook_edits").items():
-                checkpoint.setdefault(key, {}).update(edits)
-            checkpoint |= copy_of("hooks")
-            self._module.on_load_checkpoint(checkpoint)
-            for callback in self._with_hooks():
-                callback.on_load_checkpoint(self._trainer, self._module, checkpoint)
-        states = copy_of("callbacks")
-        for callback in self._trainer.callbacks:
+        def decode_datamodule() -> None:
+            state = self._copy_of(saved["datamodule"], trainer.datamodule.state_dict, "datamodule")
+            of_datamodule[type(trainer.datamodule).__qualname__] = state
+
+        def load_callback(callback: Any) -> None:
             if state := states.get(callback.state_key):
-                if any(one is callback for one in without_dirpath) or _has_renamed_folder(
-                    callback, state
-                ):
+                has_no_folder = any(one is callback for one in without_dirpath)
+                if has_no_folder or _has_renamed_folder(callback, state):
                     callback.dirpath = state["dirpath"]
                 builtin.load_state(callback, state)
-        builtin.restore_hidden_state(self._trainer, saved)
+
+        for label, callback in callbacks.items():
+            if callback.state_key in saved["callbacks"]:
+                restore_value(f"the callback {label}", partial(decode_callback, callback))
         if saved["datamodule"]:
-            self._trainer.datamodule.load_state_dict(copy_of("datamodule"))
+            restore_value("the data module", decode_datamodule)
+        if saved["hooks"] or "hook_edits" in saved:
+            self._call_load_hooks(saved, states, of_datamodule)
+        for label, callback in callbacks.items():
+            if callback.state_key in states:
+                restore_value(f"the callback {label}", partial(load_callback, callback))
+        restore_value(
+            "the tensors of Lightning's callbacks",
+            partial(builtin.restore_hidden_state, trainer, saved),
+        )
+        for state in of_datamodule.values():
+            restore_value("the data module", partial(trainer.datamodule.load_state_dict, state))
         self._show(saved["shown"])
+
+    def finish_restore(self, saved: Mapping[str, Any]) -> None:
+        """Restore the callbacks' private state. Call after the start-up hooks."""
+        callbacks = named_by_class(self._trainer.callbacks)
+        self._private.restore(
+            {
+                label: state
+                for label, state in saved.get("private", {}).items()
+                if label in callbacks
+                and not _has_other_folder(callbacks[label], saved["callbacks"])
+            }
+        )
+        self.objects.report_missing()
+
+    def _copy_of(self, stored: Any, read_live: Callable[[], Any], name: str) -> Any:
+        """The script's code may keep or change what it is given."""
+        return with_live(stored_copy(stored), read_live, self.objects, name)
+
+    def _call_load_hooks(
+        self, saved: Mapping[str, Any], states: dict[str, Any], of_datamodule: dict[str, Any]
+    ) -> None:
+        checkpoint: dict[str, Any] = {}
+
+        def assemble() -> None:
+            stored = {"hooks": saved["hooks"], "hook_edits": saved.get("hook_edits", {})}
+            of_hooks = self._copy_of(stored, self._saved_by_hooks, "trainer")
+            checkpoint.update(self._checkpoint() | of_datamodule)
+            checkpoint["callbacks"] |= states
+            for key, edits in of_hooks["hook_edits"].items():
+                checkpoint.setdefault(key, {}).update(edits)
+            checkpoint.update(of_hooks["hooks"])
+
+        if not restore_value("what on_save_checkpoint has saved", assemble):
+            return
+        module = self._module
+        restore_value(
+            f"{type(module).__name__}.on_load_checkpoint",
+            partial(module.on_load_checkpoint, checkpoint),
+        )
+        for label, callback in named_by_class(self._with_hooks()).items():
+            restore_value(
+                f"{label}.on_load_checkpoint",
+                partial(callback.on_load_checkpoint, self._trainer, module, checkpoint),
+            )
 
     def enter(self, saved: Mapping[str, Any], change: SplitChange | None) -> None:
         """Restore the metrics of the interrupted epoch.
@@ -334,27 +413,34 @@ class RankPart:
         saved = saved["cut"] or saved
         if change is not None and change.is_resized:
             saved = {**saved, "metrics": {}, "logged": {}}
-        trainer = self._trainer
-        results = self._trainer.fit_loop.epoch_loop._results
         for name, metric in self._metrics():
             if name in saved["metrics"]:
-                _put(metric, saved["metrics"][name])
-        for key, one in saved["logged"].items():
-            how = dict(one["how"])
-            attribute = how["metric_attribute"]
-            value = (
-                torch.zeros((), device=self._module.device)
-                if attribute is None
-                else self._module.get_submodule(attribute)
-            )
-            how["reduce_fx"] = _REDUCTIONS[how["reduce_fx"]]
-            results.log(value=value, batch_size=1, sync_dist_fn=trainer.strategy.reduce, **how)
-            _put(results[key], one["sums"])
+                restore_value(f"the metric {name}", partial(_put, metric, saved["metrics"][name]))
+        for key, logged in saved["logged"].items():
+            restore_value(f"the logged value {key}", partial(self._log_again, key, logged))
         self._show(saved["shown"])
 
+    def _log_again(self, key: str, logged: Mapping[str, Any]) -> None:
+        results = self._trainer.fit_loop.epoch_loop._results
+        how = dict(logged["how"])
+        attribute = how["metric_attribute"]
+        value = (
+            torch.zeros((), device=self._module.device)
+            if attribute is None
+            else self._module.get_submodule(attribute)
+        )
+        how["reduce_fx"] = _REDUCTIONS[how["reduce_fx"]]
+        results.log(value=value, batch_size=1, sync_dist_fn=self._trainer.strategy.reduce, **how)
+        _put(results[key], logged["sums"])
+
     def _show(self, saved: Mapping[str, Any]) -> None:
-        for name, value in saved.items():
-            setattr(self._trainer._logger_connector, name, value)
+        connector = self._trainer._logger_connector
+
+        def assign() -> None:
+            shown = with_live(saved, partial(vars, connector), self.objects, "logger_connector")
+            vars(connector).update(shown)
+
+        restore_value("the newest metrics", assign)
 
     def _checkpoint(self) -> dict[str, Any]:
         """Return Lightning's checkpoint before any hook.
@@ -440,11 +526,13 @@ class OwnModels:
     """The state of models that callbacks keep beside the trained one, such as weight averages.
 
     Some are created in `on_train_start`, after the state is loaded, so `begin` fills them. Models
-    created later are reported and not saved.
+    created later are reported and not saved, unless they are in `in_states`, the modules that
+    `RankPart` saves with a callback's state.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, in_states: Container[nn.Module] = ()) -> None:
         self._trainer = trainer
+        self._in_states = in_states
         self._models = self._find()
         self._saved: Mapping[str, Any] | None = None
         self._is_training = False
@@ -457,11 +545,18 @@ class OwnModels:
 
         With `is_mid`, the hooks' changes are undone.
         """
+        if self._is_training:
+            return
         before = self._models
         self._models = self._find()
         self._is_training = True
         if self._saved is None:
             return
+        self._models = {
+            name: one
+            for name, one in self._models.items()
+            if name in self._saved or one not in self._in_states
+        }
         missing, unexpected = (
             tuple(sorted(one))
             for one in (self._models.keys() - self._saved, self._saved.keys() - self._models)
@@ -487,7 +582,8 @@ class OwnModels:
         if self._saved is not None:
             return self._saved
         found = self._find()
-        if self._is_training and (late := found.keys() - self._models - self._told):
+        unsaved = {name for name, one in found.items() if one not in self._in_states}
+        if self._is_training and (late := unsaved - self._models.keys() - self._told):
             self._told |= late
             text = (
                 "created after training began, so they are not restored after a restart: "
@@ -567,10 +663,11 @@ def _how(result: Any) -> dict[str, Any]:
 def _sums(metric: Any) -> dict[str, Any]:
     own = {name: getattr(metric, name) for name in metric._defaults}
     sums = {"own": own, "updates": metric._update_count, "newest": metric._forward_cache}
-    return dict(_plain(storable(sums, "metric")))
+    return dict(_detached(storable(sums, "metric")))
 
 
 def _put(metric: Any, saved: Mapping[str, Any]) -> None:
+    saved = with_live(saved, lambda: {"own": vars(metric)})
     for name, value in saved["own"].items():
         setattr(metric, name, _moved(value, metric.device))
     metric._update_count = saved["updates"]
@@ -584,13 +681,19 @@ def _moved(value: Any, device: torch.device) -> Any:
     return value.to(device) if torch.is_tensor(value) else value
 
 
-def _plain(value: Any) -> Any:
-    """Return a storable value with text as its keys, and its tensors detached."""
-    if isinstance(value, dict):
-        return {str(key): _plain(one) for key, one in value.items()}
-    if isinstance(value, list):
-        return [_plain(one) for one in value]
+def _detached(value: Any) -> Any:
+    """Return a storable value with its tensors detached."""
+    if type(value) is dict:
+        return {key: _detached(one) for key, one in value.items()}
+    if type(value) is list:
+        return [_detached(one) for one in value]
     return value.detach() if torch.is_tensor(value) else value
+
+
+def _has_other_folder(callback: Any, states: Mapping[str, Any]) -> bool:
+    """ModelCheckpoint forgets its saves if a launch gives it another folder."""
+    state = states.get(callback.state_key, {})
+    return "dirpath" in state and state["dirpath"] != getattr(callback, "dirpath", state["dirpath"])
 
 
 def _has_renamed_folder(callback: Any, state: Mapping[str, Any]) -> bool:

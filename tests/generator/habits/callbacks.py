@@ -1,0 +1,39 @@
+"""Callbacks and hooks whose state is more than a dict of numbers."""
+
+from tests.generator.catalogue import habit
+
+habit(
+    "state",
+    "checkpoint_holds_objects",
+    40,
+    "darts",
+    needs="lightning",
+    imports="import lightning",
+    top="""
+    class Keeper(lightning.Callback):
+        def __init__(self):
+            self.noise = torch.nn.Softplus()
+
+        def on_train_batch_start(self, trainer, module, batch, _):
+            self.noise = torch.nn.Softplus(beta=self.noise.beta + 0.25)
+            batch += 0.1 * self.noise(batch)
+
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            checkpoint.update(noise=self.noise, first_layer=module.layers[0])
+
+        def on_load_checkpoint(self, trainer, module, checkpoint):
+            self.noise, module.layers[0] = checkpoint["noise"], checkpoint["first_layer"]
+    """,
+    callbacks="callbacks.append(Keeper())",
+)
+habit(
+    "state",
+    "first_epoch_stays_best",
+    40,
+    "lightning-hydra-template",
+    needs="lightning",
+    callbacks="""
+    saver = lightning.pytorch.callbacks.ModelCheckpoint
+    callbacks.append(saver(f"{out}/best", monitor="step", save_last=True))
+    """,
+)
