@@ -12,8 +12,21 @@ import shutil
 from typing import Any
 
 from unbroken.core.log import logger
+from unbroken.store.commits import retention
 from unbroken.training.own_loops.best_weights import BestWeights
 from unbroken.training.own_loops.own_loop import OwnLoop
+
+
+def keep_best_option(metric: str, mode: str) -> dict[str, Any]:
+    """Return the option for a trainer's monitored metric, or none if the journal cannot have it.
+
+    ModelCheckpoint monitors "step" to keep its newest files.
+    """
+    try:
+        retention.best(f"{metric} {mode}")
+    except ValueError:
+        return {}
+    return {"keep_best": f"{metric} {mode}"}
 
 
 def restore_for_trainer(trainer: Any, loop: OwnLoop) -> bool:

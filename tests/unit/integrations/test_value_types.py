@@ -276,10 +276,11 @@ def train_lightning(out, run=None, crash_after=None):
 
     keeper, data, module, rates = Keeper(), Data(), Module(), LearningRateMonitor("step")
     saver = ModelCheckpoint(out / "saves", monitor="score", save_last=True)
+    newest = ModelCheckpoint(out / "newest", monitor="step", mode="max")
     lightning.Trainer(
         max_steps=STEPS,
         accelerator="cpu",
-        callbacks=[keeper, saver, rates, *([UnbrokenCallback(run)] if run else [])],
+        callbacks=[keeper, newest, saver, rates, *([UnbrokenCallback(run)] if run else [])],
         logger=lightning.pytorch.loggers.CSVLogger(out),
         log_every_n_steps=1,
         enable_model_summary=False,

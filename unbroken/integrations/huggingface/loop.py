@@ -20,7 +20,7 @@ from unbroken.core.log import logger
 from unbroken.data.failed import loaded
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, Roots, TrainingSetup
-from unbroken.integrations.best_model import restore_for_trainer
+from unbroken.integrations.best_model import keep_best_option, restore_for_trainer
 from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of
 from unbroken.integrations.huggingface.kept_batch import TrainerBatch
 from unbroken.integrations.huggingface.own_checkpoint import save_own_checkpoint
@@ -558,7 +558,7 @@ def _best(args: Any) -> dict[str, Any]:
     if name is None:
         return {}
     mode = "max" if args.greater_is_better else "min"
-    return {"keep_best": f"eval_{name.removeprefix('eval_')} {mode}"}
+    return keep_best_option(f"eval_{name.removeprefix('eval_')}", mode)
 
 
 def _settings(trainer: Any, loader: Any) -> dict[str, Any]:

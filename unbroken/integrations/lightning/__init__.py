@@ -25,7 +25,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSetup
-from unbroken.integrations.best_model import restore_for_lightning
+from unbroken.integrations.best_model import keep_best_option, restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks, length_of
 from unbroken.integrations.leaving import is_leaving, save_and_exit
@@ -742,7 +742,8 @@ def _classes(value: Any) -> set[str]:
 
 def _best(trainer: Any) -> dict[str, Any]:
     monitoring = [one for one in trainer.checkpoint_callbacks if getattr(one, "monitor", None)]
-    return {"keep_best": f"{monitoring[0].monitor} {monitoring[0].mode}"} if monitoring else {}
+    options = (keep_best_option(one.monitor, one.mode) for one in monitoring)
+    return next(filter(None, options), {})
 
 
 def _max_steps(trainer: Any, loader: Any) -> int | None:
