@@ -11,6 +11,10 @@ from fnmatch import fnmatch
 from pathlib import Path, PurePath
 
 from tests.generator.formats import lines
+from unbroken.checkpoint.certificate.certify import certify
+from unbroken.core.errors import NoCheckpoint
+from unbroken.store.paths import RUN
+from unbroken.store.tiers.disk import DiskTier
 
 REFUSED = 4
 SECRET = "madeupmailphrase"
@@ -69,6 +73,7 @@ class Outcome:
         code: None after a hang.
         earlier: The files at each fault.
         problems: What went wrong, besides the files and the exit code.
+        resumes: The `Resume`s in the certificates of its runs.
     """
 
     code: int | None = 0
@@ -77,6 +82,7 @@ class Outcome:
     earlier: list = field(default_factory=list)
     was_interrupted: bool = False
     problems: list = field(default_factory=list)
+    resumes: list = field(default_factory=list)
 
 
 def read_files(folder):
@@ -91,6 +97,15 @@ def read_files(folder):
                 elif path.is_file():
                     files[str(path.relative_to(folder))] = path.read_bytes()
     return files
+
+
+def read_resumes(folder):
+    """Return what the certificates of all runs below `folder / "runs"` say of their resumes."""
+    resumes = []
+    for path in sorted(folder.glob(f"runs/**/{RUN}")):
+        with contextlib.suppress(NoCheckpoint):
+            resumes += certify(DiskTier(str(path.parent))).resumes
+    return resumes
 
 
 def exposed_secrets(folder):
@@ -118,13 +133,26 @@ def judge(plain, got, rules):
     if got.code is None:
         findings.append((Verdict.FAILED, "it hangs"))
     elif got.code == plain.code:
-        findings += [(verdict or wrong, why) for verdict, why in _differences(plain, got, rules)]
+        differences = list(_differences(plain, got, rules))
+        findings += [(verdict or wrong, why) for verdict, why in differences]
+        is_right = all(verdict for verdict, _ in differences)
+        findings += [(wrong, why) for why in _wrong_grades(got, messages, is_right=is_right)]
     elif messages and got.was_interrupted and _is_stop(got.code, messages):
         findings.append((Verdict.STOPPED, " | ".join(messages[-3:])))
     else:
         findings.append((wrong, f"exit code {got.code}: {' | '.join(messages[-2:])}"))
     findings = sorted(dict.fromkeys(findings), key=lambda finding: -finding[0].severity)
     return findings[0][0] if findings else Verdict.EQUAL, [why for _, why in findings]
+
+
+def _wrong_grades(got, messages, *, is_right):
+    """A right result must not be called inexact, and a wrong one not verified (I34)."""
+    if is_right:
+        claims = [text for text in messages if "inexact resume" in text]
+        claims += [one.reasons[0] for one in got.resumes if one.verdict == "inexact"]
+        yield from (f"a right result is called inexact: {claim}" for claim in claims[:1])
+    elif {one.verdict for one in got.resumes} == {"verified"}:
+        yield "a wrong result is called verified"
 
 
 def _is_stop(code, messages):

@@ -8,6 +8,7 @@ import pytest
 from tests.generator.formats import gzip_lines, matches, printed_rows
 from tests.generator.oracle import SECRET, Compare, Outcome, Verdict, exposed_secrets, judge
 from tests.generator.person import judge_launch
+from unbroken.checkpoint.certificate.resumes import Resume
 
 ROWS = b"1\n2\n3\n"
 KEPT = "runs/x/.launch/kept/1/log"
@@ -39,6 +40,30 @@ def verdict(files, rule=STRICT, *, code=0, output="", right=ROWS, earlier=b"1\n2
 def test_files_differ_only_as_their_habit_allows(files, strict, lenient):
     assert verdict(files, STRICT, output=NAMED) is strict
     assert verdict(files, LENIENT, output=NAMED) is lenient
+
+
+@pytest.mark.parametrize(
+    ("rows", "grade", "output", "fault"),
+    [
+        (ROWS, "verified", "", ""),
+        (ROWS, "not verified", "", ""),
+        (ROWS, "inexact", "", "a right result is called inexact"),
+        (
+            ROWS,
+            "verified",
+            "unbroken: WARNING: inexact resume: a",
+            "a right result is called inexact",
+        ),
+        (b"4\n", "verified", "", "a wrong result is called verified"),
+        (b"4\n", "not verified", "", ""),
+    ],
+)
+def test_I34_the_grade_must_fit_the_result(rows, grade, output, fault):
+    resume = Resume(generation=1, step=3, verdict=grade, compared=True, reasons=["a"])
+    got = Outcome(0, {"log": rows}, output, resumes=[resume])
+    worst, reasons = judge(Outcome(0, {"log": ROWS}), got, {})
+    assert "".join(why.partition(":")[0] for why in reasons if "is called" in why) == fault
+    assert worst is (Verdict.EQUAL if rows == ROWS and not fault else Verdict.WRONG)
 
 
 def test_a_stop_needs_our_code_our_message_and_all_bytes():

@@ -15,7 +15,15 @@ from typing import NamedTuple
 import psutil
 
 from tests.generator.neighbour import Neighbour
-from tests.generator.oracle import TOKEN, Outcome, Verdict, exposed_secrets, judge, read_files
+from tests.generator.oracle import (
+    TOKEN,
+    Outcome,
+    Verdict,
+    exposed_secrets,
+    judge,
+    read_files,
+    read_resumes,
+)
 from tests.rigs.ports import reserve_port
 
 STEP_S = 0.02
@@ -92,6 +100,7 @@ class Trial(contextlib.ExitStack):
             self.struck.append("its own")
         outcome.files = self._files()
         outcome.output = self._output()
+        outcome.resumes = read_resumes(self._work)
         outcome.problems += exposed_secrets(self._work)
         if self._neighbour is not None:
             outcome.problems += self._neighbour.problems()
