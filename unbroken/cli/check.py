@@ -73,13 +73,14 @@ def command(
     if as_json:
         print_json(result)
     elif result.verdict == "exact":
-        console().print(
-            styled(
-                "exact",
-                "green",
-                f": resumed from step {result.resumed_from}, same bits at step {result.last_step}",
+        same = f"resumed from step {result.resumed_from}, same bits at step {result.last_step}"
+        if result.reasons:
+            console().print(
+                styled("not verified", "yellow", f": {same}, but this may matter later:")
             )
-        )
+            _print_reasons(result.reasons)
+        else:
+            console().print(styled("exact", "green", f": {same}"))
         if result.crossed:
             console().print(
                 f"It went through {', '.join(map(EVENTS.__getitem__, result.crossed))}."
@@ -92,12 +93,17 @@ def command(
             else f": step {result.step} differs in {', '.join(result.variables)}"
         )
         console().print(styled(result.verdict, "red", difference))
+        _print_reasons(result.reasons)
         for path in result.files:
             console().print(f"{path} differs", markup=False)
-        console().print(
-            _advice(result.verdict, result.carried, has_loops="--loops" in args), markup=False
-        )
+        if result.step is not None or result.files:  # otherwise the reasons say it all
+            console().print(_advice(result.verdict, result.carried, has_loops="--loops" in args))
     raise typer.Exit(0 if result.verdict == "exact" else 1)
+
+
+def _print_reasons(reasons: list[str]) -> None:
+    for reason in reasons:
+        console().print(f"  {reason}")
 
 
 def _advice(verdict: str, carried: list[str], *, has_loops: bool) -> str:

@@ -27,6 +27,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.checkpoint.archive import open as open_run
+from unbroken.checkpoint.certificate.history import read_history
+from unbroken.checkpoint.certificate.resumes import Resume, Verdict, judge_resumes, repeated_steps
 from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed
 from unbroken.core.launch.trial import TRIAL, Course, Trial
@@ -37,12 +39,30 @@ from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.check_files import Contents, different_files, read_contents
 from unbroken.training.check_noise import beyond_noise
 from unbroken.training.own_loops.held.trial import first_held_difference
+from unbroken.training.session.trial_course import have_ranks_exited
 from unbroken.worker.job_files.check import ChangedFiles
 
 DEFAULT_STEPS = 8
 MAX_NAMED = 8
 OUTPUT_TAIL_CHARS = 3000
 POLL_S = 0.1
+PARENT_WAIT_S = 10.0
+"""How long a command may go on after its ranks have saved the trial's last step and exited."""
+FAILED_PARENT_WAIT_S = 60.0
+"""Likewise if they have exited earlier. The launcher may still be diagnosing their failure."""
+
+FAILED_WITHOUT_RESTART = (
+    "the job has failed before any restart. If the plain command gets past this point, the error "
+    "is unbroken's"
+)
+FAILED_IN_OUR_RESTORE = (
+    "unbroken could not resume the job from step {step}. The script has passed the same steps "
+    "without a restart, so the error follows from the restore"
+)
+FAILED_AFTER_RESTART = (
+    "the resume from step {step} has failed, in unbroken's restore or in the script's code for a "
+    "resume. The same steps have passed without a restart"
+)
 
 NOT_SAVED = (
     "the script saved nothing: add unbroken.follow(), unbroken.Run or an UnbrokenCallback, or pass "
@@ -73,6 +93,9 @@ class CheckResult(Struct, frozen=True, kw_only=True):
             iterations, and are not saved.
         files: The program's own files that differ.
         crossed: Which of "epoch", "evaluation" and "save" were seen in the compared steps.
+        resume: As in a certificate. It is "not verified" if the compared steps are equal although
+            some state may matter later, and with nondeterministic results.
+        reasons: What the resumed processes have found, as in their certificate.
     """
 
     verdict: Literal["exact", "lost-state", "nondeterministic"]
@@ -83,6 +106,8 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     carried: list[str] = []
     files: list[str] = []
     crossed: list[str] = []
+    resume: Verdict = "verified"
+    reasons: list[str] = []
 
 
 def check(
@@ -152,13 +177,16 @@ class _Trials:
         later = [step for step in self._course.points if step < self._last][-1:]
         contents = self._contents()
         noisy = None
+        reasons: list[str] = []
         for step in (*later, middle):
             result = self._judge(step, contents)
             if result.verdict == "lost-state":
-                return result
+                return replace(result, resume="inexact")
             if result.verdict == "nondeterministic":
                 noisy = result
-        return noisy or result
+            reasons += [reason for reason in result.reasons if reason not in reasons]
+        verdict: Verdict = "not verified" if noisy or reasons else "verified"
+        return replace(noisy or result, resume=verdict, reasons=reasons)
 
     def _train_whole(self) -> None:
         whole = self._whole
@@ -177,6 +205,7 @@ class _Trials:
         first = self._resume(middle)
         contents = self._contents()
         step, variables = self._compare(first, whole)
+        own = None if self._folder else _certified_resume(first)
         result = CheckResult(
             verdict="exact",
             resumed_from=middle,
@@ -184,26 +213,30 @@ class _Trials:
             step=step,
             variables=variables,
             crossed=sorted(self._course.counts),
+            reasons=[] if own is None else own.reasons,
         )
-        if unsaved := _unsaved(whole, first):  # even if it has not mattered in these few steps
-            return replace(result, verdict="lost-state", carried=unsaved)
+        if step is None and own is not None and own.verdict == "inexact":
+            return replace(result, verdict="lost-state")
         if step is None and not different_files(expected, contents):
             return result
 
         self._say("the results differ: resuming once more, to tell lost state from nondeterminism")
         second = self._resume(middle)
+        unsaved = _unsaved(whole, first)
         if self._compare(first, second)[0] is not None:
             folders = (_path(trial, self._folder) for trial in (whole, first, second))
             lost_step, parts = beyond_noise(*folders, middle=middle)
             if lost_step is None:
                 return replace(result, verdict="nondeterministic")
-            return replace(result, verdict="lost-state", step=lost_step, variables=parts)
+            return replace(
+                result, verdict="lost-state", step=lost_step, variables=parts, carried=unsaved
+            )
         files = different_files(expected, contents, self._contents())[:MAX_NAMED]
         if step is None and not files:
             return result
         listed = Path(whole.carried_file)
         carried = listed.read_text(encoding="utf-8").split()[:MAX_NAMED] if listed.exists() else []
-        return replace(result, verdict="lost-state", carried=carried, files=files)
+        return replace(result, verdict="lost-state", carried=unsaved or carried, files=files)
 
     def _resume(self, step: int) -> Trial:
         whole, folder = self._whole, self._folder
@@ -242,6 +275,14 @@ class _Trials:
         return read_contents(path for path, change in changes.items() if change.is_output)
 
 
+def _certified_resume(trial: Trial) -> Resume | None:
+    """Return what `unbroken certify` says of the trial's resume, without reading its tensors."""
+    repository = Repository.open(DiskTier(trial.directory))
+    history = read_history(repository, None)
+    resumes = judge_resumes(history, list(repeated_steps(history)), repository.facts.options)
+    return resumes[-1] if resumes else None
+
+
 def _unsaved(*trials: Trial) -> list[str]:
     paths = [Path(trial.unsaved_file) for trial in trials]
     return sorted(
@@ -258,7 +299,8 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
     """Run the script.
 
     A run stops by itself. A script that only saves is stopped once the steps of one of its folders
-    are enough.
+    are enough. So is a parent that outlives its ranks, as when it waits on a pipe for the result of
+    a finished training.
     """
     environment = os.environ | _NO_TRACKERS | {TRIAL: msgspec.json.encode(trial).decode()}
     with tempfile.TemporaryFile("w+", errors="replace") as errors:
@@ -279,24 +321,38 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
             stdout=subprocess.DEVNULL,
             stderr=errors,
         )
+        clock = SystemClock()
+        ranks_seen_s = clock.monotonic()
+        is_left_waiting = False
         try:
-            while process.poll() is None:
+            while process.poll() is None and not is_left_waiting:
                 if any(
                     is_enough(saved)
                     for name in _folders(trial)
                     if name and (saved := _saved(trial, name))
                 ):
                     return
-                SystemClock().sleep(POLL_S)
+                clock.sleep(POLL_S)
+                if not have_ranks_exited(trial):
+                    ranks_seen_s = clock.monotonic()
+                limit_s = PARENT_WAIT_S if Path(trial.end_file).exists() else FAILED_PARENT_WAIT_S
+                is_left_waiting = clock.monotonic() - ranks_seen_s > limit_s
         finally:
             process.terminate()
             code = process.wait()
-        if code:
+        # After the last step, a parent may fail because we have ended its ranks.
+        if (code or is_left_waiting) and not Path(trial.end_file).exists():
             errors.seek(0)
             tail = errors.read()[-OUTPUT_TAIL_CHARS:]
-            raise CheckFailed(
-                f"the script failed {'without' if trial.copies else 'after'} a restart:\n{tail}"
-            )
+            raise CheckFailed(f"{_describe_failure(trial)}:\n{tail}")
+
+
+def _describe_failure(trial: Trial) -> str:
+    """An attached script has no code for our resume, and the others may have."""
+    if trial.copies:
+        return FAILED_WITHOUT_RESTART
+    text = FAILED_IN_OUR_RESTORE if trial.files else FAILED_AFTER_RESTART
+    return text.format(step=trial.kill_step)
 
 
 def _folders(trial: Trial) -> list[str]:

@@ -70,6 +70,54 @@ def test_the_verdict_and_that_nothing_real_is_written(tmp_path, expression, code
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
+PLAIN_LOOP = """
+import multiprocessing, os, torch
+
+def train(rank, results):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    for step in range(20):
+        optimizer.zero_grad()
+        loss = model(torch.rand(2) + EXPRESSION).square()
+        loss.backward()
+        optimizer.step()
+    results.put(loss.item())
+
+if __name__ == "__main__":
+    results = multiprocessing.get_context("spawn").SimpleQueue()
+    START
+"""
+
+
+def check_attached(folder, expression="0", start="train(0, results)"):
+    text = PLAIN_LOOP.replace("EXPRESSION", expression)
+    (folder / "train.py").write_text(text.replace("START", start))
+    return check("--steps", 4, "--attach", folder / "run", "--loops", folder / "train.py")
+
+
+def test_I34_a_suspicion_is_named_as_in_the_certificate(tmp_path):
+    code, result = check_attached(tmp_path, expression="results.empty()")
+    assert (code, result.get("verdict"), result.get("resume")) == (0, "exact", "not verified"), (
+        result
+    )
+    assert result["reasons"] == ["results could not be restored"]
+
+
+def test_a_parent_that_awaits_the_result_of_its_ranks_is_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr("unbroken.training.check.PARENT_WAIT_S", 1)
+    start = "torch.multiprocessing.spawn(train, (results,)); results.get()"
+    code, result = check_attached(tmp_path, start=start)
+    assert (code, result.get("verdict")) == (0, "exact"), result
+
+
+def test_I33_an_error_of_the_restore_is_not_blamed_on_the_script(tmp_path):
+    # A restart does not run the steps that set the variable, and cannot see it.
+    expression = "int(os.environ['SEEN'] if step else os.environ.setdefault('SEEN', '0'))"
+    code, result = check_attached(tmp_path, expression=expression)
+    assert code != 0 and "unbroken could not resume the job from step 2" in str(result), result
+
+
 @pytest.mark.parametrize(
     ("name", "ranks"),
     [

@@ -71,6 +71,16 @@ class Trial(Struct, frozen=True, kw_only=True):
         return f"{self.directory}.course"
 
     @property
+    def ranks_file(self) -> str:
+        """Each rank holds a shared lock on this file, from the run's start until it exits."""
+        return f"{self.directory}.ranks"
+
+    @property
+    def end_file(self) -> str:
+        """Exists once the trial's last step is saved."""
+        return f"{self.directory}.ended"
+
+    @property
     def stores(self) -> str:
         """The parent of the scratch folders that stand in for those of `Store` and DCP."""
         return f"{self.directory}.stores"

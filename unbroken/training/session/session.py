@@ -309,7 +309,7 @@ class Session:
         # Another job owns the run now, so nothing that this one computes can be saved.
         if self.context.connections.link.fenced:
             raise Fenced(self.context.connections.link.fenced)
-        return stop or (trial is not None and (last or trial.ends_at(step)))
+        return stop or (trial is not None and trial.finishes(step, is_last=last))
 
     def before_evaluation(self, flags: Flags) -> None:
         """Protect the step just applied during its evaluation or save.

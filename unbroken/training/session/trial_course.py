@@ -5,6 +5,9 @@ An open-ended trial goes on until it has seen the code that runs only now and th
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -33,6 +36,9 @@ class TrialCourse:
         self._course = Course()
         self._began_s = self._epoch_began_s = clock.monotonic()
         PROGRESS.cuts = set(trial.cuts)
+        with contextlib.suppress(OSError):  # the file system may have no locks
+            # The descriptor stays open. A forked loader worker does not inherit this kind of lock.
+            fcntl.lockf(os.open(trial.ranks_file, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_SH)
         if trial.is_open_ended:
             _notice_evaluations()
 
@@ -52,6 +58,12 @@ class TrialCourse:
             shutil.copytree(directory, copy, ignore=shutil.ignore_patterns(".*"))
         if trial.is_open_ended:
             Path(trial.course_file).write_bytes(msgspec.json.encode(self._course))
+
+    def finishes(self, step: int, *, is_last: bool) -> bool:
+        """Call after each boundary. Returns True if the process must exit now."""
+        if is_over := is_last or self.ends_at(step):
+            Path(self._trial.end_file).touch()
+        return is_over
 
     def ends_at(self, step: int) -> bool:
         if self._trial.is_open_ended:
@@ -84,6 +96,16 @@ class TrialCourse:
         is_enough = has_seen_all or now_s - self._began_s > MAX_TRAINING_S
         if is_enough and step >= self._trial.last_step:
             course.stop_step = step
+
+
+def have_ranks_exited(trial: Trial) -> bool:
+    """Return True if the trial has had ranks, and none of them is left. Call in another process."""
+    try:
+        with open(trial.ranks_file, "r+b") as file:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
 
 
 def _notice_evaluations() -> None:
