@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from unbroken.data.batch_copy import copy_batch
 from unbroken.data.source import HasExample, Source, Unit, kept_streams
 
 
@@ -83,6 +83,4 @@ class Cursor:
                 )
             with kept_streams():
                 self._example = self._source.example(step)
-        return Unit(
-            step, self._example.unit, self._example.ids, 0, copy.deepcopy(self._example.data)
-        )
+        return Unit(step, self._example.unit, self._example.ids, 0, copy_batch(self._example.data))

@@ -596,7 +596,7 @@ LOADER_ITERATORS = Declaration(
     "Start a loader at its restored position, and save and restore the random state and the "
     "dataset in each of its workers.",
     ALWAYS,
-    registered_in="data/workers data/framework data/positioned integrations/loops/passes",
+    registered_in="data/workers data/framework data/positioned integrations/loops/loader_methods",
 )
 
 ADDED_GROUPS = Declaration(

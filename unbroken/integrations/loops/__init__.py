@@ -104,6 +104,7 @@ Saving and restoring:
     saving, restoring        encode and decode the variables
     gradients                gradients that exist between two steps
     cursors, passes          replay iterators, and the DataLoaders below them
+    loader_methods           the loaders' own iterators, below the patch of `passes`
     iterator_factory         avoids a long replay, if the script keeps its data position itself
     iterator_stubs           replaces unsaved parts of an iterator that is about to be discarded
     new_loaders              loaders that the loop builds during training

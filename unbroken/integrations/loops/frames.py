@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import inspect
 import sys
+import traceback
 from collections.abc import Mapping
 from types import FrameType
 from typing import Any
@@ -73,9 +74,14 @@ def live_in(frame: FrameType) -> Names | None:
     return source.liveness(scope).at_line(frame.f_lineno) if source and scope else None
 
 
-def is_constructor_of(value: Any, frame: FrameType) -> bool:
-    """Return True if the frame runs an `__init__` method of `value`."""
-    return frame.f_code.co_name == "__init__" and frame.f_locals.get("self") is value
+def is_under_construction(value: Any) -> bool:
+    """Return True if an `__init__` method of `value` is running in this thread, at any depth."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        code = frame.f_code
+        is_constructor = code.co_name == "__init__" and code.co_argcount
+        if is_constructor and read_one(frame, code.co_varnames[0]) is value:
+            return True
+    return False
 
 
 def _clear_locals_copy(frame: FrameType, variables: Any) -> None:

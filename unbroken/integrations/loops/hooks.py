@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import attachment_in_force
-from unbroken.integrations.loops.frames import is_constructor_of
+from unbroken.integrations.loops.frames import is_under_construction
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site, has_training_site
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
@@ -149,16 +149,15 @@ def patch_data_loader(module: ModuleType) -> None:
 
     @functools.wraps(plain_iter)
     def early_iter(loader: Any) -> Any:
-        if (
-            not is_constructor_of(loader, sys._getframe(1))
-            or not _hooks_are_active()
-            or not _will_train()
-        ):
+        if not is_under_construction(loader) or not _hooks_are_active() or not _will_train():
             return plain_iter(loader)
+        from unbroken.integrations.loops.loader_methods import is_in_plain_iter
         from unbroken.integrations.loops.passes import LOADERS
 
+        if is_in_plain_iter(loader):  # the patch of `LOADERS` is above this one, and has called it
+            return plain_iter(loader)
         LOADERS.install()
-        return LOADERS.iterate(loader, is_constructing=True)
+        return LOADERS.iterate(loader)
 
     Patch(declared.EARLY_LOADERS, module.DataLoader, __iter__=early_iter)
 

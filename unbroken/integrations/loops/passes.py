@@ -25,14 +25,12 @@ A snapshot may name the class `Pass` with its module, so neither can be renamed.
 
 from __future__ import annotations
 
-import copy
 import math
 import os
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
@@ -42,13 +40,19 @@ from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleP
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.interpreter.meter import metered, unmetered_next
+from unbroken.data.batch_copy import copy_batch, copy_containers
 from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
-from unbroken.integrations.loops.frames import is_constructor_of
+from unbroken.integrations.loops.frames import is_under_construction
+from unbroken.integrations.loops.loader_methods import (
+    ORIGINAL_ITERS,
+    TrackedGetIterator,
+    plain_iter,
+)
 from unbroken.patching import table as declared
-from unbroken.patching.patch import Patch, real_caller
-from unbroken.state.discovery.origins import LIBRARIES, library_attributes
+from unbroken.patching.patch import Patch
+from unbroken.state.discovery.origins import library_attributes
 from unbroken.state.generators import KINDS
 from unbroken.state.rng import RngState
 from unbroken.training.own_loops.batch_digest import content_digest, thinned
@@ -59,9 +63,6 @@ POSITION_VERSION = 2
 
 MAX_HASHED_ELEMENTS = 1 << 14
 """Of a larger tensor in a batch, only a sample is hashed, so images cost no more than tokens."""
-
-_original_iters: dict[Any, Any] = {}
-"""The unpatched `__iter__` of each loader class that has been patched."""
 
 _END = object()
 
@@ -146,18 +147,20 @@ class LoaderRegistry:
         """Patch the loader classes. Calling it again adds torchdata's, if imported since."""
 
         def tracked_iter(loader: Any) -> Any:
-            caller = real_caller(sys._getframe(1))
-            return self.iterate(loader, is_constructing=is_constructor_of(loader, caller))
+            return self.iterate(loader)
+
+        def begin_pass(loader: Any) -> Any:
+            return None if self.version == 1 or loader.persistent_workers else self.iterate(loader)
 
         torchdata = sys.modules.get("torchdata.stateful_dataloader")
         kinds: set[Any] = {DataLoader, getattr(torchdata, "StatefulDataLoader", DataLoader)}
         for kind in kinds - self._patches.keys():
-            _original_iters[kind] = kind.__iter__
+            ORIGINAL_ITERS[kind] = kind.__iter__
             self._patches[kind] = Patch(
                 declared.LOADER_POSITIONS,
                 kind,
                 __iter__=tracked_iter,
-                _get_iterator=_TrackedGetIterator(kind._get_iterator),
+                _get_iterator=TrackedGetIterator(kind._get_iterator, begin_pass),
             )
         self._owner_pid = os.getpid()
 
@@ -220,27 +223,24 @@ class LoaderRegistry:
             if not tracker.path and tracker.open_pass() is None and not self.is_replaying:
                 self.trackers.pop(key).positioner.remove()
 
-    def iterate(self, loader: Any, *, is_constructing: bool) -> Any:
-        """Return `iter(loader)`: a `Pass` if the training may read it, or else the plain iterator.
-
-        `is_constructing` says that the loader's own `__init__` is the caller.
-        """
+    def iterate(self, loader: Any) -> Any:
+        """Return `iter(loader)`: a `Pass` if the training may read it, or else the plain one."""
         may_track = (
             os.getpid() == self._owner_pid
             and threading.current_thread() is threading.main_thread()
             and not self.is_fetching
         )
         if not may_track:
-            return _plain_iter(loader)
-        may_train = self.active_cursors or (is_constructing and self.version > 1)
+            return plain_iter(loader)
+        may_train = self.active_cursors or (self.version > 1 and is_under_construction(loader))
         tracker = self.track(loader) if may_train else self.trackers.get(id(loader))
         if tracker is None or self._is_prepared(loader):
-            return _plain_iter(loader)
+            return plain_iter(loader)
         # An evaluation may iterate over the training loader in the middle of an epoch. That pass
         # must not replace the one whose position is saved.
         is_in_use = tracker.open_pass() is not None and (tracker.owners or not tracker.keeps_pass)
         if not self.active_cursors and not self.is_replaying and is_in_use:
-            return _plain_iter(loader)
+            return plain_iter(loader)
         return Pass(tracker)
 
     def _is_prepared(self, loader: Any) -> bool:
@@ -264,40 +264,6 @@ class LoaderRegistry:
 
 
 LOADERS = LoaderRegistry()
-
-
-class _TrackedGetIterator:
-    """Replaces `DataLoader._get_iterator`, to track a pass that a subclass begins by calling it.
-
-    Ultralytics' loader does that instead of calling `iter`. Calls from torch and other known
-    libraries are not tracked here.
-
-    A tracker may also set `_get_iterator` on the loader instance. This class has `__set__`, which
-    makes it a data descriptor, so that Python consults it before the instance's attribute.
-    """
-
-    def __init__(self, original: Any) -> None:
-        self._original = original
-
-    def __get__(self, loader: Any, kind: Any = None) -> Any:
-        if loader is None:
-            return self._original
-        caller = sys._getframe(1)
-        if caller.f_code.co_name == "_get_iterator":  # through `super()`
-            return partial(self._original, loader)
-        package = str(caller.f_globals.get("__name__")).partition(".")[0]
-        if package in LIBRARIES or LOADERS.version == 1 or loader.persistent_workers:
-            return vars(loader).get("_get_iterator") or partial(self._original, loader)
-        return partial(LOADERS.iterate, loader, is_constructing=is_constructor_of(loader, caller))
-
-    def __set__(self, loader: Any, method: Any) -> None:
-        vars(loader)["_get_iterator"] = method
-
-
-def _plain_iter(loader: Any) -> Any:
-    """Return the iterator that the loader would give without the patch."""
-    kind = next(base for base in type(loader).__mro__ if base in _original_iters)
-    return _original_iters[kind](loader)
 
 
 class LoaderTracker:
@@ -374,7 +340,7 @@ class LoaderTracker:
         """Whether the loader is of a subclass that overrides `__iter__`."""
         return (
             next(base for base in type(self.loader).__mro__ if "__iter__" in vars(base))
-            not in _original_iters
+            not in ORIGINAL_ITERS
         )
 
     def own_state(self) -> dict[str, Any]:
@@ -432,7 +398,7 @@ class LoaderTracker:
         self._last_fetch = {"digest": "", "chain": "", "streams": {}}
         self._has_gap = False
         self.adopt(new)
-        batches: Iterator[Any] = _plain_iter(self.loader)
+        batches: Iterator[Any] = plain_iter(self.loader)
         return batches
 
     def adopt(self, newest: Pass) -> None:
@@ -506,7 +472,7 @@ class LoaderTracker:
             self.positioner.tolerate_errors()
         self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
         self.positioner.enter(self._num_passes - 1, streams, saved["place"], skip)
-        return _RemainingBatches(_plain_iter(self.loader), self.positioner.unskipped)
+        return _RemainingBatches(plain_iter(self.loader), self.positioner.unskipped)
 
 
 class _RemainingBatches:
@@ -574,13 +540,13 @@ class PassReplay:
         self.placeholder = (
             self._first_batch
             if isinstance(self._first_batch, FailedBatch)
-            else copy.deepcopy(self._first_batch)
+            else copy_batch(self._first_batch)
         )
 
     def batch(self, number: int) -> Any:
         """Return the batch with this index in the pass, or a placeholder. Call it in order."""
         if number < self._num_skipped:
-            return self.placeholder
+            return copy_containers(self.placeholder)
         batch = self._first_batch if number == self._num_skipped else self._load()
         if number == self.saved["fetched"] - 1:
             self.finish()
@@ -720,7 +686,7 @@ class Pass:
             self._enter_kept(tracker.kept_pass)
         # This pass was created during the replay, but has turned out not to be the saved one.
         if self._batches is None:
-            self._batches = _plain_iter(tracker.loader)
+            self._batches = plain_iter(tracker.loader)
         if self._replay is not None:
             # Refresh the shared state. See `_SharedRngState`.
             self._replay.streams.read()
@@ -793,8 +759,8 @@ class Pass:
         if self._placeholder is _END:
             self._placeholder = None if replay is None else replay.placeholder
         if self._placeholder is None:
-            self._placeholder = next(_plain_iter(self._tracker.loader))
-        return self._placeholder
+            self._placeholder = next(plain_iter(self._tracker.loader))
+        return copy_containers(self._placeholder)
 
     def _length(self, replay: PassReplay | None) -> float:
         """Return the number of batches in a pass.

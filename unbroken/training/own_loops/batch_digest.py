@@ -1,4 +1,8 @@
-"""Identify a batch by its contents, for loops whose sample ids are unknown."""
+"""Identify a batch by its contents, for loops whose sample ids are unknown.
+
+Training may never read all of a batch. If reading it fails here, as for a lazy mapping, a tensor on
+the meta device or a list that contains itself, the batch is identified by its class alone.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,10 @@ def content_digest(value: Any) -> str:
     For other objects, only the class is hashed. Cost: a copy of its tensors to the host and 1 ns
     per byte.
     """
-    return _hash(_parts(value))
+    try:
+        return _hash(_parts(value))
+    except Exception:  # noqa: BLE001  (see the module's docstring)
+        return _hash([_class_of(value)])
 
 
 class PendingDigest:
@@ -39,10 +46,13 @@ class PendingDigest:
     def __init__(self, value: Any) -> None:
         self._parts: list[bytes | torch.Tensor] = []
         self._arrivals: dict[torch.device, torch.Event] = {}
-        for part in _parts(value):
-            self._parts.append(
-                part if isinstance(part, bytes) or part.is_cpu else self._fetch(part)
-            )
+        try:
+            for part in _parts(value):
+                self._parts.append(
+                    part if isinstance(part, bytes) or part.is_cpu else self._fetch(part)
+                )
+        except Exception:  # noqa: BLE001  (see the module's docstring)
+            self._parts = [_class_of(value)]
 
     def __str__(self) -> str:
         for arrival in self._arrivals.values():
@@ -63,16 +73,26 @@ def digest_later(value: Any) -> str | PendingDigest:
     """Like `content_digest`, but a batch that is on the device is hashed when the step ends."""
     if isinstance(value, PartedDigest):
         return value
-    is_on_device = any(not (isinstance(part, bytes) or part.is_cpu) for part in _parts(value))
+    try:
+        is_on_device = any(not (isinstance(part, bytes) or part.is_cpu) for part in _parts(value))
+    except Exception:  # noqa: BLE001  (`content_digest` meets the same error)
+        is_on_device = False
     return PendingDigest(value) if is_on_device else content_digest(value)
 
 
 def thinned(value: Any, most: int) -> Any:
     """Return a batch in which each tensor of more than `most` elements is replaced by a sample."""
+    try:
+        return _thinned(value, most)
+    except Exception:  # noqa: BLE001  (see the module's docstring)
+        return _class_of(value)
+
+
+def _thinned(value: Any, most: int) -> Any:
     if isinstance(value, Mapping):
-        return {key: thinned(child, most) for key, child in value.items()}
+        return {key: _thinned(child, most) for key, child in value.items()}
     if isinstance(value, list | tuple):
-        return [thinned(child, most) for child in value]
+        return [_thinned(child, most) for child in value]
     is_dense = type(value) is torch.Tensor and value.layout is torch.strided and not value.is_nested
     if is_dense and value.numel() > most:
         return value.reshape(-1)[:: value.numel() // most | 1]
@@ -110,4 +130,8 @@ def _parts(value: Any) -> Iterator[bytes | torch.Tensor]:
     elif value is None or isinstance(value, str | bytes | bool | int | float):
         yield f"{type(value).__name__}:{value!r}".encode()
     else:
-        yield type(value).__qualname__.encode()
+        yield _class_of(value)
+
+
+def _class_of(value: Any) -> bytes:
+    return type(value).__qualname__.encode()

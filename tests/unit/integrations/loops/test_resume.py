@@ -296,6 +296,37 @@ SHAPES["sampler that the loop steers"] = """
             update(batch)
 """
 
+SHAPES["batch that cannot be copied or hashed, and is taken apart"] = """
+    import types
+    def collate(rows):
+        view = types.MappingProxyType({0: "low"})
+        return {"rows": torch.stack(rows), "names": view, "shape": torch.empty(4, device="meta")}
+    def inputs(loader):
+        for batch in loader:
+            yield batch.pop("rows").mul_(2)
+    loader = DataLoader(Noisy(60), batch_size=4, shuffle=True, collate_fn=collate)
+    for rows in inputs(loader):
+        update(rows)
+"""
+SHAPES["loader that traces its methods"] = """
+    class Loader(DataLoader):
+        def __getattribute__(self, name):
+            found = super().__getattribute__(name)
+            return (lambda: found()) if name == "_get_iterator" else found
+    loader = Loader(Noisy(20), batch_size=4, shuffle=True)
+    for epoch in range(3):
+        for batch in loader:
+            update(batch)
+    """
+SHAPES["endless pass from a helper of the constructor"] = SHAPES[
+    "endless pass from the constructor"
+].replace(
+    "self.iterator = super().__iter__()",
+    """self.reset()
+            def reset(self):
+                self.iterator = super().__iter__()""",
+)
+
 WITH_WORKERS = {
     "steered sampler of workers": SHAPES["sampler that the loop steers"].replace(
         "batch_size=4", "batch_size=4, num_workers=1"
