@@ -7,6 +7,7 @@ while the other one passes half a training for a result.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable
 from types import FrameType
@@ -14,6 +15,7 @@ from typing import Any
 
 from unbroken.patching.patch import Declaration, Patch
 
+_TRAINERS = frozenset(("transformers", "lightning", "pytorch_lightning", "unbroken"))
 _HOOKS_WITH_METRICS = frozenset(
     ("on_evaluate", "on_log", "on_validation_end", "on_validation_epoch_end")
 )
@@ -45,29 +47,54 @@ class _StopFlag:
         vars(instance)[self._name] = value
         if was_set or not value:
             return
-        frame = sys._getframe(1)
-        is_restore = frame.f_globals.get("__name__", "").startswith("unbroken.")
-        if not is_restore and not _is_early_stopping(frame):
-            self._on_pause(instance, _requester(frame))
+        frames = _requesting_frames(sys._getframe(1))
+        is_restore = _package_of(frames[0]) == "unbroken"
+        if not is_restore and not _is_early_stopping(frames):
+            self._on_pause(instance, _requester(frames[0]))
+
+
+def _requesting_frames(frame: FrameType) -> list[FrameType]:
+    """Return the frames of the hook or signal handler that is setting the flag, innermost first.
+
+    They include its helpers and decorators, and end below the trainer's code that has called it.
+    """
+    while frame.f_code.co_name == "__setattr__" and frame.f_back is not None:
+        frame = frame.f_back
+    frames = [frame]
+    while (caller := frame.f_back) is not None and not _is_signal_handler(frame):
+        owner = _self_of(caller)
+        is_same_object = owner is not None and any(owner is _self_of(one) for one in frames)
+        if _package_of(caller) in _TRAINERS and not is_same_object:
+            break
+        frames.append(frame := caller)
+    return frames
+
+
+def _is_signal_handler(frame: FrameType) -> bool:
+    """A handler gets the frame that the signal has interrupted, which says nothing of the stop."""
+    names, rest, _, values = inspect.getargvalues(frame)
+    arguments = [*map(values.get, names), *values.get(rest or "", ())]
+    return any(argument is frame.f_back for argument in arguments)
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _self_of(frame: FrameType) -> Any:
+    return frame.f_locals.get("self")
 
 
 def _requester(frame: FrameType) -> str:
-    if "self" in frame.f_locals:
-        return type(frame.f_locals["self"]).__name__
-    return frame.f_code.co_name
+    owner = _self_of(frame)
+    return frame.f_code.co_name if owner is None else type(owner).__name__
 
 
-def _is_early_stopping(frame: FrameType) -> bool:
-    """Judge by the names in the function that sets the flag, and in the methods of the same object
-    that have called it.
-    """
-    callback = frame.f_locals.get("self")
-    names = {frame.f_code.co_name, *frame.f_code.co_names}
-    caller = frame.f_back
-    while callback is not None and caller is not None and caller.f_locals.get("self") is callback:
-        names |= {caller.f_code.co_name, *caller.f_code.co_names}
-        caller = caller.f_back
+def _is_early_stopping(frames: list[FrameType]) -> bool:
+    """Judge by the names that the functions of these frames have and use."""
+    names = {name for frame in frames for name in (frame.f_code.co_name, *frame.f_code.co_names)}
     if names & _CLOCKS_AND_FILES:
         return False
-    has_its_name = any("EarlyStop" in kind.__name__ for kind in type(callback).__mro__)
+    kinds = (kind for frame in frames for kind in type(_self_of(frame)).__mro__)
+    has_its_name = any("EarlyStop" in kind.__name__ for kind in kinds)
     return has_its_name or bool(names & (_HOOKS_WITH_METRICS | _METRICS))

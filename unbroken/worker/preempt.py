@@ -113,6 +113,10 @@ class StopRequest:
             ):
                 self._later[number] = signal.signal(number, self._arrive)
 
+    def chained_handlers(self, number: int) -> list[Any]:
+        """Return the earlier and the later handler to which this one passes a signal on."""
+        return [chain[number] for chain in (self._previous, self._later) if number in chain]
+
     def _ask_launcher(self) -> Launch | None:
         """Ask the launcher whether the job stops, in case the script's own handler consumed the
         forwarded signal.

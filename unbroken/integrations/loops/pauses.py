@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import ast
 import functools
+from collections import deque
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from unbroken.integrations.loops.liveness import Scope
 from unbroken.integrations.loops.sites import Site, Source, last_name, own_nodes, sources_with
@@ -24,9 +25,15 @@ _EXTERNAL_FUNCTIONS = frozenset(
 )
 """The functions and methods that read a clock, test for a file, or test a `threading.Event`."""
 
+_CLOCKS = _EXTERNAL_FUNCTIONS - {"exists", "is_file", "is_set", "isfile"}
+
 _CONVERSIONS = frozenset({"any", "bool", "float", "int", "item", "tensor", "to", "total_seconds"})
 """Calls that only convert their operand, so that `torch.tensor(stop).item()` is judged by `stop`.
 """
+
+_ADDITIONS = ("add", "append")
+_OVERWRITES = ("copy_", "fill_")
+"""These methods give an object a value without an assignment."""
 
 _MAX_DEPTH = 5
 """How many assignments and calls are followed from a condition."""
@@ -53,94 +60,189 @@ def is_pause(site: Site, condition: ast.expr) -> bool:
 def stop_variables(site: Site) -> set[str]:
     """Return the names of the flags and timers that make this loop pause, such as `should_stop`.
 
-    A restart must not restore their saved values, or it would pause again at once.
+    A restart must not restore their saved values, or it would pause again at once. That holds too
+    for the variables from which they are computed, such as the cached answer about a stop file.
     """
-    nodes = (node for one in site.exits for node in ast.walk(one.condition))
-    return {
-        last_name(node)
-        for node in nodes
-        if isinstance(node, ast.Name | ast.Attribute) and is_pause(site, node)
-    }
+    found = set()
+    todo: deque[tuple[ast.AST, Source, Scope, int]] = deque(
+        (one.condition, site.source, site.scope, 0) for one in site.exits
+    )
+    seen: set[ast.AST] = set()
+    while todo:
+        expression, source, scope, depth = todo.popleft()
+        for node in ast.walk(expression):
+            if node in seen or not _is_external(node, source, scope, 0):
+                continue
+            seen.add(node)
+            name = _key_of(node).lstrip(".[")
+            # The restore goes by name alone, so `start = time.time()` in a helper must not keep
+            # it from restoring another function's `start`.
+            is_in_condition = not depth and not isinstance(node, ast.Subscript)
+            if name and (is_in_condition or _is_always_external(name)):
+                found.add(name)
+            is_call = isinstance(node, ast.Call)
+            origins = _returns(last_name(node)) if is_call else _assignments(node, source, scope)
+            todo += [
+                (part, origin.source, origin.scope, depth + 1)
+                for origin in origins
+                for part in (getattr(origin.statement, "value", None), *_tests_around(origin))
+                if part is not None
+            ]
+    return found
+
+
+def _is_always_external(name: str) -> bool:
+    """Return True if no variable, attribute or key of this name holds state of the training."""
+    return all(
+        _verdict(_Definition(statement, source, scope), 0, _EXTERNAL_FUNCTIONS) is not False
+        for source in sources_with(name)
+        for scope in source.interpreted_scopes
+        for key in (name, f".{name}", f"[{name}")
+        for statement in _binding_nodes(scope).get(key, ())
+        if not isinstance(statement, ast.arguments)
+    )
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def _is_external(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool:
-    """Return True if the value of an expression comes from a clock, a file or a signal."""
+def _is_external(
+    node: ast.AST,
+    source: Source,
+    scope: Scope,
+    depth: int,
+    functions: frozenset[str] = _EXTERNAL_FUNCTIONS,
+) -> bool:
+    """Return True if the value of an expression comes from a signal, or from one of `functions`."""
+
+    def is_external(part: ast.AST, functions: frozenset[str] = functions) -> bool:
+        return _is_external(part, source, scope, depth, functions)
+
     if depth > _MAX_DEPTH:
         return False
+    if _key_of(node) and _are_all_external(_assignments(node, source, scope), depth, functions):
+        return True
     if isinstance(node, ast.Name | ast.Attribute):
-        return _are_all_external(_assignments(node, source, scope), depth)
+        return False
     operands = list(ast.iter_child_nodes(node))
+    if isinstance(node, ast.Compare):  # `time.time() > deadline` is a flag, and no longer a time
+        return any(is_external(operand, _EXTERNAL_FUNCTIONS) for operand in operands)
     if isinstance(node, ast.Call):
         name = last_name(node.func)
         if name in _EXTERNAL_FUNCTIONS:
-            return True
+            return name in functions
         if name not in _CONVERSIONS:
-            return _are_all_external(_returns(name), depth)
+            # A function of flags alone passes them on, as `any_rank(is_preempted)` does. A function
+            # of a time need not: `train_epoch(began)` returns a loss.
+            has_only_flags = bool(node.args) and all(
+                is_external(argument, functions - _CLOCKS) for argument in node.args
+            )
+            return has_only_flags or _are_all_external(_returns(name), depth, functions)
         operands = [*node.args, *ast.iter_child_nodes(node.func)]
     # `timed_out or step >= max_steps` may also be true at the real end, and a training that has
     # reached its end must not stay paused.
     if isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or):
-        return all(_is_external(operand, source, scope, depth) for operand in node.values)
+        return all(map(is_external, node.values))
     # In `load(path) if exists(path) else 0`, the test only chooses between values. In `1 if
     # timed_out else 0`, the test is the value.
     if isinstance(node, ast.IfExp):
         operands = [node.test] if isinstance(node.body, ast.Constant) else [node.body, node.orelse]
-    return any(_is_external(operand, source, scope, depth) for operand in operands)
+    return any(map(is_external, operands))
 
 
-def _are_all_external(statements: Iterator[_Definition], depth: int) -> bool:
+def _are_all_external(
+    definitions: Iterator[_Definition], depth: int, functions: frozenset[str]
+) -> bool:
     """Return True if all the definitions of a variable, or all results of a function, are external.
 
-    Constants that only initialise, as in `stop = False`, are ignored. At least one other definition
-    must exist.
+    At least one of them must do more than initialise.
     """
-    verdicts = []
-    for statement, source, scope in statements:
-        if not isinstance(statement, ast.Assign | ast.AnnAssign | ast.Return) or isinstance(
-            statement.value, ast.Tuple | ast.Dict
-        ):
+    has_external = False
+    for definition in definitions:
+        verdict = _verdict(definition, depth, functions)
+        if verdict is False:
             return False
-        value = statement.value
-        # `stop = True` is external in a signal handler, or under an external condition.
-        if isinstance(value, ast.Constant) and value.value is True:
-            tests = (
-                node.test
-                for node in own_nodes(scope)
-                if isinstance(node, ast.If) and statement in node.body
-            )
-            verdicts.append(
-                _is_signal_handler(scope, source)
-                or any(_is_external(test, source, scope, depth + 1) for test in tests)
-            )
-        elif value is not None and not isinstance(value, ast.Constant):
-            verdicts.append(_is_external(value, source, scope, depth + 1))
-    return bool(verdicts) and all(verdicts)
+        has_external |= bool(verdict)
+    return has_external
 
 
-def _assignments(
-    variable: ast.Name | ast.Attribute, source: Source, scope: Scope
-) -> Iterator[_Definition]:
-    """Yield the definitions of a variable or an attribute.
+def _verdict(definition: _Definition, depth: int, functions: frozenset[str]) -> bool | None:
+    """Return whether a definition is external, or None if it only initialises: `stop = False`."""
+    statement, source, scope = definition
+    value = getattr(statement, "value", None)
+    is_initial = _is_initial(value) and not isinstance(statement, ast.AugAssign)
+    is_write = isinstance(statement, ast.Assign | ast.AugAssign | ast.Call)
+    is_nonzero = isinstance(value, ast.Constant) and bool(value.value)
+    if is_write and (is_nonzero or not is_initial) and scope in _signal_handlers(source):
+        return True
+    if not isinstance(statement, ast.Assign | ast.AnnAssign | ast.Return):
+        return False
+    if value is None or is_initial:
+        return None
+    if isinstance(value, ast.Tuple | ast.Dict):
+        return False
+    # `stop = True` is external under an external condition.
+    if isinstance(value, ast.Constant):
+        tests = _tests_around(definition)
+        return any(_is_external(test, source, scope, depth + 1) for test in tests)
+    return _is_external(value, source, scope, depth + 1, functions)
 
-    A variable is searched in its function, or else in its file. An attribute is searched by its
-    name in the whole project, because the type of its object is unknown.
+
+def _is_initial(value: ast.AST | None) -> bool:
+    """Return True for a constant other than True, an empty container, and a tensor of zeros."""
+    match value:
+        case ast.Constant():
+            return value.value is not True
+        case ast.List(elts=items):
+            return all(map(_is_initial, items))
+        case ast.Call() if last_name(value) in ("tensor", "set", "list", "deque"):
+            return all(map(_is_initial, value.args))
+    return isinstance(value, ast.Call) and last_name(value) == "zeros"
+
+
+def _tests_around(definition: _Definition) -> list[ast.expr]:
+    """Return the condition of the `if` statement whose body has this definition, if any."""
+    return [
+        node.test
+        for node in own_nodes(definition.scope)
+        if isinstance(node, ast.If) and definition.statement in node.body
+    ]
+
+
+def _key_of(node: ast.AST) -> str:
+    """Return "a" for the variable `a`, ".a" for `x.a`, "[a" for `x["a"]`, or else ""."""
+    match node:
+        case ast.Name(id=name):
+            return name
+        case ast.Attribute(attr=name):
+            return f".{name}"
+        case ast.Subscript(slice=ast.Constant(value=str(name))) if name.isidentifier():
+            return f"[{name}"
+    return ""
+
+
+def _assignments(variable: ast.AST, source: Source, scope: Scope) -> Iterator[_Definition]:
+    """Yield the definitions of a variable, an attribute or a key of a dict.
+
+    A variable is searched in its function, or else in its file. An attribute or a key is searched
+    by its name in the whole project, because the type of its object is unknown.
     """
-    name = last_name(variable)
-    if isinstance(variable, ast.Attribute):
+    name = _key_of(variable)
+    if not name:
+        return iter(())
+    if not isinstance(variable, ast.Name):
         scopes = [
             (one, inner)
-            for one in sources_with(rf"\.\s*{name}")
-            for inner in one.interpreted_scopes
+            for one in sources_with(rf"""[."']\s*{name[1:]}""")
+            for inner in _scopes_of(one)
         ]
-        name = f".{name}"
     else:
-        is_local = name in _binding_nodes(scope) and not _declares_shared(scope, name)
-        owner = scope if is_local else source.interpreted_scopes[0]
+        owner = scope if _is_local(name, scope) else source.interpreted_scopes[0]
+        # A handler may change a list of its enclosing function, without declaring it.
         scopes = [
             (source, inner)
-            for inner in source.interpreted_scopes
-            if inner is owner or _declares_shared(inner, name)
+            for inner in _scopes_of(source)
+            if inner is owner
+            or _declares_shared(inner, name)
+            or (inner in _signal_handlers(source) and not _is_local(name, inner))
         ]
     return (
         _Definition(statement, one, inner)
@@ -149,20 +251,44 @@ def _assignments(
     )
 
 
+def _scopes_of(source: Source) -> list[Scope]:
+    """Return the file's module and functions, and the lambdas that handle a signal."""
+    lambdas: list[Any] = [one for one in _signal_handlers(source) if isinstance(one, ast.Lambda)]
+    return [*source.interpreted_scopes, *lambdas]
+
+
+@functools.cache
+def _is_local(name: str, scope: Scope) -> bool:
+    """Return True if a function has a variable of its own with this name."""
+    return not _declares_shared(scope, name) and any(
+        (isinstance(node, ast.arg) and node.arg == name)
+        or (isinstance(node, ast.Name) and node.id == name and isinstance(node.ctx, ast.Store))
+        for node in own_nodes(scope)
+    )
+
+
 @functools.cache
 def _binding_nodes(scope: Scope) -> dict[str, list[ast.AST]]:
-    """Return the nodes that assign each name in a scope. An attribute's name begins with a dot."""
+    """Return the nodes in a scope that give each variable a value, by `_key_of` the variable."""
     found: dict[str, list[ast.AST]] = {}
     unpacked: dict[ast.AST, ast.AST] = {}
     for parent in own_nodes(scope):
         unpacked |= _unpacked(parent)
+        match parent:
+            case ast.Call(func=ast.Attribute(value=owner, attr=method), args=[value]):
+                if method in _ADDITIONS:
+                    found.setdefault(_key_of(owner), []).append(parent)
+                elif method in _OVERWRITES:
+                    found.setdefault(_key_of(owner), []).append(ast.Assign([owner], value))
+            case ast.Call(func=ast.Name(id="setattr"), args=[_, ast.Constant(str(name)), value]):
+                found.setdefault(f".{name}", []).append(ast.Assign([], value))
         for node in ast.iter_child_nodes(parent):
             if isinstance(node, ast.arg):
                 found.setdefault(node.arg, []).append(parent)
-            elif isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Store):
-                found.setdefault(
-                    node.id if isinstance(node, ast.Name) else f".{node.attr}", []
-                ).append(unpacked.get(node, parent))
+            elif isinstance(getattr(node, "ctx", None), ast.Store):
+                # `flag[0] = 1` gives `flag` its value.
+                key = _key_of(node) or _key_of(getattr(node, "value", node))
+                found.setdefault(key, []).append(unpacked.get(node, parent))
     return found
 
 
@@ -193,6 +319,7 @@ def _returns(function: str) -> Iterator[_Definition]:
     )
 
 
+@functools.cache
 def _declares_shared(scope: Scope, name: str) -> bool:
     """Return True if a scope declares the name `global` or `nonlocal`."""
     return any(
@@ -201,15 +328,20 @@ def _declares_shared(scope: Scope, name: str) -> bool:
     )
 
 
-def _is_signal_handler(scope: Scope, source: Source) -> bool:
-    """Return True if the file passes this function to `signal.signal` as a handler."""
-    calls = (
-        node
-        for node in ast.walk(source.interpreted_scopes[0])
-        if isinstance(node, ast.Call) and last_name(node.func) == "signal"
-    )
-    return any(
-        last_name(argument) == getattr(scope, "name", None)
-        for call in calls
-        for argument in call.args[1:]
-    )
+@functools.cache
+def _signal_handlers(source: Source) -> list[ast.AST]:
+    """Return the functions that a file passes to `signal.signal`, and those only they call."""
+    if b"signal" not in source.text:
+        return []
+    scopes = source.interpreted_scopes
+    calls = [node for node in ast.walk(scopes[0]) if isinstance(node, ast.Call)]
+    given = [one for call in calls if last_name(call.func) == "signal" for one in call.args[1:]]
+    # In `partial(handle, job)`, the handler is the first argument.
+    given = [one.args[0] if isinstance(one, ast.Call) and one.args else one for one in given]
+    names = set(map(last_name, given))
+    handlers: list[ast.AST] = [one for one in given if isinstance(one, ast.Lambda)]
+    handlers += [scope for scope in scopes if getattr(scope, "name", None) in names]
+    inside = {node for handler in handlers for node in ast.walk(handler)}
+    callees = {last_name(call) for call in calls if call in inside}
+    callees -= {last_name(call) for call in calls if call not in inside}
+    return handlers + [scope for scope in scopes if getattr(scope, "name", None) in callees]

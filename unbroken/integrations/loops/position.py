@@ -39,6 +39,7 @@ from unbroken.integrations.loops.restoring import BetweenItemsRestorer, Restorer
 from unbroken.integrations.loops.saving import Capture, lost_paths
 from unbroken.state import packing
 from unbroken.state.discovery.comparison import checking
+from unbroken.worker.signal_flags import keeping_signal_flags
 
 
 class SavedCapture(msgspec.Struct):
@@ -247,7 +248,8 @@ class Resume:
         """Restore variables, loaders and generators to the start of an outer iteration."""
         saved = self.position.levels[depth]
         assert saved.top is not None
-        self._restore(saved.top, stack)
+        with keeping_signal_flags():
+            self._restore(saved.top, stack)
         own_states = packing.decode(saved.top_loaders) if saved.top_loaders else {}
         for tracker in LOADERS.trackers.values():
             if tracker.path in own_states:
@@ -260,9 +262,10 @@ class Resume:
         Differences are added to `missing`, or recorded in `LOADERS.mismatch`.
         """
         position = self.position
-        restorer = self._restore(position.now, stack)
-        with checking():
-            self.missing += restorer.differences(stack.read())
+        with keeping_signal_flags():
+            restorer = self._restore(position.now, stack)
+            with checking():
+                self.missing += restorer.differences(stack.read())
         # Only these cursors are checked. The script may have replaced others since the epoch began.
         in_use = {*position.now.cursors, *(level.cursor for level in position.levels)}
         for number, cursor in self._replayed_cursors.items():

@@ -3,6 +3,7 @@
 One that ends on its numbers is finished (I25).
 """
 
+import signal
 import textwrap
 from unittest import mock
 
@@ -90,6 +91,119 @@ def test_I25_the_next_launch_continues_a_pause_to_the_bits_of_the_plain_script(
     assert "paused" not in capsys.readouterr().err
 
 
+# How a handler notes the signal, and the condition of the loop's exit.
+REQUESTS = {
+    "all-reduced global": (
+        "flag = False\ndef handle(*_):\n    global flag\n    flag = True",
+        "torch.tensor(float(flag))",
+    ),
+    "list": ("got = []\nhandle = lambda number, _: got.append(number)", "len(got) > 0"),
+    "dict": (
+        "state = {'stop': False}\ndef handle(*_):\n    state['stop'] = True",
+        "any_rank(state['stop'])",
+    ),
+    "counter behind a setter": (
+        "class Job:\n    asked = 0\n    def ask(self):\n        self.asked += 1\n"
+        "job = Job()\ndef handle(*_):\n    job.ask()",
+        "job.asked > 0",
+    ),
+    "number": ("got = None\ndef handle(number, _):\n    global got\n    got = number", "got"),
+    "tensor": ("flag = torch.zeros(1)\ndef handle(*_):\n    flag.fill_(1)", "flag.item()"),
+    "event": ("event = threading.Event()\ndef handle(*_):\n    event.set()", "event.is_set()"),
+}
+REQUESTING = """
+import signal, threading
+def any_rank(value):
+    return bool(value)
+{handler}
+signal.signal(signal.SIGWINCH, {handle})
+for step in range(15):
+    update(torch.randn(4, 8))
+    if step == 7 and (folder / "wanted").exists():
+        signal.raise_signal(signal.SIGWINCH)
+    must_stop = {condition}
+    if must_stop:
+        break
+"""
+
+
+@pytest.fixture
+def own_handler():
+    yield
+    signal.signal(signal.SIGWINCH, signal.SIG_DFL)
+
+
+def assert_continues_after_pause(script, capsys):
+    expected = script.plain()
+    (script.folder / "wanted").touch()
+    assert script.attached() != expected
+    assert "has paused the unfinished training" in capsys.readouterr().err
+    (script.folder / "wanted").unlink()
+    (script.folder / "stop").unlink(missing_ok=True)
+    assert script.attached() == expected and script.num_updates == 7
+    assert "WARNING" not in capsys.readouterr().err
+
+
+@pytest.mark.matrix(quick=2)
+@pytest.mark.parametrize("case", REQUESTS)
+def test_a_signal_is_not_restored(tmp_path, capsys, own_handler, case):
+    handler, condition = REQUESTS[case]
+    handler, _, function = handler.partition("handle = ")
+    text = REQUESTING.format(handler=handler, handle=function or "handle", condition=condition)
+    assert_continues_after_pause(Script(tmp_path, text), capsys)
+
+
+def test_a_cached_answer_about_a_stop_file_is_not_restored(tmp_path, capsys):
+    text = """
+        class Watcher:
+            has_seen_file = False
+            def asks(self, step):
+                if step % 7 == 0:
+                    self.has_seen_file = (folder / "stop").exists()
+                return self.has_seen_file
+        watcher = Watcher()
+        for step in range(15):
+            train(step)
+            if watcher.asks(step):
+                break
+    """
+    assert_continues_after_pause(Script(tmp_path, ASKING + textwrap.dedent(text)), capsys)
+
+
+def test_a_save_request_is_dropped_and_state_that_shares_its_names_is_restored(
+    tmp_path, own_handler
+):
+    text = """
+        import signal
+        def is_late():
+            start = time.time()
+            return start < 0
+        def main():
+            wants_save, reach, saves, start = False, 0, [], 0
+            def handle(*_):
+                nonlocal wants_save, reach
+                reach = 999
+                wants_save = True
+            signal.signal(signal.SIGWINCH, handle)
+            for step in range(15):
+                if wants_save:
+                    saves.append(step)
+                reach, start = step + reach % 999, start + 1
+                update(torch.randn(4, 8) + start)
+                if step == 5 and (folder / "wanted").exists():
+                    wants_save = True
+                if is_late():
+                    break
+            return saves, reach
+        result = main()
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    (tmp_path / "wanted").touch()
+    assert script.attached(fail_after=8) is None
+    assert script.attached() == expected
+
+
 SCRIPT = """
 class Killer:
     def __init__(self):
@@ -111,6 +225,7 @@ def main(end):
         stats = {"loss": loss, "time": elapsed}
         done = step == end or elapsed > 9
         bad_epochs += 1
+        times.append(elapsed)
         if bad_epochs > 3:
             is_stale = True
         if CONDITION:
@@ -121,8 +236,17 @@ PAUSES = [
     "killer.now",
     "step % 9 == 0 and is_late()",
     "torch.tensor(int(is_late())).item()",
+    "any_rank(elapsed > 9)",
 ]
-ENDS = ["step == end", "step - first > 9", "is_stale", "stats['loss'] < 1", "done"]
+ENDS = [
+    "step == end",
+    "step - first > 9",
+    "is_stale",
+    "stats['loss'] < 1",
+    "done",
+    "score(elapsed) > 1",
+    "len(times) > 9",
+]
 
 
 @pytest.mark.parametrize("condition", PAUSES + ENDS)

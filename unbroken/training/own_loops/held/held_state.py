@@ -46,6 +46,7 @@ from unbroken.training.own_loops.held.selection import Selection
 from unbroken.training.own_loops.held.stored_tensors import StoredTensors, is_reshardable
 from unbroken.training.own_loops.held.trial import TensorFingerprint
 from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.signal_flags import keeping_signal_flags
 
 MAX_LEFT_IN_RECORD = 96
 """A record lists at most this many of the paths that are left to the script."""
@@ -331,7 +332,8 @@ class HeldState:
             device=self._device,
             is_resharded=self._is_resharded,
         )
-        missing = [*self._record.lost, *restorer.restore(self._walk)]
+        with keeping_signal_flags(clears_tensors=True):
+            missing = [*self._record.lost, *restorer.restore(self._walk)]
         missing += self._differing_unsaved_values(selection.graph)
         if missing:
             self.mismatch.append(messages.not_restored(missing))
