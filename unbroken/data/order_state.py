@@ -17,8 +17,9 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from unbroken.core.errors import SaveWarning
 from unbroken.data.dataset_state import DatasetState, Fetches
-from unbroken.data.loader_graph import LoaderGraph
+from unbroken.data.loader_graph import LoaderGraph, objects_below
 from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
+from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.generators import BY_NAME, KINDS
 from unbroken.state.packing import SCALARS, decode, encode, fill
 
@@ -28,6 +29,7 @@ Numbers = dict[str, float]
 """
 
 _NO_OWNER = "others"
+_LOADER = "loader"
 
 
 class OrderState:
@@ -72,9 +74,11 @@ class OrderState:
             if id(owner) in given
             or isinstance(owner, Dataset)
             or (key in self.samplers and hasattr(type(owner), "__iter__"))
-            # Never a loader: its `state_dict` may start an iterator, which draws random numbers.
             if has_own_state(owner)
         }
+        is_known = any(owner is base for owner in self._stateful.values())  # a bare dataset
+        if not is_known and _is_own_stateful_loader(base):
+            self._objects[_LOADER] = self._stateful[_LOADER] = base
         self.unsaved = ""
         """Names an object whose `state_dict` could not be read."""
         known = previous._initial if previous else {}
@@ -266,6 +270,19 @@ class OrderState:
             elif data != first_data:
                 changed[name] = value is first, data
         return changed
+
+
+def _is_own_stateful_loader(loader: Any) -> bool:
+    """Return True for a loader of the script's own whose `state_dict` can be called at any time.
+
+    The `state_dict` of torchdata's loaders starts an iterator, which draws random numbers. A loader
+    that is built on one of them, or on any DataLoader, may pass the call on.
+    """
+    kind: Any = type(loader)
+    if is_library_class(kind) or not hasattr(loader, "__dict__") or not has_own_state(loader):
+        return False
+    bases = (base for part in (loader, *objects_below(loader)) for base in type(part).__mro__)
+    return not any(base is DataLoader or base.__module__.startswith("torchdata.") for base in bases)
 
 
 def _of_data(found: Mapping[str, Any]) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
+from unbroken.data.epoch_counters import EpochCounters
 from unbroken.data.epoch_order import size_of
 from unbroken.data.failed import tolerant_iterator
 from unbroken.data.order_state import OrderState
@@ -70,7 +71,9 @@ class PositionedLoader:
         self._keeps_order = False
 
         is_iterable = isinstance(getattr(loader, "dataset", None), IterableDataset)
-        if is_iterable or not isinstance(self._loader, DataLoader):
+        is_stream = is_iterable or not isinstance(self._loader, DataLoader)
+        self._epochs = EpochCounters(self._loader, is_stream=is_stream)
+        if is_stream:
             self.inexact = STREAM
             return
 
@@ -135,6 +138,8 @@ class PositionedLoader:
             "generators": self._read_generators(),
             "order": self._order.read(),
         }
+        if epochs := self._epochs.read():
+            state["epochs"] = epochs
         if self._batches is None:
             return state | {"trace": {}, "epoch_order": {}}
         return state | {
@@ -218,6 +223,7 @@ class PositionedLoader:
             self._batches.epoch_order = saved.get("epoch_order", {})
         self._write_generators(saved["generators"])
         self._write_order(saved.get("order"), is_early=True)
+        self._epochs.restore(saved.get("epochs", {}))
         self._restored_dataset = _dataset_of(saved)
 
     def begin(
@@ -232,6 +238,8 @@ class PositionedLoader:
         self._order.dataset.compare(self._restored_dataset, has_gone_on=True)
         self._restored_dataset = b""
         self._at_pass = {"streams": streams.read(), "generators": self._read_generators()}
+        if epochs := self._epochs.begin():
+            self._at_pass["epochs"] = epochs
         if self._batches is None:  # no trace records how a stream began
             self._at_pass["order"] = self._order.read()
         else:
@@ -257,6 +265,7 @@ class PositionedLoader:
         # Go back to the start of the epoch, so that iter() draws the same order and seeds.
         self._at_pass = dict(saved["at_pass"])
         self._write_order(trace.get("start") or self._at_pass.get("order") or saved.get("order"))
+        self._epochs.begin(self._at_pass.get("epochs", {}))
         streams.write(self._at_pass["streams"])
         self._write_generators(self._at_pass["generators"])
         # This loader may have more or fewer than the saved one.

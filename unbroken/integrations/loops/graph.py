@@ -62,6 +62,8 @@ _LIBRARY_ATTRIBUTES = {
     "_FabricDataLoader": ("_num_iter_calls", "_dataloader"),
     "DeepSpeedDataLoader": ("data_sampler", "dataset", "data"),
     "RepeatingLoader": ("loader", "data_iter"),
+    "Loader": ("root",),  # torchdata's, which reads from nodes
+    "BaseNode": ("source", "source_nodes", "epoch", "_epoch", "_started"),
     "Subset": ("dataset", "indices"),
     "WeightedRandomSampler": ("weights",),
     "SobolEngine": ("num_generated", "quasi"),
