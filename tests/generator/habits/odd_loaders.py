@@ -1,0 +1,78 @@
+"""Legal loaders, batches and signal handlers that a hook or a restore can trip over."""
+
+from tests.generator.catalogue import habit
+
+habit(
+    "loader",
+    "batch_with_a_view",
+    0.5,
+    "flair",
+    tags="loader",
+    imports="import types",
+    top="""
+    def with_names(rows):
+        batch = torch.stack(rows)
+        batch.label_names = types.MappingProxyType({0: "low"})
+        return batch
+    """,
+    build="""
+    loader = torch.utils.data.DataLoader(data[rank::world], 8, shuffle=True, collate_fn=with_names)
+    """,
+)
+habit(
+    "loader",
+    "loader_with_old_names",
+    0.5,
+    tags="loader",
+    excludes="ranks",
+    top="""
+    class Loader(torch.utils.data.DataLoader):
+        def __getattribute__(self, name):
+            return super().__getattribute__({"rows_per_batch": "batch_size"}.get(name, name))
+    """,
+    build="loader = Loader(data, 8, shuffle=True)",
+)
+habit(
+    "loader",
+    "shared_epoch_counter",
+    0.5,
+    "MosaicML Streaming",
+    tags="loader",
+    excludes="rank_leaves_out_a_batch",  # that needs a loader with a length
+    imports="import multiprocessing",
+    top="""
+    class Stream(torch.utils.data.IterableDataset):
+        def __init__(self, rows):
+            self.rows, self.next_epoch = rows, multiprocessing.Value("i", 0)
+
+        def __iter__(self):
+            self.next_epoch.value += 1
+            order = np.random.default_rng(self.next_epoch.value).permutation(len(self.rows))
+            yield from self.rows[order]
+    """,
+    build="loader = torch.utils.data.DataLoader(Stream(data[rank::world]), 8)",
+)
+habit(
+    "state",
+    "own_sigterm_handler",
+    4,
+    "Megatron-LM",
+    needs="iterations direct",
+    excludes="several",
+    imports="import signal",
+    top="""
+    received = []
+
+    def on_any_rank(flag):
+        total = torch.tensor(float(flag))
+        if torch.distributed.is_initialized():
+            torch.distributed.all_reduce(total)
+        return bool(total)
+    """,
+    build="signal.signal(signal.SIGTERM, lambda number, _: received.append(number))",
+    batch="""
+    must_stop = on_any_rank(len(received))
+    if must_stop:
+        sys.exit(0)
+    """,
+)
