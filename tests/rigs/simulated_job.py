@@ -31,7 +31,7 @@ from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.core.host.mounts import mounts
 from unbroken.core.launch.attachment import Attachment
 from unbroken.reporting.launches import LaunchRecorder
-from unbroken.worker import exits
+from unbroken.worker import exits, rank_errors
 from unbroken.worker.link import Report
 
 _numbers = itertools.count(1 << 23)  # above every real pid
@@ -65,6 +65,7 @@ class Worker:
             except StopIteration as end:
                 self._exit(end.value or 0)
             except Exception as error:
+                rank_errors._processes.clear()  # all workers share this process with earlier tests
                 exits.write_error_file(error, error.__traceback__)
                 self._exit(exits.exit_code_of(error))
 

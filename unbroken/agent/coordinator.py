@@ -444,6 +444,7 @@ class Coordinator(NodeAgent):
             "is_busy": self._tasks.is_under_way or self._registry.persisting is not None
         }
         facts["rank_times"] = self._watchdog.rank_times()
+        facts["between_steps"] = self._watchdog.between_steps()
         facts["copies_from"] = self._memory.copies_from
         if message.takes_news:
             facts[NEWS_KEY] = to_builtins(self._copy_news.take_for_alerts())

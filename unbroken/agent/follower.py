@@ -308,5 +308,6 @@ class Follower(NodeAgent):
         own["slots_bytes"] = self._table.total_bytes + self._memory.copy_bytes
         own["is_busy"] = bool(self._tasks)
         own["rank_times"] = self._watchdog.rank_times()
+        own["between_steps"] = self._watchdog.between_steps()
         own["copies_from"] = self._memory.copies_from
         client.send(m.StatusReply(phase=self._directive.phase, facts=shared | own))

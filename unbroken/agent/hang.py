@@ -191,8 +191,10 @@ def judge(
     # A spare has timed no steps yet.
     learned = [stall.limit_s for stall in stalls if is_given or stall.limit_s != STEP_TIMEOUT_S]
     step_s = max(learned, default=STEP_TIMEOUT_S)
-    if diagnosis.kind == "mismatch" and diagnosis.is_proven:  # more time cannot resolve it
+    if diagnosis.kind in ("mismatch", "raised") and diagnosis.is_proven:  # time cannot resolve it
         limit_s = min(step_s, HANG_FLOOR_S)
+    elif diagnosis.kind == "raised":
+        limit_s = _clean_up_limit(ranks, step_s)
     else:
         step_s *= 1.0 if is_given else patience
         limit_s = max(
@@ -206,7 +208,7 @@ def judge(
     if len(ranks) < world_size:  # the launcher is about to deal with a rank that has exited
         limit_s = max(limit_s, HANG_FLOOR_S)
     link = ""
-    if all(one.evidence.state == "waiting" for one in ranks):
+    if diagnosis.kind != "raised" and all(one.evidence.state == "waiting" for one in ranks):
         if cut := next((one for one in ranks if one.unanswering), None):
             link = f"the link between rank {cut.rank} and {cut.unanswering}"
             diagnosis = Diagnosis(kind="unknown", opening=f"The ranks wait because {link} is down")
@@ -216,6 +218,29 @@ def judge(
     return Judgement(
         diagnosis, limit_s, (timer.stalled_s if is_working else timer.quiet_s) > limit_s, link
     )
+
+
+def _clean_up_limit(ranks: Sequence[RankStall], step_s: float) -> float:
+    """Return how long an idle rank may take to clean up after an exception.
+
+    It may be waiting for a server, as a tracker does that uploads its last files.
+    """
+    if any(one.evidence.is_on_storage for one in ranks):
+        return max(STEP_TIMEOUT_S, step_s)
+    is_stuck = any(one.evidence.state == "stuck" for one in ranks)
+    return max(IDLE_FLOOR_S, step_s) if is_stuck else step_s
+
+
+def is_timed(stalls: Sequence[Stall]) -> bool:
+    """Return False if all ranks are outside their loops, where the launcher times them.
+
+    That does not apply to ranks that an exception has taken out of their loops.
+    """
+    ranks = [one for stall in stalls for one in stall.ranks]
+    errors = [one.evidence.error for one in ranks]
+    has_failed = any(error is not None and error.is_fatal for error in errors)
+    is_waiting = all(one.evidence.state == "waiting" for one in ranks)
+    return (has_failed and is_waiting) or any(one.phase != Phase.OUTSIDE for one in ranks)
 
 
 def _recovery_s(stalls: Sequence[Stall], world_size: int) -> float:

@@ -10,8 +10,7 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from unbroken.agent.hang import Alarm, Stall, Timer, advance, judge
-from unbroken.agent.heartbeat import Phase
+from unbroken.agent.hang import Alarm, Stall, Timer, advance, is_timed, judge
 from unbroken.core.journal.events import LINK_DOWN
 from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import HANG_PATIENCE, HEARTBEAT_S, LOOK_GAP
@@ -97,7 +96,7 @@ class HangJudge:
                 break
             if stall.ranks:
                 stalls.append(stall)
-        if all(one.phase == Phase.OUTSIDE for stall in stalls for one in stall.ranks):
+        if not is_timed(stalls):
             self._timer = self.alarm = None
             return
         self._interval_s = max(LOOK_S, SECONDS_PER_RANK * stalls[0].world_size)

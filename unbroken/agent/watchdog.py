@@ -22,6 +22,7 @@ from msgspec.structs import asdict, replace
 
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.hang import Alarm, Stall, late_after, limit
+from unbroken.agent.heartbeat import Phase
 from unbroken.agent.server import Client
 from unbroken.agent.watched_rank import WatchedRank
 from unbroken.core.errors import UnbrokenError, describe
@@ -61,6 +62,8 @@ The dump counts as finished after this long without output.
 
 MAX_SAID_BYTES = 3000
 """Limit on the stack text written to a rank's stderr. It fits in one pipe write."""
+
+_BETWEEN_STEPS = (Phase.BODY, Phase.EVAL, Phase.SAVE, Phase.OUTSIDE)
 
 
 class EventSink(Protocol):
@@ -102,6 +105,7 @@ class Watchdog:
         self._pause_s: float | None = None
         self._warm_up_s: float | None = None
         self._times: dict[int, tuple[int, tuple[float, ...]]] = {}
+        self._last_phases: dict[int, Phase] = {}
 
     @property
     def patience_s(self) -> float:
@@ -139,7 +143,9 @@ class Watchdog:
         """Stop watching a rank that has disconnected."""
         gone = self._watched.pop(rank, None)
         if gone is not None:
-            self._times[rank] = gone.world_size, gone.page.read().times
+            reading = gone.page.read()
+            self._times[rank] = gone.world_size, reading.times
+            self._last_phases[rank] = reading.phase
             gone.close()
             self.stall = None if self._watched else Stall()
 
@@ -150,6 +156,13 @@ class Watchdog:
             for rank, watched in self._watched.items()
             if (times := watched.page.phase_times())
         }
+
+    def between_steps(self) -> list[int]:
+        """Return the ranks that are in no step, or were in none when they left."""
+        phases = self._last_phases | {
+            rank: watched.page.read().phase for rank, watched in self._watched.items()
+        }
+        return [rank for rank, phase in phases.items() if phase in _BETWEEN_STEPS]
 
     def obey(self, alarm: Alarm | None, *, is_default: bool = False) -> None:
         """Act on an alarm if it names a rank of this node.

@@ -14,6 +14,9 @@ For a hang, start at `agent/watchdog.py`. No stack is sampled while training mak
 4. The node of the named rank dumps its stacks, journals the alarm and ends its workers. The
    launcher's `root_cause.py` takes the verdict over.
 
+A sample also has the exception that is ending its rank (`handlers.py`), and the launcher then
+reports that error in place of the hang.
+
 Outside the loop no agent watches. Workers report their stage and stack to the launcher
 (`worker/stages.py`), `cluster/launcher/idle_workers.py` publishes whether they are idle, and
 `cluster/leader/standstills.py` times the whole job.

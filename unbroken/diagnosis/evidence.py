@@ -85,6 +85,19 @@ NCCL connects in the first such call, and spins there before it records any coll
 _DEVICE_READ = re.compile(r"\.(item|cpu|tolist|numpy|synchronize)\(")
 
 
+class RankError(Struct, frozen=True):
+    """An exception that has ended a rank's training, although the rank has not exited.
+
+    Attributes:
+        line: The script's line that has raised it.
+        is_fatal: No handler is going to recover from it. Otherwise it has only left the loop.
+    """
+
+    text: str
+    line: str = ""
+    is_fatal: bool = True
+
+
 class Sample(Struct, frozen=True):
     """What a rank tells about itself.
 
@@ -99,6 +112,7 @@ class Sample(Struct, frozen=True):
     reads_device: bool = False
     overhead_s: float = 0.0
     has_queued_work: bool = False
+    error: RankError | None = None
 
 
 class Evidence(Struct, frozen=True, omit_defaults=True):
@@ -120,6 +134,7 @@ class Evidence(Struct, frozen=True, omit_defaults=True):
     calls: tuple[Call, ...] = ()
     is_on_device: bool = False
     is_on_storage: bool = False
+    error: RankError | None = None
 
 
 def take_sample(thread_id: int, *, has_accelerator: bool, has_queued_work: bool = False) -> Sample:
@@ -151,9 +166,16 @@ def examine(
     if _has_moved(before, now) or (is_busy and not may_spin):
         return Evidence("working", script_line(stack), task=_task(stack))
     if waits_in:
-        return Evidence("waiting", script_line(stack), waits_in, _task(stack), calls)
+        return Evidence(
+            "waiting", script_line(stack), waits_in, _task(stack), calls, error=now.error
+        )
     return Evidence(
-        "stuck", place_of(stack), task=_task(stack), calls=calls, is_on_device=reads_device
+        "stuck",
+        place_of(stack),
+        task=_task(stack),
+        calls=calls,
+        is_on_device=reads_device,
+        error=now.error,
     )
 
 

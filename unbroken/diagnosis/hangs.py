@@ -15,7 +15,7 @@ from unbroken.diagnosis.collectives import Call
 from unbroken.diagnosis.evidence import OWN_COLLECTIVE, STEP_COLLECTIVE, Evidence
 from unbroken.diagnosis.ranks import name_ranks, subject
 
-Kind = Literal["stuck", "frozen", "device", "storage", "mismatch", "working", "unknown"]
+Kind = Literal["stuck", "frozen", "device", "storage", "mismatch", "working", "raised", "unknown"]
 Ranks = Mapping[int, Evidence]
 Key = TypeVar("Key", bound=Hashable)
 
@@ -34,7 +34,8 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
         ranks: The ranks that cause it. Empty if the evidence singles out none.
         opening, place, rest: The parts of `text`. A frozen rank and a loader's worker give their
             place only later.
-        is_proven: False for a mismatch that only the lines suggest, which may still end by itself.
+        is_proven: False for a mismatch that only the lines suggest, and for a clean-up after an
+            exception that may still end by itself.
     """
 
     kind: Kind
@@ -104,6 +105,8 @@ def diagnose(ranks: Ranks, world_size: int) -> Diagnosis:
             first.place,
             waiting,
         )
+    if raised := _behind_exception(ranks):
+        return raised
     if stuck := states.get("stuck"):
         return _about_stuck({rank: ranks[rank] for rank in stuck}, waiting, world_size)
     if len(ranks) < world_size:
@@ -118,6 +121,27 @@ def diagnose(ranks: Ranks, world_size: int) -> Diagnosis:
         or _late_device(ranks)
         or _different_lines(ranks)
         or _unknown(ranks)
+    )
+
+
+def _behind_exception(ranks: Ranks) -> Diagnosis | None:
+    """Find a rank that has raised an error, and has not got through its clean-up."""
+    errors = {rank: one.error for rank, one in sorted(ranks.items()) if one.error is not None}
+    failed = [rank for rank, error in errors.items() if error.is_fatal]
+    others = [one for rank, one in ranks.items() if rank not in errors]
+    # A script may end its loop with an exception on purpose, but then on all ranks.
+    if not failed and others and all(one.state == "waiting" for one in others):
+        failed = list(errors)
+    if not failed:
+        return None
+    rank = failed[0]
+    return Diagnosis(
+        kind="raised",
+        ranks=(rank,),
+        opening=f"Rank {rank} has raised {errors[rank].text.rstrip('.')}",
+        place=errors[rank].line,
+        rest=f". Its clean-up does not return{_at(ranks[rank].place)}.",
+        is_proven=errors[rank].is_fatal and all(one.state == "waiting" for one in ranks.values()),
     )
 
 

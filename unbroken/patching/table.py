@@ -40,8 +40,8 @@ SPAWNED_RANKS = Declaration(
     Feature.WORKER,
     "multiprocessing.process.BaseProcess.start torch.multiprocessing.spawn.ProcessContext.join "
     "torch.distributed.rendezvous._create_c10d_store <process>._target",
-    "Let a script start its own ranks: they get their store and the stop signals, and the loss "
-    "of one fails the script.",
+    "Let a script start its own ranks: they get their store and the stop signals, and report "
+    "their errors. The loss of one fails the script.",
     ALWAYS,
     is_permanent=True,
 )
@@ -268,7 +268,7 @@ PLACEHOLDER = Declaration(
     Feature.ATTACH,
     "signal.signal atexit.register",
     "Below a shell, fork before the program runs. The parent keeps the pid, passes signals on, "
-    "and runs the program again after a failure.",
+    "and runs the program again after a failure. Report an uncaught error at exit.",
     ALWAYS,
     is_permanent=True,
     registered_in="worker/attach/placeholder",

@@ -44,6 +44,7 @@ from unbroken.training.collectives.together import on_rank_0
 from unbroken.training.config import RunConfig
 from unbroken.training.stream_probe import sticky_error
 from unbroken.worker.link import LAUNCH_FILE, Ask, Raised, Skippable, tell
+from unbroken.worker.rank_errors import left_loop
 
 MAX_KEPT_BYTES = 256 << 20
 """The most that a rank keeps of a skipped step's batches."""
@@ -135,6 +136,7 @@ class BadSteps:
         self.computing = 0
         if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
+        left_loop(error, self._rank)
         kind = kind_of_exception(error)
         if kind not in HEARSAY:
             self.report_error_moment("computing" if step else "between_steps")

@@ -25,7 +25,7 @@ from unbroken.core.protocol.messages import Watch, Watched
 from unbroken.diagnosis.evidence import take_sample
 from unbroken.diagnosis.gloo_abort import hold_aborts, release_aborts
 from unbroken.training.collectives.transport import own_transport
-from unbroken.worker import stages
+from unbroken.worker import rank_errors, stages
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.link import Staged
 
@@ -133,6 +133,7 @@ class _Sampler:
                     has_accelerator=self._probe is not None,
                     has_queued_work=has_queued_work,
                 )
+                sample = rank_errors.with_error(sample, self._training_thread)
                 self._connection.send(msgspec.msgpack.encode(sample), socket.MSG_NOSIGNAL)
         except OSError:  # the agent has gone, or the run is closed
             pass

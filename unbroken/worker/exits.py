@@ -24,6 +24,7 @@ from unbroken.worker import stages
 from unbroken.worker.error_report import error_report, in_words, programs_frames
 from unbroken.worker.last_words import has_own_hook, is_first_report
 from unbroken.worker.link import LAUNCH_FILE, Failed, Refusing, Staged, tell
+from unbroken.worker.rank_errors import tell_last_error
 from unbroken.worker.restarting import exit_without_unwinding
 
 
@@ -150,6 +151,7 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
 
     A failure to write must not hide the error itself.
     """
+    tell_last_error(error)
     path = environment("TORCHELASTIC_ERROR_FILE")
     if os.path.exists(path):
         return

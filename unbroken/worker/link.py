@@ -195,6 +195,7 @@ class Joined(Struct, frozen=True, tag=True):
     role: Literal["launcher", "trainer"]
     placeholder: int = msgspec.field(default_factory=own_placeholder)
     is_managed: bool = False
+    rank: int = -1
 
 
 class InPool(Struct, frozen=True, tag=True):
@@ -217,6 +218,28 @@ class Failed(Struct, frozen=True, tag=True):
     """Gives a relay the content of a worker's error file."""
 
     report: str
+
+
+class Failing(Struct, frozen=True, tag=True):
+    """A rank's exception, as the content of an error file. An empty `report` withdraws it.
+
+    Attributes:
+        is_fatal: No handler is going to recover from it. Otherwise it has only left the loop.
+        is_hearsay: It probably follows from another rank's failure.
+    """
+
+    rank: int
+    report: str
+    is_fatal: bool = True
+    is_hearsay: bool = False
+
+
+class RankExited(Struct, frozen=True, tag=True):
+    """A parent has seen one of the ranks that it has started exit with this code."""
+
+    rank: int
+    code: int
+    pid: int
 
 
 class Refusing(Struct, frozen=True, tag=True):
@@ -305,6 +328,8 @@ Request = (
     | Preparing
     | Relayed
     | Failed
+    | Failing
+    | RankExited
     | Refusing
     | Ranked
     | Trained

@@ -1,12 +1,13 @@
 """Support a script that starts its own ranks with `multiprocessing`, as
 `torch.multiprocessing.spawn` does.
 
-The launcher sees one worker, and kills its descendants with it. Three things would still go wrong:
+The launcher sees one worker, and kills its descendants with it. Four things would still go wrong:
 
 - The ranks inherit TORCHELASTIC_USE_AGENT_STORE, so none of them would open the port that the
   script has chosen.
 - A stop signal would end the parent, and with it the ranks, before they have saved their step.
 - A rank would not know the settings that its parent has read, and so miss an edit of them.
+- A failure would be reported as the parent's, without the rank and its error.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker import recording
 from unbroken.worker.exits import report_error, report_exit, uncatchable
+from unbroken.worker.link import RankExited, tell
+from unbroken.worker.rank_errors import group_rank, note_rank, tell_last_error
 from unbroken.worker.record.current import launch_record
 from unbroken.worker.record.reads import Reads
 from unbroken.worker.restarting import exit_without_unwinding
@@ -58,7 +61,8 @@ def support_spawned_ranks() -> None:
         is_rank = getattr(target, "__module__", "") == "torch.multiprocessing.spawn"
         # Loader workers and pools are daemons.
         if target is not None and (is_rank or not process.daemon):
-            Patch(declared.SPAWNED_RANKS, process, _target=_Child(target, launchers_port, is_rank))
+            child = _Child(target, launchers_port, is_rank, is_helper=group_rank() is not None)
+            Patch(declared.SPAWNED_RANKS, process, _target=child)
         if is_rank:
             record = launch_record()
             reads = record and record.call(record.reads)
@@ -69,8 +73,8 @@ def support_spawned_ranks() -> None:
         if is_rank:
             ranks.append(process)
             _forward_stop_signals(ranks)
-            if is_attached and len(ranks) == 1:
-                _fail_with_ranks(sys.modules["torch.multiprocessing.spawn"])
+            if len(ranks) == 1:
+                _fail_with_ranks(sys.modules["torch.multiprocessing.spawn"], is_attached)
 
     Patch(declared.SPAWNED_RANKS, BaseProcess, start=start_child)
 
@@ -79,12 +83,14 @@ def support_spawned_ranks() -> None:
 class _Child:
     """The target of a child process.
 
-    It is a class so that `multiprocessing` can send it to a new interpreter.
+    It is a class so that `multiprocessing` can send it to a new interpreter. It `is_helper` if its
+    parent is a rank, which may outlive its error.
     """
 
     target: Callable[..., Any]
     launchers_port: str
     is_rank: bool = False
+    is_helper: bool = False
     num_spawns: int = 0
     parent_reads: bytes = b""
 
@@ -103,7 +109,20 @@ class _Child:
             recording.begin(sys.argv, spawned_rank=args[1], num_spawns=self.num_spawns)
             if (record := launch_record()) is not None:
                 record.parent_reads = Reads.unpacked(self.parent_reads)
-        return self.target(*args, **kwargs)
+        if self.is_helper:
+            return self.target(*args, **kwargs)
+        if self.is_rank:
+            note_rank(args[1])
+        try:
+            return self.target(*args, **kwargs)
+        except (Exception, SystemExit) as end:
+            # `torch.multiprocessing.spawn` catches the error, and exits with 1.
+            error = end.__context__ if isinstance(end, SystemExit) and end.code else end
+            if isinstance(error, Exception):
+                if (rank := group_rank()) is not None:
+                    note_rank(rank)
+                tell_last_error(error)
+            raise
 
     def _create_store(
         self, create: Callable[..., Any], hostname: str, port: int, *args: Any, **kwargs: Any
@@ -116,14 +135,21 @@ class _Child:
             return create(hostname, port, *args, **kwargs)
 
 
-def _fail_with_ranks(spawn: Any) -> None:
-    """Keep the script from catching the loss of a rank, after which it would not be restarted."""
+def _fail_with_ranks(spawn: Any, is_attached: bool) -> None:
+    """Report the loss of a rank.
+
+    An attached script must not catch it, because it would then not be restarted.
+    """
     join = spawn.ProcessContext.join
 
     def join_or_exit(*args: Any, **kwargs: Any) -> Any:
         try:
             return join(*args, **kwargs)
         except spawn.ProcessExitedException as error:
+            if group_rank() is None:
+                tell(RankExited(error.error_index, error.exit_code, error.error_pid))
+            if not is_attached:
+                raise
             is_request = os.path.isfile(environment("TORCHELASTIC_ERROR_FILE"))
             if error.exit_code > 0 and error.exit_code != HANG_EXIT_CODE and not is_request:
                 raise

@@ -15,6 +15,7 @@ from unbroken.core.host.mounts import guard_folders, mounts
 from unbroken.core.ports import SystemClock
 from unbroken.diagnosis.evidence import Sample, examine, take_sample
 from unbroken.diagnosis.stacks import current_stack
+from unbroken.worker import rank_errors
 from unbroken.worker.link import Ask, Sampled, Stage, Staged, tell
 
 SAMPLE_S = 5.0
@@ -57,6 +58,8 @@ def enter(staged: Staged) -> None:
     """Report the next stage."""
     global _stage
     _stage = staged.stage
+    if _stage == "loop":
+        rank_errors.entered_loop()
     tell(staged)
 
 
@@ -75,5 +78,8 @@ def _keep_sampling(main_thread: int) -> None:
             now = Sample(current_stack(main_thread))
             if now.stack == before.stack:  # the flight recorder takes longer to read
                 now = take_sample(main_thread, has_accelerator=False)
+                # An error that the script has caught matters only to ranks that are in their loop.
+                found = rank_errors.with_error(now, main_thread)
+                now = found if found.error is not None and found.error.is_fatal else now
             tell(Sampled(examine(before, now)))
             before = now

@@ -13,6 +13,7 @@ from unbroken.agent.disk_space import usable_bytes
 from unbroken.cluster.attached.state import NOT_REOPENED
 from unbroken.cluster.launcher.lost_paths import LostPaths
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor
+from unbroken.cluster.launcher.rank_ends import adopt_rank_ends, exit_codes
 from unbroken.cluster.launcher.root_cause import (
     EARLY_MISTAKES,
     MISTAKES,
@@ -25,7 +26,7 @@ from unbroken.cluster.launcher.root_cause import (
     root_cause,
     whole_message,
 )
-from unbroken.cluster.pool.links import Attempt
+from unbroken.cluster.pool.links import Attempt, RankEnd
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.host.cgroups import oom_kills
 from unbroken.core.host.os import HANG_EXIT_CODE
@@ -137,9 +138,16 @@ class Evidence:
         ranks = pool.assignment.ranks
         files = pool.logs.files.error_files
         is_new = self._is_new(progress)
-        causes = causes | {
-            local: 1 for local, path in files.items() if local not in pool.codes and has_error(path)
-        }
+        report = progress if is_new else Progress()
+        if hang is not None:
+            report = Progress(hang=f"hang: {hang.text}", hanging=hang.rank, late=hang)
+        adopted = adopt_rank_ends(pool, (report.late or Late()) if report.hang else None)
+        if adopted and report.hang:  # the hang only follows from these errors
+            causes, report = {}, Progress()
+        else:
+            running = (local for local in files if local not in pool.codes)
+            causes = causes | {local: 1 for local in running if has_error(files[local])}
+        causes = causes | exit_codes(causes, adopted)
         failed = {ranks[local]: (code, files.get(local, "")) for local, code in causes.items()}
         rank, error = root_cause(failed) if failed else (-1, "")
         code, error_file = failed.get(rank, (0, ""))
@@ -156,9 +164,6 @@ class Evidence:
             message=whole_message(code, error_file),
         )
         by_rank = {ranks[local]: path for local, path in files.items()}
-        report = progress if is_new else Progress()
-        if hang is not None:
-            report = Progress(hang=f"hang: {hang.text}", hanging=hang.rank, late=hang)
         failure = explain(
             failure,
             by_rank,
@@ -181,7 +186,25 @@ class Evidence:
                 error=_STORE_ERROR.sub("", failure.error),
                 summary=_STORE_ERROR.sub("", failure.summary),
             )
-        return self._with_workers_reports(replace(failure, is_shared=is_shared(failure, failed)))
+        failure = replace(failure, is_shared=is_shared(failure, failed))
+        if len(ranks) == 1 and adopted and failure.kind not in HANGS:
+            failure = self._with_scripts_rank(failure, adopted[0])
+        # A rank that is killed, as in a save, cannot say that the next step has not begun.
+        if not failure.summary and failure.rank in report.between_steps:
+            failure = replace(failure, moment="between_steps")
+        return self._with_workers_reports(failure)
+
+    def _with_scripts_rank(self, failure: Failure, end: RankEnd) -> Failure:
+        """Name the rank that has failed below the only worker, which has started it."""
+        if end.rank == failure.rank:
+            return failure
+        if self._pool.setup.config.max_nodes == 1:
+            codes = tuple((end.rank, code) for _, code in failure.codes)
+            return replace(failure, rank=end.rank, codes=codes)
+        # The leader finds a failure's node by the number of its worker.
+        where = f" (in rank {end.rank} of the script)"
+        summary = failure.summary and failure.summary + where
+        return replace(failure, error=failure.error + where, summary=summary)
 
     def _with_early_exit(self, failure: Failure) -> Failure:
         """Name the first rank that has exited with 0 before the end of the training.

@@ -162,6 +162,7 @@ class IdleWorkers:
             "stuck",
             sample.place if sample else "",
             is_on_storage=any(map(waits_for_file_server, pids)),
+            error=sample.error if sample else None,
         )
 
     def _end(self, idleness: Idleness, lasted_s: float) -> None:

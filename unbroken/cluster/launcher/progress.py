@@ -63,6 +63,7 @@ class Progress(Struct, frozen=True, kw_only=True):
         late: The diagnosis of that hang, or else of a stall that has just ended.
         unprotected: Why the run's snapshots are being rejected, if they are.
         is_busy: The agent writes or fetches a checkpoint, for which idle workers may be waiting.
+        between_steps: This node's ranks that are in no step, or were in none when they ended.
     """
 
     run: str = ""
@@ -75,6 +76,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     late: Late | None = None
     unprotected: Unprotected | None = None
     is_busy: bool = False
+    between_steps: tuple[int, ...] = ()
 
 
 class ProgressMonitor:
@@ -284,6 +286,7 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         applied=number("last_applied"),
         committed=number("last_committed"),
         is_busy=bool(facts.get("is_busy")),
+        between_steps=parse(facts.get("between_steps"), tuple[int, ...]) or (),
         hang=str(hang.get("text", "")),
         hanging=hang["rank"] if isinstance(hang.get("rank"), int) else -1,
         late=parse(hang.get("late") or facts.get("late") or facts.get("was_late"), Late),

@@ -5,6 +5,7 @@ files, last output and stacks.
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -86,6 +87,8 @@ _OWN_SIGNALS = (
 
 _OWN_COLLECTIVES = frozenset({"StepLost", "ExchangeFailed"})
 """The exception types in which a collective of unbroken ends."""
+
+_ONLY_TYPE = re.compile(r"\A([\w.]+:) *\n\s*")
 
 _HANG_KINDS: dict[str, CauseKind] = {
     "device": "device_hang",
@@ -187,7 +190,7 @@ def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
     ranked = []
     for rank, (code, path) in failed.items():
         text, moment_ns = read_error_file(path) if code > 0 else ("", 0)
-        line = text.strip().partition("\n")[0][:MAX_ERROR_CHARS]
+        line = _headline(text)
         reading = _read_exception(path) if text else _read_exit(code, path)
         hearsay = HEARSAY.get(reading.kind, 0)
         if not text:
@@ -228,6 +231,11 @@ def has_error(path: str) -> bool:
     return bool(read_error_file(path)[0])
 
 
+def is_hearsay(path: str) -> bool:
+    """Return True if this file has an error that probably follows from another rank's failure."""
+    return has_error(path) and _read_exception(path).kind in HEARSAY
+
+
 def is_mistake(code: int, path: str, kinds: frozenset[str] = MISTAKES) -> bool:
     """Return True if the failure is an error in the program or its arguments, which a restart would
     repeat. `path` is the error file.
@@ -247,6 +255,16 @@ def read_error_file(path: str) -> tuple[str, int]:
     message, moment_ns = _message(path)
     text = message.get("message") if isinstance(message, dict) else message
     return (text, moment_ns) if isinstance(text, str) else ("", 0)
+
+
+def _headline(text: str) -> str:
+    """Return the first line of an error, or the first that says something.
+
+    The message of `torch.multiprocessing.spawn`, for one, begins with empty lines.
+    """
+    if _ONLY_TYPE.match(text):
+        text = original_error(text)
+    return _ONLY_TYPE.sub(r"\1 ", text.strip()).partition("\n")[0][:MAX_ERROR_CHARS]
 
 
 def _has_timed_out(path: str) -> bool:
@@ -278,7 +296,7 @@ def _as_hang(failure: Failure, late: Late) -> Failure:
 def _about_exception(failure: Failure, code: int, path: str) -> Failure:
     text, _ = read_error_file(path)
     reading = _read_exception(path)
-    summary = original_error(text).strip().partition("\n")[0][:MAX_ERROR_CHARS]
+    summary = _headline(original_error(text))
     if not reading.line.startswith(summary):  # a later line or a cause tells more
         summary = f"{summary} ({reading.line[:MAX_ERROR_CHARS]})" if reading.line else summary
     is_refusal = code in FINAL_EXIT_CODES

@@ -33,6 +33,8 @@ def limit_s(cause: Idleness, job: JobState, num_alarms: int) -> float:
     """
     if not cause.has_limit:
         return math.inf
+    if cause.late.kind == "raised":  # the job has failed, and only a clean-up is left
+        return IDLE_FLOOR_S
     if cause.stage == "exit":
         return IDLE_FLOOR_S if cause.late.rank > 0 else FIRST_RANK_EXIT_S
     # No peer can hold it up, and it may be serving its model.

@@ -10,12 +10,13 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from unbroken.cluster.attached import events as ev
 from unbroken.cluster.attached.service import SCRATCH_PREFIX, AttachedCommand
 from unbroken.cluster.attached.state import Command, Round, Stage, Stop
 from unbroken.cluster.pool.background import Background
+from unbroken.cluster.pool.links import RankEnd
 from unbroken.cluster.pool.orphans import GONE_WITHIN_S, end_strays, wait_for_exits
 from unbroken.cluster.pool.placeholders import Placeholders
 from unbroken.cluster.pool.torchrun import Assignment
@@ -27,6 +28,7 @@ from unbroken.core.host.os import (
     is_alive,
     pidfd,
     processes_with,
+    reaped_code,
     signal_process,
     wait_any,
 )
@@ -183,6 +185,7 @@ class CommandPool(WorkerPool):
             with contextlib.suppress(ProcessLookupError):  # a pool reaps its workers at once
                 self._pidfds[pid] = pidfd(pid)
         ended = wait_any(list(self._pidfds.values()), 0)
+        self._note_lost_ranks({pid: fd for pid, fd in self._pidfds.items() if fd in ended})
         for pid in [pid for pid, fd in self._pidfds.items() if fd in ended or pid not in living]:
             os.close(self._pidfds.pop(pid))
         for pid in set(living) - self._pidfds.keys():
@@ -191,6 +194,22 @@ class CommandPool(WorkerPool):
                 self._apply(ev.MemberExited(pid, staged.exit_code))
             else:
                 self._apply(ev.MemberExited(pid))
+
+    def _note_lost_ranks(self, pidfds: Mapping[int, int]) -> None:
+        """Record the first ranks that exit with a failure. Their parent then ends the others."""
+        links, lost = self.links, []
+        if any(end.pid in links.ranks.keys() - self._pidfds.keys() for end in links.attempt.ends):
+            return
+        for pid in links.ranks.keys() & pidfds.keys():
+            code = exiting_code(pid)
+            code = reaped_code(pidfds[pid]) if code is None else code
+            staged = links.stages.get(pid)
+            if code or (code is None and staged is not None and staged.stage == "loop"):
+                lost.append(RankEnd(pid, links.ranks[pid], code=code or 0))
+        # Of exits that are seen together, the parent has probably caused those by SIGTERM.
+        first = [end for end in lost if end.code not in (-signal.SIGTERM, 128 + signal.SIGTERM)]
+        for end in sorted(first or lost, key=lambda end: (end.code >= 0, end.rank)):
+            links.note_exit(end)
 
     def _observe_placeholders(self) -> None:
         for pid in self._command.programs:
@@ -257,6 +276,7 @@ class CommandPool(WorkerPool):
                 self._has_helpers = False
                 self.close_helpers()
             case ev.ForgetError():
+                self.links.attempt.ends = []
                 for path in (self._error_file, self._error_file + OUTPUT_SUFFIX):
                     if os.path.isfile(path):
                         with contextlib.suppress(OSError):

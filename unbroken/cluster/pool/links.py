@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -30,6 +31,25 @@ SEND_TIMEOUT_S = 1.0
 _REQUEST = link.Request | attached_link.Request
 
 
+@dataclass(frozen=True)
+class RankEnd:
+    """A rank's exception, or its exit without one. `link.Failing` explains the report.
+
+    Attributes:
+        code: The exit code, or 0 if it is not known.
+        is_from_parent: The rank's parent has said that this exit was the first.
+    """
+
+    pid: int
+    rank: int
+    report: str = ""
+    is_fatal: bool = True
+    is_hearsay: bool = False
+    code: int = 0
+    is_from_parent: bool = False
+    at_ns: int = field(default_factory=time.time_ns)
+
+
 @dataclass
 class Attempt:
     """What the workers have said since they were last started.
@@ -40,6 +60,7 @@ class Attempt:
         moment: The part of its loop in which one has raised an error.
         doubted: The report of one whose restore may have caused its error.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
+        ends: How ranks have failed, in the order in which that became known.
         paces, occupied: By rank.
         fits: What rank 0 has reported, if anything.
     """
@@ -49,6 +70,7 @@ class Attempt:
     moment: Moment = ""
     doubted: link.Doubted | None = None
     corrupt: dict[int, str] = field(default_factory=dict)
+    ends: list[RankEnd] = field(default_factory=list)
     has_stepped: bool = False
     transport: Transport = field(default_factory=Transport)
     paces: dict[int, Pace] = field(default_factory=dict)
@@ -66,6 +88,7 @@ class WorkerLinks(Machine):
         fd: Readable from a worker's report until `poll`.
         reports: The newest report of each process, by pid.
         stages, samples: The newest of each process, by pid.
+        ranks: The ranks of an attached command's processes that train, by pid.
         has_looped: A worker has entered its training loop since all were started.
         owns_world: A worker has said `MadeWorld`.
         parked: The hot standbys that have begun to wait, by pid.
@@ -89,6 +112,7 @@ class WorkerLinks(Machine):
         self.attempt = Attempt()
         self.stages: dict[int, link.Staged] = {}
         self.samples: dict[int, Evidence] = {}
+        self.ranks: dict[int, int] = {}
         self.has_looped = False
         self.detects_hangs = environment("UNBROKEN_HANG_TIMEOUT") != "off"
         self.hang_timeout_s = 0.0
@@ -184,6 +208,16 @@ class WorkerLinks(Machine):
                     self.ranked = request
             case link.Opened():
                 self.launch.notes.clear()
+                self.attempt.ends = []  # the script has outlived those ranks
+            case link.Joined(rank=rank, is_managed=False) if rank >= 0:
+                self.ranks[pid] = rank
+            case link.Failing(report=""):
+                self._forget_errors(pid)
+            case link.Failing(rank, report, is_fatal, is_hearsay):
+                self.attempt.ends.append(RankEnd(pid, rank, report, is_fatal, is_hearsay))
+            case link.RankExited(rank, code, child):
+                rank = self.ranks.get(child, rank)
+                self.note_exit(RankEnd(child, rank, code=code, is_from_parent=True))
             case link.Fault(finding, rank):
                 self.launch.faults[f"{finding.rule} {finding.device}"] = finding
                 if finding.severity == "failing":
@@ -198,6 +232,8 @@ class WorkerLinks(Machine):
                 self.attempt.doubted = request
             case link.Staged(stage):
                 self.stages[pid] = request
+                if stage == "loop":
+                    self._forget_errors(pid)
                 self.has_looped |= stage == "loop"
                 self.detects_hangs &= request.hang_timeout is not None
                 self.hang_timeout_s = max(self.hang_timeout_s, request.hang_timeout or 0.0)
@@ -223,6 +259,14 @@ class WorkerLinks(Machine):
                 self.parked[pid] = request
             case link.Unparked():
                 self.parked.pop(pid, None)
+
+    def note_exit(self, end: RankEnd) -> None:
+        """Record the exit of a rank, unless it has reported the error that explains it."""
+        if not any(one.pid == end.pid and one.report and one.is_fatal for one in self.attempt.ends):
+            self.attempt.ends.append(end)
+
+    def _forget_errors(self, pid: int) -> None:
+        self.attempt.ends = [end for end in self.attempt.ends if end.pid != pid]
 
     def _accept(self) -> None:
         with self._listener:

@@ -322,6 +322,20 @@ def exiting_code(pid: int) -> int | None:
     return -(status & 0x7F) or status >> 8
 
 
+def reaped_code(fd: int) -> int | None:
+    """Return the exit code of a process that its parent has reaped, given its `pidfd`.
+
+    Returns None before Linux 6.15, which does not keep it.
+    """
+    request, has_exit, size = 0xC040FF0B, 1 << 3, 64  # PIDFD_GET_INFO and PIDFD_INFO_EXIT
+    try:
+        info = fcntl.ioctl(fd, request, struct.pack("Q", has_exit).ljust(size, b"\0"))
+    except OSError:
+        return None
+    mask, status = struct.unpack("Q52xi", info)
+    return os.waitstatus_to_exitcode(status) if mask & has_exit else None
+
+
 def group_members(groups: Collection[int]) -> list[int]:
     """Return the processes of these process groups, including those that are exiting."""
     found = []

@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import adopt_orphans, die_with_parent
 from unbroken.core.launch.attachment import Attachment, attachment_in_force
+from unbroken.core.ports import environment
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker.attached_link import (
@@ -33,6 +34,7 @@ from unbroken.worker.attached_link import (
     own_placeholder,
 )
 from unbroken.worker.exits import uncatchable, write_error_file
+from unbroken.worker.rank_errors import note_rank, tell_last_error
 
 _ENDING = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT}
 _FORWARDED = {*_ENDING, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH}
@@ -55,6 +57,10 @@ def fork_program(attachment: Attachment, argv: list[str]) -> None:
     )
     variables = ask(attachment.link, starting).variables
     if variables is None:
+        # A rank that the script has started gets no placeholder.
+        if (rank := environment("RANK") or environment("LOCAL_RANK")).isdigit():
+            note_rank(int(rank))
+            atexit.register(_report_error, os.getpid(), tell_last_error)
         return
     placeholder = os.getpid()
     os.environ[PLACEHOLDER] = str(placeholder)
@@ -113,14 +119,16 @@ def _become_program(placeholder: int, *, is_first: bool) -> None:
         os._exit(1)
     if not is_first:
         _set_title(" ".join(sys.orig_argv))
-    atexit.register(_report_error, os.getpid())
+    atexit.register(
+        _report_error, os.getpid(), lambda error: write_error_file(error, error.__traceback__)
+    )
 
 
-def _report_error(pid: int) -> None:
-    """The shell may have redirected the traceback, so the launcher needs an error file."""
+def _report_error(pid: int, report: Callable[[BaseException], None]) -> None:
+    """The shell may have redirected the traceback, so the launcher needs a report."""
     error = getattr(sys, "last_value", None)
     if error is not None and os.getpid() == pid:
-        write_error_file(error, error.__traceback__)
+        report(error)
 
 
 def patch_hydra(module: ModuleType) -> None:

@@ -21,6 +21,7 @@ from unbroken.worker.attach.supervisor import join
 from unbroken.worker.attach.tasks import current_task
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.link import Ask, InPool, Joined, Trained, tell
+from unbroken.worker.rank_errors import note_rank
 from unbroken.worker.record.current import launch_record
 from unbroken.worker.standby.parking import wait_for_promotion
 from unbroken.worker.start_reason import attempt
@@ -173,7 +174,8 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
         wait_for_promotion("before the training begins")
         with uncatchable():
             _require_one_process(attachment)
-        join(attachment, Joined("trainer", is_managed=attachment.is_managed))
+        join(attachment, Joined("trainer", is_managed=attachment.is_managed, rank=rank))
+        note_rank(rank)
     for call in before_training:
         call(trainer)
     task = None if attachment.is_rank or attachment.is_managed else current_task()

@@ -137,3 +137,21 @@ def test_a_message_of_several_lines_is_kept_whole_for_the_end(tmp_path: Path) ->
     assert whole_message(-9, error_file(tmp_path, text, 14)) == "", (
         "a signal leaves none: the file is not its"
     )
+
+
+@pytest.mark.parametrize(
+    ("text", "quoted"),
+    [
+        (
+            "torch.multiprocessing.spawn.ProcessRaisedException: \n\n-- Process 1 terminated with "
+            'the following error:\nTraceback (most recent call last):\n  File "a.py", line 1, in f'
+            "\nKeyError: 3",
+            "KeyError: 3",
+        ),
+        ("ImportError: \nThis model needs a library.", "ImportError: This model needs a library."),
+    ],
+)
+def test_an_error_that_begins_with_an_empty_line_is_quoted_with_its_text(
+    tmp_path: Path, text: str, quoted: str
+) -> None:
+    assert root_cause({0: (1, error_file(tmp_path, text, 10))}) == (0, f"exit code 1: {quoted}")

@@ -1,0 +1,56 @@
+"""The failure of an attached job names the rank and its error, also behind a clean-up that blocks
+and where the script starts its own ranks.
+"""
+
+import pytest
+
+from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.ports import reserve_port
+
+pytestmark = pytest.mark.long
+
+SCRIPT = UNMODIFIED / "own_ranks.py"
+ERRORS = {"kill": "SIGKILL", "raise": "exit code 1: KeyError: 'label'"}
+
+
+def failure_of(folder, command, *, ranks=2, loops=True, **env):
+    env |= {"RANKS": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
+    flags = ["--max-restarts", "0", *["--loops"] * loops]
+    job = Job(folder, command, attach=flags, env=env).finish(5, timeout_s=300)
+    (failure,) = job.outcome["failures"]
+    return failure
+
+
+@pytest.mark.parametrize(
+    ("starter", "fault"),
+    [
+        *(
+            (starter, fault)
+            for starter in ("fork", "process", "subprocess", "notebook", "lightning")
+            for fault in ("kill in step", "raise in step")
+        ),
+        ("spawn", "raise in setup"),
+        ("fork", "kill in setup"),
+        ("process", "raise in setup"),
+        ("subprocess", "raise in setup"),
+        ("fabric_spawn", "raise in step"),
+        ("lightning", "kill at epoch_end"),
+        ("fabric", "kill in step"),
+    ],
+)
+def test_a_rank_that_the_script_has_started_is_named_with_its_error(tmp_path, starter, fault):
+    command = ["python", SCRIPT, starter, fault]
+    failure = failure_of(tmp_path, command, loops=starter != "lightning")
+    assert (failure["rank"], failure["error"]) == (1, ERRORS[fault.split()[0]])
+    assert failure["line"].endswith("(strike)") == fault.startswith("raise")
+    assert (failure["moment"] == "between_steps") == fault.endswith("epoch_end")
+
+
+@pytest.mark.warm
+@pytest.mark.parametrize("clean_up", ["finally", "except"])
+def test_a_hang_behind_an_exception_is_reported_as_that_exception(tmp_path, clean_up):
+    torchrun = ["torchrun", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "3"]
+    command = [*torchrun, SCRIPT, "given", "raise in step", clean_up]
+    failure = failure_of(tmp_path, command, ranks=3, UNBROKEN_HANG_TIMEOUT="5s")
+    assert (failure["rank"], failure["kind"], failure["error"]) == (1, "script", ERRORS["raise"])
+    assert failure["line"].endswith("(strike)") and failure["step"] == 7

@@ -1,0 +1,150 @@
+"""Tell an exception that is ending a program from one that the program handles.
+
+While a `finally`, an `__exit__` or an `except` that raises again is blocked, nothing reports the
+exception. But a healthy rank also waits inside `except` blocks, for example after StopIteration.
+The source of the frames that the exception has yet to pass tells the two apart.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import inspect
+import linecache
+import sys
+import threading
+import traceback
+from collections.abc import Iterator, Sequence
+from types import CodeType, FrameType, TracebackType
+
+from unbroken.diagnosis.stacks import Frame
+
+_ENTRY_POINTS = ("unbroken/worker/script.py", "unbroken/worker/spawned.py")
+"""They catch an exception only to report it and to exit."""
+
+_EXITS = ("exit", "_exit", "quit")
+
+
+def handled_errors(thread_id: int) -> Iterator[Exception]:
+    """Yield the exceptions that another thread is handling, the newest first."""
+    found = sys._current_exceptions().get(thread_id)
+    error = found[1] if isinstance(found, tuple) else found  # a tuple before Python 3.12
+    if error is None and not threading.main_thread().is_alive():  # exit handlers are running
+        error = getattr(sys, "last_value", None)
+    return with_context(error)
+
+
+def with_context(error: BaseException | None) -> Iterator[Exception]:
+    """Yield an exception, and those that were being handled when it was raised."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        if isinstance(error, Exception):
+            yield error
+        error = None if error.__suppress_context__ else error.__context__
+
+
+def will_escape(error: BaseException) -> bool:
+    """Return True if no handler on the stack is going to recover from this exception."""
+    trace = error.__traceback__
+    if trace is None or isinstance(error, StopIteration):  # a `for` statement catches that
+        return False
+    kind: type | None = type(error)
+    for frame, block in _blocks_ahead(trace):
+        if isinstance(block, ast.With):
+            calls = (item.context_expr for item in block.items)
+            suppressed = [name for call in calls for name in _arguments(call, "suppress")]
+            if any(_catches(name, frame, kind) for name in suppressed):
+                return False
+            continue
+        handler = next((one for one in block.handlers if _catches(one.type, frame, kind)), None)
+        if handler is None:
+            continue
+        if not _always_fails(handler.body):
+            return False
+        match handler.body[-1]:
+            case ast.Raise(exc=ast.Call(func=name)):
+                kind = value if isinstance(value := _look_up(name, frame), type) else None
+    return kind is not StopIteration
+
+
+def _blocks_ahead(trace: TracebackType) -> Iterator[tuple[FrameType, ast.Try | ast.With]]:
+    """Yield the statements that an exception is in or has yet to pass, the innermost first."""
+    callers = traceback.walk_stack(trace.tb_frame.f_back) if trace.tb_frame.f_back else ()
+    for frame, line in [(trace.tb_frame, trace.tb_lineno), *callers]:
+        file = frame.f_code.co_filename
+        if Frame(file, line, "").module in _ENTRY_POINTS:
+            return
+        # It catches an exception from a generator only to let the `with` statement raise it.
+        if file != contextlib.__file__:
+            for block in reversed(_blocks_around(frame.f_code, line)):
+                yield frame, block
+
+
+def _blocks_around(code: CodeType, line: int) -> list[ast.Try | ast.With]:
+    """Return the statements whose body has this line, the outermost first."""
+    lines, first = linecache.getlines(code.co_filename), 1
+    # A trainer's whole module takes a tenth of a second to parse.
+    if code.co_name != "<module>":
+        first = code.co_firstlineno
+        lines = lines[first - 1 :]
+    try:
+        source = "".join(lines if first == 1 else inspect.getblock(lines))
+        if source[:1].isspace() and first > 1:
+            source, first = f"if True:\n{source}", first - 1
+        tree = ast.parse(source)
+    except Exception:  # noqa: BLE001  a lambda or a comprehension, which has no such statement
+        return []
+    line -= first - 1
+    return [
+        node
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Try | ast.With)
+        and node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0)
+    ]
+
+
+def _catches(name: ast.expr | None, frame: FrameType, kind: type | None) -> bool:
+    """Return True if `except name` catches this kind of exception, or if either is not known."""
+    if isinstance(name, ast.Tuple):
+        return any(_catches(one, frame, kind) for one in name.elts)
+    caught = None if name is None else _look_up(name, frame)
+    return kind is None or not isinstance(caught, type | tuple) or issubclass(kind, caught)
+
+
+def _look_up(name: ast.expr, frame: FrameType) -> object:
+    """Return the value of a global name such as `torch.OutOfMemoryError`, or None."""
+    first, *attributes = ast.unparse(name).split(".")
+    value = frame.f_globals.get(first, frame.f_builtins.get(first))
+    for attribute in attributes:
+        value = getattr(value, attribute, None)
+    return value
+
+
+def _always_fails(body: Sequence[ast.stmt]) -> bool:
+    """Return True if these statements end by raising, or by an exit with an error."""
+    leaving = ast.Return | ast.Continue | ast.Break
+    if any(isinstance(node, leaving) for one in body for node in ast.walk(one)):
+        return False
+    match body[-1:]:
+        case [ast.Raise(exc=ast.Call() as call)] if _name(call) == "SystemExit":
+            return _has_error_code(call)
+        case [ast.Raise()]:
+            return True
+        case [ast.Expr(value=ast.Call() as call)]:
+            return _name(call) in _EXITS and _has_error_code(call)
+        case [ast.If(body=first, orelse=second)]:
+            return _always_fails(first) and _always_fails(second)
+    return False
+
+
+def _has_error_code(call: ast.Call) -> bool:
+    return any(not isinstance(code, ast.Constant) or code.value for code in call.args)
+
+
+def _arguments(call: ast.expr, function: str) -> list[ast.expr]:
+    return call.args if isinstance(call, ast.Call) and _name(call) == function else []
+
+
+def _name(call: ast.Call) -> str:
+    return ast.unparse(call.func).rpartition(".")[2]
