@@ -33,6 +33,7 @@ from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed
 from unbroken.core.launch.trial import TRIAL, Course, Trial
 from unbroken.core.ports import SystemClock, SystemNonces
+from unbroken.store.logs.ending import is_finished, last_events
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -49,7 +50,7 @@ POLL_S = 0.1
 PARENT_WAIT_S = 10.0
 """How long a command may go on after its ranks have saved the trial's last step and exited."""
 FAILED_PARENT_WAIT_S = 60.0
-"""Likewise if they have exited earlier. The launcher may still be diagnosing their failure."""
+"""Likewise if they have exited by themselves. The launcher may still be diagnosing a failure."""
 
 FAILED_WITHOUT_RESTART = (
     "the job has failed before any restart. If the plain command gets past this point, the error "
@@ -340,11 +341,20 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
         finally:
             process.terminate()
             code = process.wait()
+        has_failed = not _has_finished(trial) if is_left_waiting else bool(code)
         # After the last step, a parent may fail because we have ended its ranks.
-        if (code or is_left_waiting) and not Path(trial.end_file).exists():
+        if has_failed and not Path(trial.end_file).exists():
             errors.seek(0)
             tail = errors.read()[-OUTPUT_TAIL_CHARS:]
             raise CheckFailed(f"{_describe_failure(trial)}:\n{tail}")
+
+
+def _has_finished(trial: Trial) -> bool:
+    """Return True if the training has reached its own end."""
+    if not _saved(trial, ""):
+        return False
+    run = Repository.open(DiskTier(trial.directory))
+    return is_finished(last_events(run.tier, run.lineage, run.log.state.generations))
 
 
 def _describe_failure(trial: Trial) -> str:

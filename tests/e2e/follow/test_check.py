@@ -90,10 +90,10 @@ if __name__ == "__main__":
 """
 
 
-def check_attached(folder, expression="0", start="train(0, results)"):
+def check_attached(folder, expression="0", start="train(0, results)", steps=4):
     text = PLAIN_LOOP.replace("EXPRESSION", expression)
     (folder / "train.py").write_text(text.replace("START", start))
-    return check("--steps", 4, "--attach", folder / "run", "--loops", folder / "train.py")
+    return check("--steps", steps, "--attach", folder / "run", "--loops", folder / "train.py")
 
 
 def test_I34_a_suspicion_is_named_as_in_the_certificate(tmp_path):
@@ -104,10 +104,11 @@ def test_I34_a_suspicion_is_named_as_in_the_certificate(tmp_path):
     assert result["reasons"] == ["results could not be restored"]
 
 
-def test_a_parent_that_awaits_the_result_of_its_ranks_is_ended(tmp_path, monkeypatch):
+@pytest.mark.parametrize("steps", [4, 24], ids=["the check ends the loop", "the loop ends"])
+def test_a_parent_that_awaits_the_result_of_its_ranks_is_ended(tmp_path, monkeypatch, steps):
     monkeypatch.setattr("unbroken.training.check.PARENT_WAIT_S", 1)
     start = "torch.multiprocessing.spawn(train, (results,)); results.get()"
-    code, result = check_attached(tmp_path, start=start)
+    code, result = check_attached(tmp_path, start=start, steps=steps)
     assert (code, result.get("verdict")) == (0, "exact"), result
 
 

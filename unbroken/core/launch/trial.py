@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 from msgspec import Struct
 
@@ -66,6 +68,10 @@ class Trial(Struct, frozen=True, kw_only=True):
         """Return where the folder is kept as it was after this step."""
         return f"{self.directory}.{step}"
 
+    def note_end(self) -> None:
+        """Call before a rank exits because the trial is over."""
+        Path(self.end_file).touch()
+
     @property
     def course_file(self) -> str:
         return f"{self.directory}.course"
@@ -77,7 +83,7 @@ class Trial(Struct, frozen=True, kw_only=True):
 
     @property
     def end_file(self) -> str:
-        """Exists once the trial's last step is saved."""
+        """Exists once the check itself ends the ranks, after the trial's last step."""
         return f"{self.directory}.ended"
 
     @property

@@ -549,7 +549,8 @@ class LoopRun(Adapter):
             raise
         self.exits.close()
         # Under `unbroken check`, stop here. The script's next training would get the same folder.
-        if trial_in_force() is not None:
+        if (trial := trial_in_force()) is not None:
+            trial.note_end()
             raise SystemExit(0)
 
     def _fail(self, error: BaseException) -> None:

@@ -62,7 +62,7 @@ class TrialCourse:
     def finishes(self, step: int, *, is_last: bool) -> bool:
         """Call after each boundary. Returns True if the process must exit now."""
         if is_over := is_last or self.ends_at(step):
-            Path(self._trial.end_file).touch()
+            self._trial.note_end()
         return is_over
 
     def ends_at(self, step: int) -> bool:
