@@ -144,9 +144,9 @@ def _equal_attempts(
 ) -> list[Attempt]:
     """Return the earlier attempts that have had the same result in one of this attempt's steps."""
     found = [first for first in history.own if first.generation.number in attempt.equals]
-    # Older releases did not journal their comparisons.
+    # Older releases did not journal their comparisons. Any weights give the 0 of a masked batch.
     return found + [
         one.first
         for one in repeated
-        if attempt.base < one.step <= attempt.end and one.is_equal and one.loss != NO_LOSS
+        if attempt.base < one.step <= attempt.end and one.is_equal and one.loss not in (0, NO_LOSS)
     ]

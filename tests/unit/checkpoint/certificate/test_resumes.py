@@ -84,6 +84,16 @@ def test_a_second_resume_from_one_snapshot_is_as_good_as_the_first(events, verdi
     assert [(one.generation, one.verdict) for one in finish(run).resumes] == [(2, verdict)]
 
 
+@pytest.mark.parametrize("loss", ["00" * 8, "7ff8" + "00" * 6], ids=["masked", "not reported"])
+def test_a_loss_that_any_weights_give_verifies_nothing(loss):
+    run = saved_at_step_3()
+    run.train(1, loss=loss)
+    run.journal.sync()
+    run.begin(3)
+    run.train(1, loss=loss)
+    assert [one.verdict for one in finish(run).resumes] == ["not verified"]
+
+
 def test_a_new_agent_and_a_launch_without_steps_are_no_resumes():
     run = saved_at_step_3()
     resume(run, CONTINUED.record(3, {"steps": 0}))
