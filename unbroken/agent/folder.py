@@ -16,6 +16,7 @@ import msgspec
 from msgspec import UNSET
 
 from unbroken.agent.disk_space import DiskSpace
+from unbroken.agent.first_attempt import FirstAttempt
 from unbroken.agent.remover import Remover
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.restore_plan import Choice, Key, MemoryCut, choose
@@ -251,8 +252,8 @@ class RunFolder:
             self.take_lease()
             self._open()  # another process may have created the run before we had the lease
         last_step = self._last_step_on_disk() if last_applied is None else last_applied
-        choice = self._choose(request, memory, witnessed, {}, last_step)
-        plan = self._plan(request, choice, last_step)
+        self._sync_journal()  # the plan reads its end
+        choice, plan = self._decide(request, memory, witnessed, {}, last_step)
         self._start = _Start(request=request, choice=choice, plan=plan, witnessed=witnessed)
         return plan
 
@@ -288,10 +289,9 @@ class RunFolder:
     def replan(self, memory: Sequence[MemoryCut]) -> Plan:
         """Choose again, now that the candidates have changed."""
         start = self._started()
-        start.choice = self._choose(
+        start.choice, start.plan = self._decide(
             start.request, memory, start.witnessed, start.exclude, start.plan.last_step
         )
-        start.plan = self._plan(start.request, start.choice, start.plan.last_step)
         return start.plan
 
     def take_over_journal(self) -> LiveJournal:
@@ -527,6 +527,35 @@ class RunFolder:
 
     def _log_state(self) -> LogState | None:
         return self._repository.log.state if self._repository is not None else None
+
+    def _decide(
+        self,
+        request: Begin,
+        memory: Sequence[MemoryCut],
+        witnessed: bool,
+        exclude: dict[Key, str],
+        last_step: int,
+    ) -> tuple[Choice, Plan]:
+        """Choose the state to load, and find what the next step is compared with."""
+        choice = self._choose(request, memory, witnessed, exclude, last_step)
+        if choice.source == "fresh" or request.at_most is not None:
+            return choice, self._plan(request, choice, last_step)
+
+        first_attempt = FirstAttempt.read(self.repository, choice.generation)
+        is_first_resume = len(self.repository.log.state.generations) == 1
+        if request.repeats_from is not None and is_first_resume and not exclude:
+            # A slow restart finds the newest snapshot stored already. Going back gives that
+            # checkpoint up, so an older one must remain.
+            commits = self.repository.visible()
+            kept = [*commits[:1], *(one for one in commits if one.milestone)]
+            oldest_step = max([request.repeats_from, *(one.step for one in kept)])
+            same_size = [cut for cut in memory if cut.world_size == request.world_size]
+            choice = first_attempt.choose_comparable(choice, same_size, oldest_step)
+        plan = self._plan(request, choice, last_step)
+        if plan.stored_world_size != request.world_size:
+            return choice, plan
+        interrupted = first_attempt.interrupted_after(choice.step)
+        return choice, msgspec.structs.replace(plan, interrupted=interrupted)
 
     def _choose(
         self,

@@ -92,6 +92,8 @@ class SnapshotRegistry:
         """
         self.in_transit: MemoryCut | None = None
         """The cut that is held for its peer copies, while newer ones share the last slot."""
+        self.newest_checkpoint_step = 0
+        """The newest step that the workers have asked to store."""
         self.has_workers: Callable[[], bool] = bool
         self._tell = tell
         self._folder = folder
@@ -245,6 +247,7 @@ class SnapshotRegistry:
         """Record that a rank's slot is READY, so that the snapshot's outcome is reported."""
         if ready.memory_only:
             return
+        self.newest_checkpoint_step = ready.step
         self._announced.add(Stamp(ready.step, ready.generation, ready.milestone))
         if len(self._announced) > MAX_FATES:
             self._announced.discard(min(self._announced))

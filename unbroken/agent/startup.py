@@ -156,6 +156,9 @@ class StartHandler:
 
     def _plan(self, client: Client, message: Begin) -> None:
         self._registry.is_vacating = False
+        if message.repeats_from is not None:
+            oldest_step = max(message.repeats_from, self._registry.newest_checkpoint_step)
+            message = structs.replace(message, repeats_from=oldest_step)
         plan = self._folder.begin(
             message,
             self._cuts(),

@@ -88,6 +88,9 @@ One rank copies a node's 100 GB of replicated state from its device in about 30 
 CATCH_UP_S = 5.0
 """A rescue waits this long for a rank that is still logging or evaluating before the boundary."""
 
+FORWARD_WAIT_S = 1.0
+"""A rescue waits this long for a rank's loss of the interrupted step, which verifies the resume."""
+
 TRAILING_WAIT_S = 2.0
 """A rescue waits this long for a snapshot that is being copied in the background, before it makes
 its own copy.

@@ -566,6 +566,14 @@ GRADIENT_NORM = Declaration(
     STEPS,
 )
 
+FIRST_LOSS = Declaration(
+    Feature.RUN,
+    "torch.autograd._make_grads",
+    "Keep the first loss of each step that is not short, so that a restart can be compared with "
+    "the interrupted step.",
+    STEPS,
+)
+
 UNEVEN_INPUTS = Declaration(
     Feature.RUN,
     "torch.distributed.algorithms.Join.{__enter__,__exit__}",

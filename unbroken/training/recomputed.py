@@ -1,5 +1,7 @@
 """Compare the steps that a restart recomputes with the journal.
 
+A step that was interrupted is compared by `rescue/first_results.py`.
+
 With deterministic kernels, any difference means lost state. With others, the batches must still be
 equal. So must the random generators, and the losses must be close, until rounding has had time to
 grow.
@@ -8,14 +10,17 @@ grow.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterable, Sequence
+
+from msgspec import Struct
 
 from unbroken.core.codec.losses import from_bits
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.events import ROLLBACK
-from unbroken.core.journal.inexact import INEXACT_RESUME
-from unbroken.core.journal.records import EventRecord, StepRecord
-from unbroken.core.order.ledger import UNKNOWN_PART, fold_digests, units_differ
+from unbroken.core.journal.inexact import is_inexact
+from unbroken.core.journal.records import BeginRecord, EventRecord, StepRecord
+from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT, fold_digests, units_differ
 from unbroken.core.ports import Clock, Tier
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.tensors.rounding import FORWARD_TOLERANCE, TOLERANCE, are_close
@@ -26,6 +31,9 @@ WAIT_S = 10.0
 POLL_S = 0.2
 MAX_READS = 4
 """By `compare`, which reads at most once per step."""
+
+MAX_GENERATIONS = 32
+"""A restart reads the journals of at most this many earlier ones."""
 
 CLOSE_STEPS = 3
 
@@ -58,17 +66,30 @@ def batches_of(units: Iterable[str]) -> str:
     return "".join(unit[:_PART_DIGITS] for unit in units)
 
 
-class RecomputedSteps:
-    """Holds the steps that the previous generation had applied after the restored snapshot, as far
-    as its last MiB of journal goes.
+class Comparison(Struct, frozen=True, kw_only=True):
+    """A step beside its first attempt. For `equal` and `close`, see `events.Compared`.
 
-    The agent writes that journal in the background, so its end may arrive only after the restart.
+    Attributes:
+        differing: The first result that differs, such as "loss", or "".
+    """
+
+    equal: tuple[str, ...] = ()
+    close: tuple[str, ...] = ()
+    differing: str = ""
+
+
+class RecomputedSteps:
+    """Holds the first attempt at each step after the restored snapshot, as far as the last MiB of
+    each journal goes. Restarts that have trained nothing may lie in between.
+
+    The agent writes a journal in the background, so its end may arrive only after the restart.
 
     Args:
         may_round: The kernels may be nondeterministic.
 
     Attributes:
         rounded_step: The first step that has differed by rounding alone, or 0.
+        generation: The generation of the first attempt that `compare` has used last.
     """
 
     def __init__(
@@ -80,7 +101,8 @@ class RecomputedSteps:
         self._lineage = lineage
         self._plan = plan
         self._clock = clock
-        self._before: dict[int, StepRecord] = {}
+        self.generation = plan.stored_generation
+        self._before: dict[int, tuple[int, StepRecord]] = {}
         self._is_complete = False
         self._reads_left = MAX_READS
         self._read()
@@ -98,22 +120,35 @@ class RecomputedSteps:
         return step in self._before
 
     def _read(self) -> None:
+        plan = self._plan
+        previous = plan.generation - 1
+        oldest = max(min(plan.stored_generation, previous), previous - MAX_GENERATIONS + 1)
+        before: dict[int, tuple[int, StepRecord]] = {}
+        is_meant_to_differ = has_other_settings = False
         with contextlib.suppress(UnbrokenError, OSError):  # `certify` reports an unreadable journal
-            _, records = read_ends(self._tier, self._lineage, self._plan.generation - 1)
-            is_meant_to_differ = any(
-                isinstance(record, EventRecord) and record.name == ROLLBACK.name
-                for record in records
-            )
-            if not is_meant_to_differ:
-                self._before = {
-                    one.step: one
-                    for one in records
-                    if isinstance(one, StepRecord) and one.step > self._plan.step
-                }
-            self._is_complete = is_meant_to_differ or self._plan.last_step in self._before
+            for generation in range(oldest, plan.generation):
+                head, records = read_ends(self._tier, self._lineage, generation)
+                # Such as another batch split. This start has the snapshot's settings again.
+                has_other_settings |= generation != plan.stored_generation and any(
+                    is_inexact(one.differences) for one in head if isinstance(one, BeginRecord)
+                )
+                is_meant_to_differ = any(
+                    isinstance(one, EventRecord) and one.name == ROLLBACK.name for one in records
+                )
+                if is_meant_to_differ:
+                    before.clear()
+                elif not has_other_settings:
+                    for one in records:
+                        if isinstance(one, StepRecord) and one.step > plan.step:
+                            before.setdefault(one.step, (generation, one))
+            self._before = before
+            has_all = plan.last_step <= plan.step or plan.last_step in before
+            self._is_complete = has_all or is_meant_to_differ or has_other_settings
 
-    def compare(self, step: int, applied: Applied, parts: Sequence[str] | None = None) -> str:
-        """Describe the first difference, or return "". Later ones follow from it.
+    def compare(
+        self, step: int, applied: Applied, parts: Sequence[str] | None = None
+    ) -> Comparison:
+        """Compare a step. Nothing is compared after a difference, because later ones follow.
 
         Args:
             parts: The names of the parts of a `PartedDigest` that are compared, or None if the
@@ -125,27 +160,38 @@ class RecomputedSteps:
         if step not in self._before and not self._is_complete and self._reads_left:
             self._reads_left -= 1
             self._read()
-        before = self._before.pop(step, None)
-        if before is None:
-            return ""
+        if step not in self._before:
+            return Comparison()
+        self.generation, before = self._before.pop(step)
         units = fold_digests(before.units), fold_digests(applied.units)
         differing = _differing(*units, parts)
+        # An unknown loss is a NaN too.
+        has_loss = math.isfinite(applied.loss) and applied.loss != 0
+        same_loss = ("loss",) if has_loss and before.loss == applied.loss_bits else ()
+        known = _known_results([*before.units, *applied.units], parts)
         if not differing and (before.loss, before.status) == (applied.loss_bits, applied.status):
-            return ""
+            return Comparison(equal=(*known, *same_loss))
         if self._may_round and before.status == applied.status:
             number = step - self._plan.step
             exact_parts = parts and parts[: _UNROUNDED_PARTS if number <= CLOSE_STEPS else 1]
             differing = _differing(*units, exact_parts)
             if not differing and _is_loss_close(before.loss, applied.loss_bits, number):
                 self.rounded_step = self.rounded_step or step
-                return ""
+                is_close = has_loss and not same_loss and number <= CLOSE_STEPS
+                return Comparison(equal=(*known[:1], *same_loss), close=("loss",) * is_close)
         self._before = {}
         self._is_complete = True
         if before.status != applied.status:  # an anomaly rule has skipped one of them
-            return ""
-        return (
-            f"{INEXACT_RESUME}: step {step} was recomputed with a different {differing or 'loss'}"
-        )
+            return Comparison()
+        return Comparison(differing=differing or "loss")
+
+
+def _known_results(units: Sequence[str], parts: Sequence[str] | None) -> tuple[str, ...]:
+    """Name what both attempts' digests cover: nothing, the batch, or also the state."""
+    if not units or UNKNOWN_UNIT in units or parts == []:
+        return ()
+    has_state = parts and not any(unit.endswith(3 * UNKNOWN_PART) for unit in units)
+    return ("batch", "state") if has_state else ("batch",)
 
 
 def _is_loss_close(before: str, now: str, number: int) -> bool:

@@ -12,4 +12,6 @@ Start at `node_rescue.py`. The ranks' side is `training/rescue`.
    does that.
 5. Each thread joins a record with its large state, and writes the slot that the record's rank would
    have written. The restart is the usual one.
+6. The agent journals the live ranks' first results of the interrupted step. The restart is compared
+   with them (`agent/first_attempt.py`).
 """

@@ -6,6 +6,7 @@ ends a hung job, and when a failing rank or the launcher asks for one. Each node
 1. The newest step record names the boundary.
 2. The live ranks hold their optimizers back, and check that they still have that boundary's state.
 3. Each writes its own snapshot, and those of the absent ranks of which it is a replica.
+4. They say what they have computed of the interrupted step. The restart is compared with that.
 
 The results are ordinary slots. They are restored only if all nodes have written the same step (I5),
 so the nodes need not agree on anything. A rescue does not harm a job that goes on, and never
@@ -27,9 +28,10 @@ from unbroken.agent.server import Client, Server
 from unbroken.agent.watchdog import EventSink
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.events import NOT_RESCUED, RESCUED
+from unbroken.core.journal.interrupted import MAX_RANKS, PartialStep, interrupted_event
 from unbroken.core.journal.records import EventRecord
 from unbroken.core.journal.step_point import StepPoint
-from unbroken.core.limits import RESCUE_ANSWER_S, RESCUE_S, WARD_SILENT_S
+from unbroken.core.limits import FORWARD_WAIT_S, RESCUE_ANSWER_S, RESCUE_S, WARD_SILENT_S
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import Message, NeedSlots, Slots
 from unbroken.core.protocol.rescue_messages import (
@@ -40,6 +42,8 @@ from unbroken.core.protocol.rescue_messages import (
     Held,
     Hold,
     Pair,
+    Recall,
+    Recalled,
     Recorded,
     Rescue,
 )
@@ -82,6 +86,7 @@ class NodeRescue:
         self._files: dict[int, RecordFile] = {}
         self._rescuers: dict[int, Client] = {}
         self._replies: dict[int, Held | Given] = {}
+        self._recalled: dict[int, Recalled] = {}
         self._guardian: Guardian | None = None
         self._running: Iterator[None] | None = None
         self._waiting: list[Client] = []
@@ -95,6 +100,7 @@ class NodeRescue:
             Rescue: self._requested,
             Held: self._replied,
             Given: self._replied,
+            Recalled: self._take_recalled,
             Borrow: self._borrow,
         }
 
@@ -170,6 +176,27 @@ class NodeRescue:
 
     def _rescue(self, point: StepPoint) -> Iterator[None]:
         began_s = self._clock.monotonic()
+        yield from self._save(point, began_s)
+        self._left_out = self._left_out or ()  # a guardian need not wait for the rest
+        yield from self._journal_interrupted_step(began_s)
+
+    def _journal_interrupted_step(self, began_s: float) -> Iterator[None]:
+        asked = [rank for rank in self._rescuers if rank < MAX_RANKS]
+        recalled = self._recalled = {}
+        for rank in asked:
+            self._send(rank, Recall())
+        yield from self._until(
+            lambda: all(rank in recalled or rank not in self._rescuers for rank in asked),
+            min(self._clock.monotonic() + 2 * FORWARD_WAIT_S, began_s + RESCUE_S),
+        )
+        by_step: dict[int, list[PartialStep]] = {}
+        for _, reply in sorted(recalled.items()):
+            if reply.results is not None:
+                by_step.setdefault(reply.step, []).append(reply.results)
+        if by_step:
+            self._journal.write_events([interrupted_event(*one) for one in sorted(by_step.items())])
+
+    def _save(self, point: StepPoint, began_s: float) -> Iterator[None]:
         guardian = (
             self._guardian if self._guardian is not None and self._guardian.is_paired else None
         )
@@ -367,6 +394,11 @@ class NodeRescue:
         self._replies |= {
             rank: message for rank, rescuer in self._rescuers.items() if rescuer is client
         }
+
+    def _take_recalled(self, client: Client, message: Recalled) -> None:
+        for rank, rescuer in self._rescuers.items():
+            if rescuer is client:
+                self._recalled[rank] = message
 
     def _borrow(self, client: Client, message: Borrow) -> None:
         self._rank_of(client)

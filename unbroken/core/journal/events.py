@@ -270,6 +270,8 @@ GAVE_UP = EventType[Open]("gave_up")
 RESCUED = EventType[Rescued]("rescued")
 """A node has saved its part of this step after a failure."""
 NOT_RESCUED = EventType[NotRescued]("not_rescued")
+INTERRUPTED = EventType[Open]("interrupted")
+"""What a node's live `ranks` had computed of this step. See `core.journal.interrupted`."""
 REGROUPED = EventType[Regrouped]("regrouped")
 APPROXIMATED = EventType[Approximated]("approximated")
 HEALTH = EventType[Open]("health")
@@ -300,8 +302,8 @@ class Compared(TypedDict):
 
     Attributes:
         generation: The generation of the first attempt.
-        equal: The results that are bit-identical: "batch", "loss", or both. Only a loss depends on
-            the restored weights.
+        equal: The results that are bit-identical: "batch", "loss", and under `--loops` the "state"
+            after the step. A batch does not depend on the restored weights.
         close: The results that differ, but no more than nondeterministic kernels explain.
     """
 

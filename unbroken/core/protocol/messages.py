@@ -19,6 +19,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.journal.interrupted import PartialStep
 from unbroken.core.journal.records import Generation, Keep, Record
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import KEEP_NEWEST
@@ -107,6 +108,8 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
         followers: The `agent_id` of each other node, besides those of a preceding `Retain`. Only
             these agents' memory snapshots count.
         from_peers: Allow a memory snapshot that was taken on several nodes.
+        repeats_from: The oldest step to which a first resume may go back, so that it can be
+            compared. With None it never does.
     """
 
     world_size: int
@@ -117,6 +120,7 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
     from_copy: bool = False
     from_peers: bool = True
     lacks_record: bool = False
+    repeats_from: int | None = None
     rules: Rules = Rules()
     followers: tuple[str, ...] = ()
 
@@ -151,6 +155,9 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     `last_step` is the newest step that the parent generation's journal holds: the one after it was
     lost in flight. With `is_provisional`, `Replan` may find a later step once the followers have
     joined: on the local disks, or in their memory if the coordinator is new.
+
+    `interrupted` has what the ranks had computed of the step after `step`, if its first attempt
+    was never finished.
     """
 
     generation: int
@@ -168,6 +175,7 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     is_provisional: bool = False
     is_on_local_disks: bool = False
     early: bool = False
+    interrupted: tuple[PartialStep, ...] = ()
 
     @property
     def point(self) -> StepPoint:

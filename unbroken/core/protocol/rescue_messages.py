@@ -6,12 +6,14 @@
 - Anyone may send `Rescue`. It is echoed when the rescue is over.
 - The agent then sends `Hold` -> `Held` and `Give` -> `Given` to the rescue threads, which ask
   `Borrow` -> `Slots` in between.
+- At the end it sends `Recall` -> `Recalled`, even if no snapshot was needed.
 """
 
 from __future__ import annotations
 
 from msgspec import Struct
 
+from unbroken.core.journal.interrupted import PartialStep
 from unbroken.core.journal.step_point import StepPoint
 
 Address = tuple[str, int]
@@ -123,4 +125,17 @@ class Borrow(Struct, frozen=True, kw_only=True, tag="borrow"):
     num: int = 1
 
 
-RescueMessage = Enlist | Pair | Recorded | Rescue | Hold | Held | Give | Given | Borrow
+class Recall(Struct, frozen=True, kw_only=True, tag="recall"):
+    """Ask a rank what it has computed of the step in progress."""
+
+
+class Recalled(Struct, frozen=True, kw_only=True, tag="recalled"):
+    """A rank's reply to `Recall`. Without `results`, it has computed nothing of `step`."""
+
+    step: int = 0
+    results: PartialStep | None = None
+
+
+RescueMessage = (
+    Enlist | Pair | Recorded | Rescue | Hold | Held | Give | Given | Borrow | Recall | Recalled
+)

@@ -47,6 +47,17 @@ def lacks_launch_record() -> bool:
     return is_attached and record is not None and not record.process.directory
 
 
+def oldest_harmless_step() -> int | None:
+    """Return the oldest step from which a restart changes no file again, apart from text logs.
+
+    Returns None if that is unknown, or if nothing would cut the logs back.
+    """
+    files = job_files()
+    if files is None or not files.record.has_outputs:
+        return None
+    return files.record.call(files.undo.first_step_after_changes)
+
+
 def has_compared_inputs() -> bool:
     """Return True if `changed_inputs` had an earlier start to compare with."""
     record = launch_record()

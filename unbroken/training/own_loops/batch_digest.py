@@ -44,6 +44,7 @@ class PendingDigest:
     """
 
     def __init__(self, value: Any) -> None:
+        self._num_copied = 0
         self._parts: list[bytes | torch.Tensor] = []
         self._arrivals: dict[torch.device, torch.Event] = {}
         try:
@@ -60,9 +61,20 @@ class PendingDigest:
                 arrival.synchronize()
         return _hash(self._parts)
 
+    def if_arrived(self) -> str:
+        """Return the digest without a wait, or "".
+
+        A batch with a tensor on the host has none before the step ends, which may change it.
+        """
+        num_tensors = sum(not isinstance(part, bytes) for part in self._parts)
+        is_copied = num_tensors == self._num_copied
+        has_arrived = all(arrival.query() for arrival in self._arrivals.values())
+        return _hash(self._parts) if is_copied and has_arrived else ""
+
     def _fetch(self, tensor: torch.Tensor) -> torch.Tensor:
         host = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
         host.copy_(tensor, non_blocking=True)
+        self._num_copied += 1
         self._arrivals[tensor.device] = torch.accelerator.current_stream(
             tensor.device
         ).record_event()

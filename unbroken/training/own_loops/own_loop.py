@@ -57,6 +57,8 @@ from unbroken.training.own_loops.safeguard import Safeguard, guarded
 from unbroken.training.own_loops.step_checks import StepChecks
 from unbroken.training.own_loops.step_queue import StepQueue
 from unbroken.training.own_loops.uneven_steps import UnevenSteps
+from unbroken.training.recomputed import Comparison
+from unbroken.training.rescue.first_results import FirstResults
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
@@ -197,10 +199,21 @@ class OwnLoop:
         for hook in scale_learning_rates(optimizers, session.context.settings.lr_factor):
             self._scaling.callback(hook.remove)
         self.reports = StepQueue(session, self.state, self.checks)
+        self._watch_first_results()
         self.state.resume(session, seeded, lambda: self.completed)
         if session.exchange.world_size > 1:
             self.joins.start()
         session.heartbeat.mark(Phase.OUTSIDE)
+
+    def _watch_first_results(self) -> None:
+        session = self.session
+        self._interrupted = session.generation.plan.interrupted
+        own = next((one for one in self._interrupted if one.rank == session.exchange.rank), None)
+        self._first_results = session.first_results = FirstResults(
+            session.exchange.device, own, may_round=session.journal.may_round
+        )
+        self._first_results.watch(is_on=session.context.config.rescue or own is not None)
+        self._hooks.callback(self._first_results.watch, is_on=False)
 
     def _adopt_options(self, generation: Generation) -> int:
         """Take over the settings of the run, which keeps those that it was created with."""
@@ -326,14 +339,16 @@ class OwnLoop:
         return self._phase is StepPhase.AT_BOUNDARY
 
     @guarded
-    def computing(self) -> None:
-        """Record that the forward pass of a micro-batch begins."""
+    def computing(self, digest: str | PendingDigest = "") -> None:
+        """Record that the forward pass of a micro-batch begins, with its digest if it is known."""
         self._has_computed = True
         self.session.heartbeat.mark(Phase.UNIT, len(self._units))
         if self.is_quiet:
             self.checks.before_quiet_forward()
         else:
-            self.checks.before_forward(self.completed + 1)
+            step = self.completed + 1
+            self.checks.before_forward(step)
+            self._first_results.computing(step, digest)
         failpoint("step.forward")
 
     @guarded
@@ -418,6 +433,18 @@ class OwnLoop:
         self.reports.record(step, is_uneven=is_uneven)
         self._move_to(StepPhase.RECORDED)
         self._uneven.has_voted = False
+        self._compare_with_interrupted_step()
+        may_be_rescued = self.session.context.config.rescue and not self.reports.flags.steps_short
+        self._first_results.watch(is_on=may_be_rescued)
+
+    def _compare_with_interrupted_step(self) -> None:
+        """Only the first step after a restart has a collective."""
+        session = self.session
+        own = self._first_results.finish(session.counters.step)
+        if self._interrupted:
+            self._interrupted = ()
+            with as_connection_lost(f"after step {session.counters.step},"):
+                session.journal.compared_with_interrupted(session.exchange.share(own, Comparison))
 
     # Its boundary
 

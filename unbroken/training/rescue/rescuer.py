@@ -28,13 +28,25 @@ from unbroken.agent.rescue.record_file import Record, RecordFile, StepPart
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.interpreter.meter import METER, unmetered
 from unbroken.core.journal.step_point import StepPoint
-from unbroken.core.limits import CATCH_UP_S, RESCUE_S
+from unbroken.core.limits import CATCH_UP_S, FORWARD_WAIT_S, RESCUE_S
 from unbroken.core.log import logger
 from unbroken.core.ports import COST_CLOCK, failpoint
 from unbroken.core.protocol.messages import Hello, Plan
-from unbroken.core.protocol.rescue_messages import Enlist, Give, Given, Held, Hold, Recorded, Rescue
+from unbroken.core.protocol.rescue_messages import (
+    Enlist,
+    Give,
+    Given,
+    Held,
+    Hold,
+    Recall,
+    Recalled,
+    Recorded,
+    Rescue,
+)
+from unbroken.core.restarts.failures import HEARSAY
+from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.snapshot.capture.reserve import Reserve, reserve_of
-from unbroken.snapshot.capture.streams import sleep_until_done
+from unbroken.snapshot.capture.streams import enter_side_thread, sleep_until_done
 from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
 from unbroken.training.optimizer_hooks import Switch, before_each_step
@@ -43,6 +55,7 @@ from unbroken.training.rescue.boundary import InDoubt
 from unbroken.training.rescue.budget import Budget
 from unbroken.training.rescue.closures import after_gradients
 from unbroken.training.rescue.donor import Donor
+from unbroken.training.rescue.first_results import FirstResults
 from unbroken.training.rescue.pairing import Pairing, pair_nodes
 from unbroken.training.rescue.recorder import Recorder
 from unbroken.training.rescue.script_groups import AbortHooks, require_intact_groups
@@ -51,6 +64,7 @@ from unbroken.training.snapshots.snapshotter import Snapshotter
 from unbroken.training.snapshots.trailing import NO_RECORD, BoundaryRecord
 
 MAX_REASON_CHARS = 500
+POLL_S = 0.01
 
 SKIPPED = "the step was skipped because of an anomaly"
 TOO_SHORT = "steps this short are cheaper to repeat than to record"
@@ -62,12 +76,14 @@ class Protected(NamedTuple):
     Attributes:
         is_suspect: Returns True if this rank's state of a step may be corrupt.
         flush_metrics: Journals the metrics of the last step, which a rescue does not repeat.
+        first_results: The results of the step in progress, if the driver keeps them.
     """
 
     counters: Counters
     snapshots: Snapshotter
     is_suspect: Callable[[int], bool]
     flush_metrics: Callable[[], None]
+    first_results: FirstResults | None = None
 
 
 class Rescuer:
@@ -152,8 +168,8 @@ class Rescuer:
             if self._client is not None:
                 self._client.recorder.forget()
 
-    def rescue(self) -> None:
-        """This rank is failing, or has lost a peer.
+    def rescue(self, error: BaseException | None = None) -> None:
+        """This rank is failing with `error`, if that is known, or has lost a peer.
 
         Have the last boundary saved, and wait for that.
         """
@@ -162,6 +178,9 @@ class Rescuer:
             return
         with self._gate:
             client.has_left = True
+            client.has_lost_peer |= isinstance(error, Exception) and (
+                kind_of_exception(error) in HEARSAY
+            )
             self._gate.notify_all()
         # A rank whose device has failed can give nothing, and must report its error before NCCL's
         # watchdog ends it. Its exit starts the rescue.
@@ -195,6 +214,7 @@ class _RescueClient:
         self._gate = gate
         self.pid = os.getpid()
         self.has_left = False
+        self.has_lost_peer = False
         self._has_guardian = False
         self._has_told = False
         self._is_closed = False
@@ -349,7 +369,36 @@ class _RescueClient:
         with contextlib.suppress(UnbrokenError, OSError, ValueError):
             while not self._is_closed:
                 with contextlib.suppress(TimeoutError):
-                    self._take_part(self.link.expect(Hold)[0])
+                    request, _ = self.link.expect((Hold, Recall))
+                    if isinstance(request, Hold):
+                        self._take_part(request)
+                    else:
+                        self.link.send(self._recall())
+
+    def _recall(self) -> Recalled:
+        protected, device = self._protected, self._settings.device
+        results = None if protected is None else protected.first_results
+        if protected is None or results is None or not results.is_watching:
+            return Recalled()
+        try:
+            if device.type != "cpu":
+                enter_side_thread(device)
+            pause = threading.Event()  # the gate may be held for a whole snapshot
+            for _ in range(round(FORWARD_WAIT_S / POLL_S)):
+                if self.has_left or self._is_closed or results.has_begun_backward:
+                    break
+                pause.wait(POLL_S)
+            step, partial = results.recall(self._connections.exchange.rank)
+            require_intact_groups(device)  # an aborted collective returns garbage
+        except Exception as error:  # noqa: BLE001  such as an error of the device
+            logger.debug(f"the interrupted step's results cannot be read: {describe(error)}")
+            return Recalled()
+        # A batch that has given no loss may be the cause of this rank's error, and a restart may
+        # well read it correctly.
+        is_batch_sound = bool(partial.batch) and (self.has_lost_peer or not self.has_left)
+        if protected.is_suspect(protected.counters.step) or not (partial.loss or is_batch_sound):
+            return Recalled()
+        return Recalled(step=step, results=partial)
 
     def _take_part(self, hold: Hold) -> None:
         if not self._gate.acquire(timeout=CATCH_UP_S):

@@ -47,6 +47,7 @@ from unbroken.training.launches import recorded_launch
 from unbroken.training.launches.attempts import tell_launcher_of_end
 from unbroken.training.pace import PaceMeter
 from unbroken.training.recovery.memory import mismatched
+from unbroken.training.rescue.first_results import FirstResults
 from unbroken.training.rescue.rescuer import Protected, Rescuer
 from unbroken.training.rescue.script_groups import require_intact_groups
 from unbroken.training.session.banner import announce
@@ -106,6 +107,7 @@ class Session:
         counters: The progress of the loop. After a rollback they are replaced by `enter`.
         paused_by: What in the script has asked to end the loop although the training is unfinished,
             or "".
+        first_results: The results of the step in progress, if the driver keeps them for a rescue.
     """
 
     def __init__(self, context: RunContext, driver: DriverHooks) -> None:
@@ -122,6 +124,7 @@ class Session:
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
         self.rescuer = Rescuer(context.connections, context.live)
+        self.first_results: FirstResults | None = None
         self._pace = PaceMeter(self.heartbeat, context.settings.clock)
         self._stages = Stages(context)
         self._compiled = CompileCaches(context.settings.directory, context.settings.clock)
@@ -332,6 +335,7 @@ class Session:
             checkpointer.snapshots,
             checkpointer.integrity.is_suspect,
             self.journal.flush_metrics,
+            self.first_results,
         )
         with self.heartbeat.within(Phase.SAVE):
             recorded_launch.reached_boundary(self.counters.step, early=early)
@@ -422,7 +426,7 @@ class Session:
         self._is_cut_short = True
         # First, because NCCL's watchdog may end this process during the rescue.
         self.context.bad_steps.handle_exception(error)
-        self.rescuer.rescue()
+        self.rescuer.rescue(error)
         self.context.leave(error)
 
     def rejoin(self) -> None:

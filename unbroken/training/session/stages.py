@@ -35,7 +35,11 @@ from unbroken.training.launches.attempts import (
     opened_so_far,
     tell_launcher,
 )
-from unbroken.training.launches.recorded_launch import changed_inputs, lacks_launch_record
+from unbroken.training.launches.recorded_launch import (
+    changed_inputs,
+    lacks_launch_record,
+    oldest_harmless_step,
+)
 from unbroken.training.launches.relaunch import JobComparison
 from unbroken.training.progress import Counters
 from unbroken.training.recovery.resident import Resident
@@ -165,8 +169,11 @@ class Stages:
         context = self._context
         match cause:
             case Start() | Rejoin():
+                may_repeat = context.settings.is_followed and context.config.trial is None
                 return self._ask(
-                    resume=context.config.resume, from_copy=bool(context.config.copies_to)
+                    resume=context.config.resume,
+                    from_copy=bool(context.config.copies_to),
+                    repeats_from=oldest_harmless_step() if may_repeat else None,
                 )
             case Rollback(at_most):
                 return self._ask(resume="must", at_most=at_most, from_copy=False)

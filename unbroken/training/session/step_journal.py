@@ -14,16 +14,17 @@ from unbroken.core.errors import SaveWarning
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.journal.events import (
     CLOSED,
-    DIVERGED,
+    COMPARED,
     EVALUATION,
     OVERHEAD,
     ROUNDED,
     STARTED_FROM,
     Closed,
+    Compared,
     Overhead,
     StartedFrom,
 )
-from unbroken.core.journal.inexact import is_inexact
+from unbroken.core.journal.inexact import INEXACT_RESUME, Finding, is_inexact
 from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.log import logger
 from unbroken.core.protocol.messages import Plan
@@ -31,7 +32,7 @@ from unbroken.state.environment import nondeterminism
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.progress import Applied
-from unbroken.training.recomputed import PartedDigest, RecomputedSteps
+from unbroken.training.recomputed import Comparison, PartedDigest, RecomputedSteps
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.journal_client import JournalClient
@@ -59,6 +60,7 @@ class StepJournal:
 
     Attributes:
         plan: That of the generation in progress. A new agent replaces it.
+        may_round: The kernels may be nondeterministic.
     """
 
     def __init__(self, context: RunContext, generation: Generation) -> None:
@@ -80,15 +82,18 @@ class StepJournal:
         self._early: tuple[float, float] | None = None
         self._overhead_due_s = MIN_OVERHEAD_S
         self._digest_parts = _digest_parts(context, generation)
+        models = context.live.state.parts.models.values()
+        self.may_round = bool(nondeterminism(context.settings.device, models))
+        self._has_changes = bool(generation.differences) or context.config.allow_lossy
+        self._agreeing: set[str] = set()
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
-            models = context.live.state.parts.models.values()
             self._recomputed = RecomputedSteps(
                 tier_at(context.settings.directory),
                 context.config.lineage,
                 generation.plan,
                 context.settings.clock,
-                may_round=bool(nondeterminism(context.settings.device, models)),
+                may_round=self.may_round,
             )
 
     def start(self) -> None:
@@ -124,6 +129,11 @@ class StepJournal:
         first = self._counters.step - len(steps) + 1
         self._context.recording.call(partial(self._time_quiet_steps, first, ends_s))
         self._context.saving.call(partial(self._client.quiet_steps, first, steps, ends_s))
+
+    def compared_with_interrupted(self, of_ranks: Sequence[Comparison]) -> None:
+        """Journal how the first step after a restart compares with its interrupted attempt."""
+        if self._context.exchange.rank == 0:
+            self._context.recording.call(partial(self._compare_interrupted, of_ranks))
 
     def in_one_message(self) -> AbstractContextManager[None]:
         """See `JournalClient.in_one_message`."""
@@ -230,21 +240,54 @@ class StepJournal:
         self.write(OVERHEAD.record(self._counters.step, facts))
 
     def _compare_recomputed(self, applied: Applied) -> None:
-        if self._recomputed is None:
-            is_first_step = 1 < self._counters.step == self.plan.step + 1
-            if (
-                is_first_step
-                and self._digest_parts is not None
-                and self._context.exchange.rank == 0
-            ):
-                logger.info(NOT_CHECKED)
-            return
-        difference = self._recomputed.compare(self._counters.step, applied, self._digest_parts)
-        if self._recomputed.rounded_step == self._counters.step:
+        step, recomputed = self._counters.step, self._recomputed
+        comparison = Comparison()
+        if recomputed is not None:
+            comparison = recomputed.compare(step, applied, self._digest_parts)
+            if recomputed.rounded_step == step:
+                self.note(ROUNDED.record(step, {}))
+            self._journal_comparison(comparison, recomputed.generation)
+        is_unchecked = comparison == Comparison() and not self.plan.interrupted
+        is_first_step = 1 < step == self.plan.step + 1
+        is_first_rank = self._context.exchange.rank == 0
+        if is_unchecked and is_first_step and is_first_rank and self._digest_parts is not None:
+            logger.info(NOT_CHECKED)
+
+    def _compare_interrupted(self, of_ranks: Sequence[Comparison]) -> None:
+        equal = {result for one in of_ranks for result in one.equal}
+        close = {result for one in of_ranks for result in one.close}
+        comparison = Comparison(equal=tuple(sorted(equal - close)), close=tuple(close))
+        for rank, one in enumerate(of_ranks):
+            if not one.differing:
+                continue
+            # The first attempt was never applied. If the job has been changed since, as to fix the
+            # error, the step is meant to differ.
+            if self._has_changes:
+                return
+            where = f" on rank {rank}" if len(of_ranks) > 1 else ""
+            comparison = Comparison(differing=one.differing + where)
+            break
+        if comparison.close:
             self.note(ROUNDED.record(self._counters.step, {}))
-        if not difference:
-            return
-        self.note(DIVERGED.record(self._counters.step, {"reason": difference}))
+        self._journal_comparison(comparison, self.plan.stored_generation)
+
+    def _journal_comparison(self, comparison: Comparison, generation: int) -> None:
+        step = self._counters.step
+        if comparison.differing:
+            self._report_difference(
+                f"step {step} was recomputed with a different {comparison.differing}"
+            )
+        elif not self._agreeing.issuperset(comparison.equal + comparison.close):
+            self._agreeing.update(comparison.equal, comparison.close)
+            facts: Compared = {
+                "generation": generation,
+                "equal": list(comparison.equal),
+                "close": list(comparison.close),
+            }
+            self.write(COMPARED.record(step, facts))
+
+    def _report_difference(self, difference: str) -> None:
+        self.note(Finding.differed(difference).record(self._counters.step))
         steps = 2 * max(1, self.plan.step)
         attached = nearest_training()
         if attached is None:
@@ -258,8 +301,8 @@ class StepJournal:
                 f"{attached.attachment.arguments}`"
             )
         logger.warning(
-            f"WARNING: {difference}. Some state is not saved, the script has changed, or kernels "
-            f"are nondeterministic. {advice}"
+            f"WARNING: {INEXACT_RESUME}: {difference}. Some state is not saved, the script has "
+            f"changed, or kernels are nondeterministic. {advice}"
         )
 
 
@@ -281,7 +324,10 @@ def _must_repeat_steps(context: RunContext, generation: Generation) -> bool:
     same results.
     """
     plan = generation.plan
-    if plan.source == "fresh" or plan.last_step <= plan.step:
+    if plan.source == "fresh" or generation.handover is not None:
+        return False
+    # The restarts since the snapshot may have failed before their first step.
+    if plan.last_step <= plan.step and plan.stored_generation >= plan.generation - 1:
         return False
     # A quantised checkpoint or another batch split must give other ones.
     return not context.config.allow_lossy and not is_inexact(generation.differences)

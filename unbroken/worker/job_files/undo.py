@@ -228,6 +228,18 @@ class Undo:
 
     # Undoing
 
+    def first_step_after_changes(self) -> int | None:
+        """Return the first step whose snapshot is newer than all changes of the last training.
+
+        Returns None if a path may be carried, because its later changes have no entries.
+        """
+        section = self._history.last_section
+        entries = [one for one in self._history.entries(Before) if one.section == section]
+        num_changes = Counter(path for path, _ in {(one.path, one.step) for one in entries})
+        if len(entries) >= MAX_ENTRIES or max(num_changes.values(), default=0) >= CARRIED_AFTER:
+            return None
+        return 1 + max((one.step for one in entries), default=0)
+
     def lost_changes(self, saved: SavedFiles, section: int, step: int) -> list[Before]:
         """Return this rank's entries that are newer than a snapshot, oldest first."""
         history, rank = self._history, self._storage.rank

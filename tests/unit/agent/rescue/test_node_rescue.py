@@ -11,7 +11,7 @@ import pytest
 
 from unbroken.agent.rescue.node_rescue import NodeRescue
 from unbroken.agent.rescue.record_file import Record, RecordFile, StepPart
-from unbroken.core.protocol.rescue_messages import Enlist, Held, Rescue
+from unbroken.core.protocol.rescue_messages import Enlist, Held, Recalled, Rescue
 
 
 @pytest.mark.parametrize(
@@ -84,5 +84,7 @@ def test_a_silent_node_is_not_waited_for_if_the_launcher_has_given_it_up(gone, w
         rescue.answers[Rescue](Mock(), Rescue(gone=gone))
         rescue.turn()
         rescue.answers[Held](client, Held(refusal="it has begun the next update"))
+        rescue.turn()
+        rescue.answers[Recalled](client, Recalled())
         rescue.turn()
         assert (next(rescue.wait(), None) is not None) == waits

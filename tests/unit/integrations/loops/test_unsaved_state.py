@@ -98,8 +98,7 @@ def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail
     assert script.attached() is not None
     said = capsys.readouterr().err
     assert not name or f"not verified: {name} could not be restored" in said
-    assert script.verdict() == "inexact" or (fail_after == 7 and script.verdict() == "not verified")
-    assert ("WARNING" in said) == (script.verdict() == "inexact")
+    assert script.verdict() == "inexact" and "WARNING" in said
 
 
 @pytest.mark.filterwarnings(

@@ -16,6 +16,7 @@ import pytest
 from tests.rigs.recorded import RecordedJob
 from tests.rigs.refusals import lifted
 from unbroken.core.errors import Refused
+from unbroken.training.launches import recorded_launch
 from unbroken.worker.job_files import undo
 
 NUM_STEPS = 5
@@ -291,3 +292,16 @@ def test_a_script_that_fails_once_finds_its_note(job, note):
     with job.start():
         job.train()
         assert list(Path().rglob("failed*")) and not os.path.exists("out/weights.txt")
+
+
+@pytest.mark.parametrize(("saves_in", "expected"), [((), 2), ((2,), 3), ((1, 2, 3, 5), None)])
+def test_I27_a_comparison_repeats_only_steps_that_have_changed_no_file(job, saves_in, expected):
+    def act(step):
+        with open("out/train.log", "a") as log:
+            print(step, file=log)
+        if step in saves_in:
+            Path("out/last.dat").write_text("weights" * step)
+
+    saves(job, 0, 5, act)
+    with job.start():
+        assert recorded_launch.oldest_harmless_step() == expected
