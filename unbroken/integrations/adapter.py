@@ -745,7 +745,7 @@ class Adapter:
         else:
             self._digest = digest_later(batch if most is None else thinned(batch, most))
         self._samples = num_samples(batch) if samples is None else samples
-        self.own_loop.computing()
+        self.own_loop.computing(self._digest)
 
     def _release(self) -> None:
         """Leave the trainer as it was."""

@@ -578,7 +578,7 @@ class FollowedRun(Controls):
                 f"no update of the weights was seen in {self._iterations} iterations", NO_UPDATE
             )
         self._updates.begin_iteration(is_declared=self._is_declared)
-        self._loop.computing()
+        self._loop.computing(self._batch_digest)
 
     @metered
     def _finish_iteration(self) -> None:
