@@ -29,6 +29,7 @@ habit(
     "history",
     "evaluation_out_of_memory",
     2,
+    excludes="catches_errors",  # such a script ends by itself, and the plain one gets no error
     imports="from progress import is_due",
     epoch="""
     if epoch == 1 and is_due():
