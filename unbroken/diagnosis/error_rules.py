@@ -304,6 +304,7 @@ _AMBIGUOUS = (
         r"ncclInternalError|HCCL (function )?error|oneCCL: .*EXCEPTION|watchdog got stuck",
     ),
     Rule("host_memory", r"Cannot allocate memory"),
+    Rule("unknown", r"The (actor|worker) died unexpectedly"),  # Ray's words for a kill or a crash
     # These strike whichever sample is next, so they say nothing about the data.
     Rule("unknown", rf"{OPEN_FILES}|{THREADS}|{LOADER_FAULT}"),
 )

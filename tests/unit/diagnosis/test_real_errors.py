@@ -129,6 +129,10 @@ MESSAGES = {
             REMOTE, "ncclRemoteError", "socketProgress: Connection closed by remote peer n2<41233>"
         )
     ],
+    ("unknown", ""): [
+        "ray.exceptions.ActorDiedError: The actor died unexpectedly before finishing this task.",
+        "ray.exceptions.WorkerCrashedError: The worker died unexpectedly while executing this task",
+    ],
     ("storage", ""): [
         "RuntimeError: [enforce fail at inline_container.cc:672] . unexpected pos 1660160 vs "
         "1660052",
