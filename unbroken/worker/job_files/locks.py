@@ -62,6 +62,10 @@ FILLED_WITHIN_NS = 2 * 10**9
 """A holder writes its pid into a new lock within this time, and then leaves the lock alone."""
 
 _LOCK_MODULES = ("torch.utils.file_baton.", "filelock.", "lockfile.")
+_KERNEL_LOCK_MODULES = ("filelock._native", "filelock._unix")
+"""These take an `flock`, which ends with its holder. Their files stay on purpose. MosaicML
+Streaming tells by them which names in shared memory an earlier process has used.
+"""
 
 
 class HeldLock(Struct):
@@ -314,8 +318,8 @@ class Locks:
 def is_lock(path: str) -> bool | None:
     """Tell whether the caller is taking a lock, as it creates this path exclusively.
 
-    Returns None if the call cannot be a lock's: it is our own, accepts an existing folder, or has
-    made up a temporary name.
+    Returns None if the call cannot be a lock's: it is our own, accepts an existing folder, has made
+    up a temporary name, or creates the file for an `flock`.
     """
     module = calling_module()
     if module.startswith(("unbroken.", "tempfile.")):
@@ -323,6 +327,12 @@ def is_lock(path: str) -> bool | None:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and f"{frame.f_globals.get('__name__')}." != module:
         if frame.f_code.co_name in ("makedirs", "mkdir") and frame.f_locals.get("exist_ok"):
+            return None
+        frame = frame.f_back
+    while frame is not None and (name := str(frame.f_globals.get("__name__"))).startswith(
+        "filelock"
+    ):
+        if name.startswith(_KERNEL_LOCK_MODULES):
             return None
         frame = frame.f_back
     return module.startswith(_LOCK_MODULES) or is_of_kind(path, Kind.LOCK)

@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from filelock import SoftFileLock, Timeout
+from filelock import FileLock, SoftFileLock, Timeout
 from torch.utils.file_baton import FileBaton
 
 from unbroken.worker.job_files import locks
@@ -82,6 +82,15 @@ def wait(job, seconds, poll=lambda: None):
     job.files.locks.clock = SimpleNamespace(monotonic=lambda: now_s)
     poll()
     job.record.call(job.files.locks.review_wait)
+
+
+def test_the_file_of_an_flock_stays(job):
+    with job.start():
+        HELD.append(FileLock("cache_filelock"))
+        HELD[-1].acquire()
+    with job.start():
+        assert job.record.call(os.path.lexists, "cache_filelock")
+    HELD.clear()
 
 
 def fails(take):
