@@ -102,7 +102,7 @@ def test_I29_nor_does_one_whose_program_spawns_its_trainings(runner):
         "own_launcher,kill_twice",
         "own_launcher,shell_script,kill_twice",
         "own_launcher,relaunch",
-        "epochs,kill_twice,snapshot_every_3,batch_with_a_view",
+        "epochs,kill_twice,snapshot_every_3,batch_with_a_view,passes_on_locals",
         "lightning,kill_twice,loader_with_old_names",
         "epochs,kill_twice,loader_with_old_names",
         "epochs,torchrun_3,kill_twice,snapshot_every_3,shared_epoch_counter",

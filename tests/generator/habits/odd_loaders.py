@@ -54,6 +54,20 @@ habit(
 )
 habit(
     "state",
+    "passes_on_locals",
+    4,
+    "flair",
+    top="""
+    def settings(rate, unused):
+        given = locals()
+        for name in ["unused"]:
+            given.pop(name)
+        return given
+    """,
+    after='Path(out, "settings.txt").write_text(str(settings(0.1, None)))',
+)
+habit(
+    "state",
     "own_sigterm_handler",
     4,
     "Megatron-LM",

@@ -75,24 +75,24 @@ def live_in(frame: FrameType) -> Names | None:
 
 
 def is_under_construction(value: Any) -> bool:
-    """Return True if an `__init__` method of `value` is running in this thread, at any depth."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        code = frame.f_code
-        is_constructor = code.co_name == "__init__" and code.co_argcount
-        if is_constructor and read_one(frame, code.co_varnames[0]) is value:
-            return True
-    return False
+    """Return True if an `__init__` of the value's class is running in this thread, at any depth."""
+    # The frames' variables are not read, because a constructor may have kept its `locals()`.
+    methods = (vars(cls).get("__init__") for cls in type(value).__mro__)
+    codes = [getattr(inspect.unwrap(one), "__code__", None) for one in methods if one is not None]
+    stack = traceback.walk_stack(sys._getframe())
+    return any(frame.f_code is code for frame, _ in stack for code in codes)
 
 
 def _clear_locals_copy(frame: FrameType, variables: Any) -> None:
     """Empty the `f_locals` copy, which would keep one step's tensors alive during the next step.
 
     Under a debugger or a profiler, Python writes the copy back to the variables, so it must then
-    stay complete.
+    stay complete. It also stays in a function that may have kept it, as the result of `locals()`.
     """
     if (
         _F_LOCALS_IS_COPY
         and _is_function(frame)
+        and "locals" not in frame.f_code.co_names
         and sys.gettrace() is None
         and sys.getprofile() is None
     ):

@@ -15,9 +15,14 @@ debuggers show the original source. These are all the changes:
 
     loss = value            ->    loss = value; hooks.assigned_loss(loss)
 
+    given = locals()        ->    given = locals().copy()
+
 `line` is the line of the loop, and `number` is the condition's index in the loop's `Site.exits`.
-The last change is made only in a loop that assigns `loss` in several places. A call of `iter` that
-is only a part of the assigned expression gets `hooks.iterator_in_loop` instead.
+`loss` is hooked only in a loop that assigns it in several places. A call of `iter` that is only a
+part of the assigned expression gets `hooks.iterator_in_loop` instead.
+
+Before Python 3.13, `locals()` returns the very dict through which the hooks read and write a
+function's variables. A function with a hooked loop therefore gets a copy, as it does from 3.13 on.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from types import CodeType
 from typing import Any
 
 from unbroken.core.interpreter.garbage import without_collections
-from unbroken.integrations.loops.sites import SOURCES, Source
+from unbroken.integrations.loops.sites import SOURCES, Source, last_name, own_nodes
 
 # Imported at each call, so that the script gets no new variable, and its functions also work in a
 # process that receives them by value.
@@ -72,6 +77,11 @@ class _Rewriter(ast.NodeTransformer):
             if len(site.assignments_of_loss) > 1
             for statement in site.assignments_of_loss
         }
+        self._kept_locals = {
+            _span(call)
+            for scope in {site.scope for site in source.sites.values()}
+            for call in (_kept_locals(scope) if b"locals" in source.text else ())
+        }
 
     def visit(self, node: ast.AST) -> Any:
         """Hook a loop's exit condition, or an assignment to `loss`."""
@@ -101,7 +111,10 @@ class _Rewriter(ast.NodeTransformer):
         return self._wrap_in_context(node, node.test)
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
-        """Hook a call of `iter` whose result the script keeps."""
+        """Hook a call of `iter` whose result the script keeps, and copy that of `locals`."""
+        if _span(node) in self._kept_locals:
+            method = ast.copy_location(ast.Attribute(node, "copy", ast.Load()), node)
+            return ast.copy_location(ast.Call(method, [], []), node)
         is_subexpression = self._source.iterators.get((node.lineno, node.col_offset))
         if is_subexpression is not None and isinstance(node.func, ast.Name):
             return _hook_call(
@@ -113,6 +126,18 @@ class _Rewriter(ast.NodeTransformer):
         """Return `with hooks.loop(path, line): <loop>`. The new call gets the place of `header`."""
         context = _hook_call("loop", header, self._source.path, loop.lineno)
         return ast.copy_location(ast.With([ast.withitem(context, None)], [loop]), loop)
+
+
+def _kept_locals(scope: ast.AST) -> list[ast.expr]:
+    """Return the calls `locals()` whose result a function assigns.
+
+    A function with `exec` is left alone, because it may read the new names from that result.
+    """
+    nodes = [] if isinstance(scope, ast.Module) else list(own_nodes(scope))
+    if any(isinstance(node, ast.Call) and last_name(node) == "exec" for node in nodes):
+        return []
+    values = (node.value for node in nodes if isinstance(node, ast.Assign))
+    return [one for one in values if isinstance(one, ast.Call) and ast.unparse(one) == "locals()"]
 
 
 def _span(node: ast.expr | ast.stmt) -> tuple[int | None, ...]:

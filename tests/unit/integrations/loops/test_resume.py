@@ -327,6 +327,22 @@ SHAPES["endless pass from a helper of the constructor"] = SHAPES[
                 self.iterator = super().__iter__()""",
 )
 
+SHAPES["functions that pass on their locals"] = """
+    def train(scale, epochs):
+        settings = locals()
+        loader = DataLoader(Noisy(20), batch_size=4, shuffle=True)
+        for epoch in range(epochs):
+            for batch in loader:
+                update(batch * settings["scale"])
+        return sorted(settings)
+    def start(scale, epochs, unused):
+        given = locals()
+        for name in ["unused"]:
+            given.pop(name)
+        return train(**given)
+    result = start(2, 3, None)
+"""
+
 WITH_WORKERS = {
     "steered sampler of workers": SHAPES["sampler that the loop steers"].replace(
         "batch_size=4", "batch_size=4, num_workers=1"
