@@ -4,6 +4,7 @@ and where the script starts its own ranks.
 
 import pytest
 
+import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.ports import reserve_port
 
@@ -54,3 +55,12 @@ def test_a_hang_behind_an_exception_is_reported_as_that_exception(tmp_path, clea
     failure = failure_of(tmp_path, command, ranks=3, UNBROKEN_HANG_TIMEOUT="5s")
     assert (failure["rank"], failure["kind"], failure["error"]) == (1, "script", ERRORS["raise"])
     assert failure["line"].endswith("(strike)") and failure["step"] == 7
+
+
+@pytest.mark.parametrize("shell", [[], ["sh", "-c", '"$@"; exit', "sh"]], ids=["direct", "shell"])
+def test_I25_a_parent_that_ignores_its_killed_rank_starts_again(tmp_path, shell):
+    env = {"RANKS": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
+    command = [*shell, "python", SCRIPT, "join", "kill in step"]
+    job = Job(tmp_path, command, attach=["--loops"], env=env).finish(timeout_s=300)
+    assert [(one["rank"], one["error"]) for one in job.outcome["failures"]] == [(1, "SIGKILL")]
+    assert unbroken.open(job.run).steps()[-1].step == 10

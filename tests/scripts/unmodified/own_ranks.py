@@ -105,10 +105,14 @@ def main():
         from accelerate import notebook_launcher
 
         notebook_launcher(train, num_processes=RANKS, use_port=os.environ["MASTER_PORT"])
-    elif STARTER == "process":
+    elif STARTER in ("process", "join"):
         ranks = [torch.multiprocessing.Process(target=train, args=(n,)) for n in range(RANKS)]
         for rank in ranks:
             rank.start()
+        if STARTER == "join":
+            for rank in ranks:
+                rank.join()
+            return
         wait_for(lambda: [one.exitcode for one in ranks], lambda: [one.kill() for one in ranks])
     else:
         ranks = [

@@ -169,8 +169,26 @@ class CommandPool(WorkerPool):
         self._observe_placeholders()
         for pid, exited in self._placeholders.waiting().items():
             has_error = os.path.isfile(self._error_file)
-            self._apply(ev.ProgramExited(pid, exited.code, exited.is_wanted, has_error))
-        self._observe_command(code)
+            own = exited.code or self._ignored_kill(pid)
+            self._apply(ev.ProgramExited(pid, own, exited.is_wanted, has_error))
+        self._observe_command(self._ignored_kill(0) if code == 0 else code)
+
+    def _ignored_kill(self, placeholder: int) -> int:
+        """Return the exit code of a killed rank whose parent has gone on as if it had finished.
+
+        Many scripts only `join` their ranks. Returns 0 unless a peer has failed for the loss of
+        that rank, because a parent may also kill all its ranks on purpose.
+        """
+        state = self.links.state
+        if not state.runs.unfinished or state.is_stopping or state.pause:
+            return 0
+        members = state.command.members
+        own = {pid for pid, member in members.items() if member.placeholder == placeholder}
+        ends = [end for end in self.links.attempt.ends if end.pid in own]
+        if not any(end.is_hearsay for end in ends):
+            return 0
+        killed = (end for end in ends if not end.report and end.code <= 0)
+        return next((end.code or -signal.SIGKILL for end in killed), 0)
 
     def _observe_holding(self) -> None:
         """The exits of programs wait for the next round, in which they count as failures."""
