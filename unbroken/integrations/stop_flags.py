@@ -14,15 +14,13 @@ from types import FrameType
 from typing import Any
 
 from unbroken.patching.patch import Declaration, Patch
+from unbroken.worker.signal_flags import CLOCKS_AND_FILES
 
 _TRAINERS = frozenset(("transformers", "lightning", "pytorch_lightning", "unbroken"))
 _HOOKS_WITH_METRICS = frozenset(
     ("on_evaluate", "on_log", "on_validation_end", "on_validation_epoch_end")
 )
 _METRICS = frozenset(("log_history", "best_metric", "callback_metrics", "logged_metrics"))
-_CLOCKS_AND_FILES = frozenset(
-    ("time", "monotonic", "perf_counter", "now", "exists", "isfile", "is_file", "is_set")
-)
 
 
 def watch_stop_flag(
@@ -93,7 +91,7 @@ def _requester(frame: FrameType) -> str:
 def _is_early_stopping(frames: list[FrameType]) -> bool:
     """Judge by the names that the functions of these frames have and use."""
     names = {name for frame in frames for name in (frame.f_code.co_name, *frame.f_code.co_names)}
-    if names & _CLOCKS_AND_FILES:
+    if names & CLOCKS_AND_FILES:
         return False
     kinds = (kind for frame in frames for kind in type(_self_of(frame)).__mro__)
     has_its_name = any("EarlyStop" in kind.__name__ for kind in kinds)

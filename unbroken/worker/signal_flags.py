@@ -13,6 +13,9 @@ their *flags*. It knows these forms:
 
 Training may assign the same variable, as when a handler sets `self.epoch = 999`. So a restored
 value is dropped only if it is the one that the handler writes.
+
+A trainer's callback may likewise cache its answer about a stop file or a time limit, and stop the
+trainer by it. Such an attribute counts as a flag too.
 """
 
 from __future__ import annotations
@@ -24,24 +27,31 @@ import inspect
 import linecache
 import signal
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, FunctionType, MethodType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from unbroken.state.discovery.origins import LIBRARIES
 from unbroken.worker.preempt import StopRequest
 
 _MAX_CALL_DEPTH = 2
+_TRAINER_FLAGS = frozenset(("should_stop", "should_training_stop"))
+CLOCKS_AND_FILES = frozenset(
+    ("time", "monotonic", "perf_counter", "now", "exists", "isfile", "is_file", "is_set")
+)
 _ABSENT: Any = object()
 
 _Undo = Callable[[], None]
 
 
 @contextlib.contextmanager
-def keeping_signal_flags(*, clears_tensors: bool = False) -> Iterator[None]:
+def keeping_signal_flags(
+    objects: Iterable[Any] = (), *, clears_tensors: bool = False
+) -> Iterator[None]:
     """Give the handlers' flags their present values back, after the restore in the `with` block.
 
     Args:
+        objects: The script's objects that are restored, which may have cached an answer.
         clears_tensors: Also zero a flag that is a tensor. Tensors are loaded before the block, so
             their earlier values are unknown.
     """
@@ -51,10 +61,49 @@ def keeping_signal_flags(*, clears_tensors: bool = False) -> Iterator[None]:
         for handler in _functions_behind(signal.getsignal(number), number)
         for undo in _Handler(handler, number, clears_tensors).undos()
     ]
+    undos += [
+        functools.partial(_clear, owner, name)
+        for owner in objects
+        for name in _cached_answers(cast(Any, type(owner)))
+        if getattr(owner, "__dict__", {}).get(name) is not True
+    ]
     yield
     for undo in undos:
         with contextlib.suppress(Exception):  # the script's object may refuse the assignment
             undo()
+
+
+def _clear(owner: Any, name: str) -> None:
+    if vars(owner).get(name) is True:
+        vars(owner)[name] = False
+
+
+@functools.cache
+def _cached_answers(kind: Any) -> frozenset[str]:
+    """Return the attributes that a class sets from a clock or a file, and stops its trainer by."""
+    methods = {
+        name: inspect.unwrap(method).__code__
+        for base in reversed(kind.__mro__)
+        if str(base.__module__).partition(".")[0] not in LIBRARIES
+        for name, method in vars(base).items()
+        if type(method) is FunctionType and type(inspect.unwrap(method)) is FunctionType
+    }
+    stopping = [code for code in methods.values() if _TRAINER_FLAGS.intersection(code.co_names)]
+    stopping += [methods[name] for code in stopping for name in code.co_names if name in methods]
+    read = {name for code in stopping for name in code.co_names}
+    found = set()
+    for node in (node for code in methods.values() if read for node in _nodes_of(code)):
+        match node:
+            case ast.Assign(value=source):
+                statements: list[ast.stmt] = [node]
+            case ast.If(test=source, body=statements):
+                pass
+            case _:
+                continue
+        if any(getattr(part, "attr", "") in CLOCKS_AND_FILES for part in ast.walk(source)):
+            assigned = (one.targets[0] for one in statements if isinstance(one, ast.Assign))
+            found |= {target.attr for target in assigned if isinstance(target, ast.Attribute)}
+    return frozenset(found & read - _TRAINER_FLAGS)
 
 
 def _functions_behind(handler: Any, number: int) -> list[Any]:

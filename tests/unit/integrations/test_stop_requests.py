@@ -55,13 +55,13 @@ def test_helpers_between_the_hook_and_the_flag_do_not_change_the_verdict(ask, is
     assert bool(pauses) == is_pause
 
 
-def fit(run, signalled_in=None):
+def fit(run, signalled_in=None, stop_file=None):
     class Module(L.LightningModule):
         def __init__(self):
             super().__init__()
             torch.manual_seed(0)
             self.layer = torch.nn.Linear(4, 1)
-            self.is_preempted = False
+            self.is_preempted = self.has_seen_file = False
             signal.signal(signal.SIGWINCH, self.handle)
 
         def handle(self, *_):
@@ -70,7 +70,9 @@ def fit(run, signalled_in=None):
         def training_step(self, batch):
             if self.global_step == signalled_in:
                 signal.raise_signal(signal.SIGWINCH)
-            self.trainer.should_stop = self.is_preempted
+            if self.global_step == 2 and stop_file is not None:
+                self.has_seen_file = stop_file.exists()
+            self.trainer.should_stop = self.is_preempted or self.has_seen_file
             return self.layer(batch).square().mean()
 
         def configure_optimizers(self):
@@ -85,6 +87,12 @@ def fit(run, signalled_in=None):
     module = Module()
     trainer.fit(module, DataLoader(torch.arange(32.0).view(8, 4), 2))
     return trainer.global_step, module.layer.weight.tolist()
+
+
+def test_a_modules_cached_answer_about_a_stop_file_is_not_restored(directory, tmp_path):
+    expected = fit(None)
+    assert fit(directory, stop_file=tmp_path)[0] == 3
+    assert fit(directory) == expected
 
 
 def test_a_modules_signal_flag_is_not_restored(directory):

@@ -332,7 +332,8 @@ class HeldState:
             device=self._device,
             is_resharded=self._is_resharded,
         )
-        with keeping_signal_flags(clears_tensors=True):
+        objects = [holder.value for holder in selection.graph.holders.values()]
+        with keeping_signal_flags(objects, clears_tensors=True):
             missing = [*self._record.lost, *restorer.restore(self._walk)]
         missing += self._differing_unsaved_values(selection.graph)
         if missing:
