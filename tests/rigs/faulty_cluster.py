@@ -13,7 +13,7 @@ from tests.rigs.nodes import Node
 from tests.rigs.paths import SCRIPTS
 from tests.rigs.ports import reserve_port
 from tests.rigs.waiting import wait_until
-from unbroken.reporting.board import read_board
+from unbroken.store.logs.board import read_board
 from unbroken.store.tiers.disk import DiskTier
 
 LOOP = SCRIPTS / "on_faulty_hardware.py"

@@ -172,6 +172,8 @@ def _print_departures(certificate: Certificate) -> None:
             console().print(
                 f"  changed on purpose: {change.pointer}: {change.before} -> {change.after}"
             )
+    for notice in certificate.step_downs:
+        console().print(styled("stepped down", "yellow", f": {notice}"))
     for step in certificate.skipped:
         console().print(f"skipped: step {step.step}: {step.reason}")
     for corruption in certificate.corruptions:

@@ -62,6 +62,7 @@ REMEDIES: dict[CauseKind, str] = {
         "Make all ranks call the same collectives, in the same order and with the same sizes."
     ),
     "refused": "Follow the advice in the error.",
+    "unbroken": "This is probably a bug in unbroken: please report it.",
     "unknown": "Read the job's output and the node's kernel log.",
 }
 
@@ -176,6 +177,7 @@ class Cause(Struct, frozen=True, kw_only=True):
         batch: The batch in progress, and the sample if the error came from one.
         part: The device or node that was found to be at fault.
         message: The whole error of a refusal, if `error` lacks its advice.
+        raised_in: The part of unbroken that has raised the error, if one has.
         way_out, follows_data, expired: See `Failure`.
     """
 
@@ -192,26 +194,28 @@ class Cause(Struct, frozen=True, kw_only=True):
     is_after_step: bool = False
     follows_data: bool = False
     expired: Timeout = ""
+    raised_in: str = ""
 
     @classmethod
     def of(cls, failure: Failure, own_node: str) -> Cause:
         """Describe a failure. `own_node` stands in where a job has only one node."""
         node = (failure.node or own_node) if failure.rank >= 0 else ""
-        step = failure.step
+        step, suspect = failure.step, failure.suspect
         is_after_step = False
         if step and failure.moment == "between_steps":
             step, is_after_step = step - 1, True
         return cls(
-            kind=failure.kind,
+            kind=failure.kind if suspect is None else "unbroken",
             rank=failure.rank,
             node=node,
             step=step,
             error=failure.summary or failure.error,
             line=failure.line,
-            batch=failure.batch,
+            batch=failure.batch if suspect is None else "",
             part=str(failure.culprit or ""),
             message=without_class(failure.message) if failure.kind == "refused" else "",
             way_out=failure.way_out,
+            raised_in="" if suspect is None or suspect.is_guess else suspect.part.subject,
             is_after_step=is_after_step,
             follows_data=failure.follows_data,
             expired=failure.expired,
@@ -231,6 +235,8 @@ class Cause(Struct, frozen=True, kw_only=True):
         if self.node:
             words.append(f"on {self.node}")
         words.append("failed")
+        if self.raised_in:
+            words.append(f"inside unbroken, in {self.raised_in},")
         if self.line:
             words.append(f"at {self.line}")
         if self.is_after_step:
@@ -249,6 +255,8 @@ class Cause(Struct, frozen=True, kw_only=True):
                 return remedy
         if self.part:
             return REPLACE_PART.format(self.part)
+        if self.raised_in:
+            return f"{REMEDIES[self.kind]} {self.way_out}".rstrip()
         if self.way_out:
             return f"{AFTER_RESTORE} {self.way_out}"
         if self.expired and self.kind in ("hang", "slow_rank", "timeout"):

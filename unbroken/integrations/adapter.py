@@ -34,6 +34,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import islice
 from types import TracebackType
 from typing import Any, ClassVar, Concatenate, NamedTuple, ParamSpec, TypeVar
 
@@ -41,6 +42,7 @@ from typing_extensions import Self
 
 from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.interpreter.meter import METER, decorated, metered, unmetered
+from unbroken.core.interpreter.restore_parts import TRAINING_DATA, is_left_out
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.data.failed import loaded
@@ -359,7 +361,19 @@ class Adapter:
         """
         self._release()
         if self.is_open:
+            self._judge(error)
             self.own_loop.leave(error)
+
+    def _judge(self, error: BaseException) -> None:
+        """Tell the launcher if one of our hooks or the restore has probably caused an error."""
+        loop = self.own_loop
+        loop.restore_errors.judge(error, loop.session, loop.completed, is_new=self._is_restore_new)
+
+    @property
+    def _is_restore_new(self) -> bool:
+        """Whether this start has yet to get further than both its snapshot and the last start."""
+        plan = self.own_loop.session.generation.plan
+        return self.own_loop.completed < max(plan.step + 1, plan.last_step)
 
     def abandon(self) -> None:
         """Like `close`, for a training that ends inside a step. That step is not saved."""
@@ -415,7 +429,7 @@ class Adapter:
 
         # Only now do the objects exist that the hooks create.
         self.own_loop.settle()
-        order.evaluation.restore(self.own_loop.rank_state)
+        order.restore_other_loaders()
 
         # The generators come last, because all of the above may draw from them.
         if not order.is_replaying:
@@ -469,6 +483,8 @@ class Adapter:
         self.start_epoch(epoch, done)
         length = self.resume_order.loader.length
         batches = self.resume_order.loader.iterate()
+        if length is not None and is_left_out(TRAINING_DATA):  # the epoch keeps its length
+            batches = islice(batches, length - done)
         while True:
             if done != length:
                 self.before_fetch()
@@ -661,7 +677,7 @@ class Adapter:
             raise
         self.safeguard = self.own_loop.safeguard
         self.loop_phase = LoopPhase.READY
-        order.connect(self.own_loop)
+        order.connect(self.own_loop, setup.batches_per_step)
         # Unless the training loader is known, it could be taken for one of the others.
         if setup.loader is not None:
             order.evaluation.find(setup.loader)
@@ -727,9 +743,10 @@ class Adapter:
     def _resume(self, setup: TrainingSetup) -> None:
         """Finish a restore, and prepare for `rewind`."""
         loop = self.own_loop
+        loop.restore_errors.note_missing_hooks()
         self.expect_rewind()
         self.load_rank_state(loop.rank_state)
-        self.resume_order.evaluation.restore(loop.rank_state)
+        self.resume_order.restore_other_loaders()
         self.resume_order.restore_generators()  # a loader may draw a seed when it gets its state
         if loop.completed and loop.state.has_stages and setup.stages is None:
             for stage in _by_key(setup.model, "model").values():

@@ -14,6 +14,8 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import timedelta
+from functools import partial
+from itertools import islice
 from types import FrameType
 from typing import Any, cast
 
@@ -24,6 +26,7 @@ from typing_extensions import Unpack
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.interpreter.frames import is_break
 from unbroken.core.interpreter.meter import metered
+from unbroken.core.interpreter.restore_parts import TRAINING_DATA, run_part
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.order.ledger import UNKNOWN_UNIT
@@ -275,9 +278,8 @@ class FollowedRun(Controls):
         loop = self._loop
         self._epoch_streams = loop.rank_state.get("epoch_rng", {})
         if self._loader is not None:
-            self._loader.restore(
-                loop.rank_state["loader"], is_resplit=loop.split_change is not None
-            )
+            saved, is_resplit = loop.rank_state["loader"], loop.split_change is not None
+            run_part(TRAINING_DATA, partial(self._loader.restore, saved, is_resplit=is_resplit))
             if loop.split_change is not None:
                 self._position.done = loop.split_change.batches(self._position.done)
         if loop.completed:
@@ -349,7 +351,7 @@ class FollowedRun(Controls):
         self._adapter.rewind()
         position = self._position
         length = self._loader.length
-        batches = self._loader.iterate(position.epoch, position.done, self._loop.streams)
+        batches = self._rest_of_epoch(self._loader)
         stepped_at = position.done
         while True:
             current_batch.epoch = position.epoch
@@ -388,6 +390,19 @@ class FollowedRun(Controls):
         is_at_boundary = self._loop.no_data()
         if is_at_boundary and length is None and self._is_last_epoch:
             self._loop.save_now()  # the end came unannounced, after the last step's boundary
+
+    def _rest_of_epoch(self, loader: PlainLoader) -> Iterator[tuple[Any, str]]:
+        """If the loader cannot be moved to its position, this yields its first batches."""
+        loop, epoch, done = self._loop, self._position.epoch, self._position.done
+        if not done:
+            return loader.iterate(epoch, 0, loop.streams)
+        moved: list[Iterator[tuple[Any, str]]] = []
+        if run_part(TRAINING_DATA, lambda: moved.append(loader.iterate(epoch, done, loop.streams))):
+            return moved[0]
+        steps = done / (self._updates.interval or 1)
+        loop.restore_errors.begin_epoch_again(TRAINING_DATA, loop.session, steps)
+        num_left = None if loader.length is None else loader.length - done
+        return islice(loader.iterate(epoch, 0, loop.streams), num_left)
 
     def steps(self, num: int) -> Iterator[int]:
         """Yield the unfinished iterations of `range(num)`, then close the run.

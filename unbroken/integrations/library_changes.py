@@ -20,6 +20,8 @@ from unbroken.core.log import logger
 from unbroken.worker.attach.trainings import has_run
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.job_files.own_checkpoints import train_without_run
+from unbroken.worker.link import WentPlain, tell
+from unbroken.worker.stepped_down import is_plain, step_downs
 
 
 def fits_libraries(
@@ -32,6 +34,8 @@ def fits_libraries(
 ) -> bool:
     """Return True if a job can be protected. Otherwise warn, and return False.
 
+    It is also False if the launcher has stepped down to the plain command.
+
     Args:
         directory: The run folder, or a function that finds it if it is needed.
         objects: The job's objects that are known so far. Their classes decide what is needed.
@@ -42,12 +46,19 @@ def fits_libraries(
     Raises:
         Refused: The folder holds a run, or the user has ruled out training without one.
     """
+
+    def folder() -> str:
+        return directory() if callable(directory) else os.fspath(directory)
+
+    if step_downs() and is_plain(folder()):  # the launcher has warned of it
+        train_without_run()
+        tell(WentPlain())
+        return False
     try:
         _require_names(objects, adapter)
         prepare()
     except MissingNames as error:
-        folder = directory() if callable(directory) else os.fspath(directory)
-        _go_on_unprotected(folder, error, (options or {}).get("if_unprotected"))
+        _go_on_unprotected(folder(), error, (options or {}).get("if_unprotected"))
         return False
     return True
 

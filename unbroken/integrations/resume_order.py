@@ -6,10 +6,17 @@ An exact resume depends on it.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
 
+from unbroken.core.interpreter.restore_parts import (
+    TRAINING_DATA,
+    is_left_out,
+    restore_value,
+    run_part,
+)
 from unbroken.core.launch.trial import PROGRESS
 from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.framework import FrameworkLoader
@@ -44,9 +51,10 @@ class ResumeOrder:
         """
         self._moved_position: Mapping[str, Any] | None = None
 
-    def connect(self, loop: OwnLoop) -> None:
-        """Call once the run is open."""
+    def connect(self, loop: OwnLoop, batches_per_step: int = 1) -> None:
+        """Call once the run is open. `batches_per_step` counts those of all ranks."""
         self._loop = loop
+        self._accumulation = max(1, batches_per_step // loop.session.exchange.world_size)
         self._may_skip = loop.may_skip
         self._tolerate_errors()
 
@@ -114,7 +122,9 @@ class ResumeOrder:
         self._loader.restore_rng()
         if self.is_replaying:
             self.is_replaying = False
-            self._loader.catch_up(self._loop.streams, self._restored_rng, self.saved_position())
+            self._loop.restore_errors.at_work = None
+            now, saved = self._restored_rng, self.saved_position()
+            run_part(TRAINING_DATA, partial(self._loader.catch_up, self._loop.streams, now, saved))
 
     @property
     def loader(self) -> FrameworkLoader:
@@ -167,9 +177,12 @@ class ResumeOrder:
     def restore_loader(self) -> None:
         """Restore the state of the samplers and the dataset."""
         if self._loader is not None and self._loop.is_resumed:
-            self._loader.restore(
-                self._loop.rank_state["place"], is_resplit=self._loop.split_change is not None
-            )
+            saved, is_resplit = self._loop.rank_state["place"], self._loop.split_change is not None
+            run_part(TRAINING_DATA, partial(self._loader.restore, saved, is_resplit=is_resplit))
+
+    def restore_other_loaders(self) -> None:
+        """Restore the workers of the evaluation's loaders."""
+        restore_value("the other loaders", partial(self.evaluation.restore, self._loop.rank_state))
 
     def position_loader(self, epoch: int, done: int, *, is_mid_epoch: bool) -> None:
         """Make the loader's next iteration that of `epoch`, without its first `done` batches."""
@@ -179,6 +192,9 @@ class ResumeOrder:
         if self._is_unplaced:
             self._end_resumed_step(is_mid_epoch=is_mid_epoch)
         streams = self._loop.streams
+        if is_left_out(TRAINING_DATA):
+            self._begin_epoch_again(epoch, done)
+            return
         saved = self.saved_position()
         if not is_mid_epoch:
             self._loader.begin(epoch, streams, skip=done)
@@ -192,7 +208,16 @@ class ResumeOrder:
             self._loader.begin(epoch, streams, skip=done)
         else:
             streams.write(self._restored_rng)
-            self._loader.enter(epoch, streams, saved, done)
+            run_part(TRAINING_DATA, partial(self._loader.enter, epoch, streams, saved, done))
+            self._loop.restore_errors.at_work = TRAINING_DATA
+
+    def _begin_epoch_again(self, epoch: int, done: int) -> None:
+        """The trainer still counts `done` batches, so the rest of its epoch gets the first ones."""
+        loop = self._loop
+        self.loader.begin(epoch, loop.streams)
+        if done:
+            steps = done / self._accumulation
+            loop.restore_errors.begin_epoch_again(TRAINING_DATA, loop.session, steps)
 
     def _end_resumed_step(self, *, is_mid_epoch: bool) -> None:
         """Make the loader's replay lead to the state after the repeated evaluation."""

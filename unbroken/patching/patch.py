@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import functools
 import itertools
+import os
 import re
 from collections.abc import Callable
 from enum import Enum
-from types import FrameType, FunctionType, MethodType, ModuleType
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from unbroken.patching.phase import ProcessPhase
@@ -25,6 +26,13 @@ _FUNCTION_TYPES = (FunctionType, MethodType, functools.partial)
 
 _applied: dict[Patch, None] = {}
 """An ordered set."""
+
+_left_out: set[Declaration] = set()
+_rows: dict[CodeType, Declaration] = {}
+"""The row of each function that a patch has installed."""
+_replaced: set[CodeType] = set()
+
+_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 class Feature(Enum):
@@ -62,7 +70,8 @@ class Declaration(NamedTuple):
             class. For a hook, these are the interfaces through which it is registered.
         purpose: What the job gains, as a sentence.
         phases: When it can be in place.
-        is_permanent: It is never undone.
+        is_permanent: It is never undone, except by `leave_out`.
+        is_optional: A job keeps its snapshots if it has to run without this row's patches.
         registered_in: The modules that register a hook, below `unbroken`. Empty for a patch.
     """
 
@@ -72,6 +81,7 @@ class Declaration(NamedTuple):
     phases: tuple[ProcessPhase, ...]
     is_permanent: bool = False
     registered_in: str = ""
+    is_optional: bool = False
 
     def expanded_targets(self) -> list[str]:
         """Return each target by its full name."""
@@ -93,7 +103,8 @@ class Patch:
         decorate: Gets each value, and returns what to install. It can put a meter around all
             that the patch adds to a call.
         **replacements: The new values, by name. A callable object that is no function needs a
-            method `switch_off`, for the case that `undo` describes.
+            method `switch_off`, for the case that `undo` describes. Its attribute `handler`, if it
+            has one, is the function that does its work.
 
     Raises:
         AttributeError: The owner lacks an attribute, as it may in another version of its library.
@@ -121,8 +132,13 @@ class Patch:
         if missing:
             raise AttributeError(f"{_name_of(owner)} has no {', '.join(missing)}")
         self._owner = owner
+        self._declaration = declaration
         self._changes: dict[str, _Change] = {}
+        if _left_out and declaration in _left_out:
+            return
         for name, replacement in replacements.items():
+            if callable(replacement) or isinstance(replacement, classmethod):
+                _record_codes(declaration, replacement, getattr(owner, name, None))
             value, switch_off = replacement, getattr(replacement, "switch_off", None)
             if not declaration.is_permanent and isinstance(value, _FUNCTION_TYPES):
                 value, switch_off = _with_switch(value, getattr(owner, name, value))
@@ -171,6 +187,50 @@ class _Change(NamedTuple):
 def applied_patches() -> list[Patch]:
     """Return the patches of modules and classes that are in force, oldest first."""
     return list(_applied)
+
+
+def leave_out(declaration: Declaration) -> None:
+    """Undo a row's patches of modules and classes. Its later patches change nothing."""
+    _left_out.add(declaration)
+    for patch in reversed(applied_patches()):
+        if patch._declaration is declaration:
+            patch.undo()
+
+
+def row_of(code: CodeType) -> Declaration | None:
+    """Return the row whose patch has installed this function, to tell whose error it raises."""
+    return _rows.get(code)
+
+
+def is_replaced(code: CodeType) -> bool:
+    """Return True for another library's function that a patch has replaced."""
+    return code in _replaced
+
+
+def _record_codes(declaration: Declaration, replacement: Any, original: Any) -> None:
+    theirs = _codes_of(original)
+    own = [code for code in _codes_of(replacement) if code.co_filename.startswith(_PACKAGE)]
+    # The last one is the hook itself. Those before it are decorators that many rows share.
+    if hooks := [code for code in own if code not in theirs] or own:
+        _rows[hooks[-1]] = declaration
+    _replaced.update(theirs)
+
+
+def _codes_of(function: Any) -> list[CodeType]:
+    """Return the code of a callable and of all that it wraps, from the outermost."""
+    codes = []
+    while function is not None:
+        if isinstance(function, functools.partial):
+            function = function.func
+        elif isinstance(function, MethodType | classmethod):
+            function = function.__func__
+        elif isinstance(function, FunctionType):
+            codes.append(function.__code__)
+            function = vars(function).get("__wrapped__")
+        else:  # an object that stands in for a built-in function, or that function
+            is_ours = hasattr(type(function), "switch_off")
+            function = getattr(function, "handler", None) if is_ours else None
+    return codes
 
 
 def real_caller(frame: FrameType) -> FrameType:

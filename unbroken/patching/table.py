@@ -34,6 +34,7 @@ LOST_MOUNTS = Declaration(
     "hide it.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 SPAWNED_RANKS = Declaration(
@@ -44,6 +45,7 @@ SPAWNED_RANKS = Declaration(
     "their errors. The loss of one fails the script.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 SAMPLE_IN_ERROR = Declaration(
@@ -52,6 +54,7 @@ SAMPLE_IN_ERROR = Declaration(
     "In a loader's worker, add the failing sample to the error that it sends.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 AFTER_FORK = Declaration(
@@ -128,6 +131,7 @@ IMPORT_LOG = Declaration(
     "List the libraries that local rank 0 imports, and the variables that they set, so that the "
     "server can import them before a restart.",
     ALWAYS,
+    is_optional=True,
 )
 
 EARLY_VARIABLES = Declaration(
@@ -136,6 +140,7 @@ EARLY_VARIABLES = Declaration(
     "Note the variables that libraries read while the server imports them. At a worker's first "
     "import of such a library, start a new interpreter if the script has set one of them.",
     ALWAYS,
+    is_optional=True,
 )
 
 # The launch record
@@ -146,6 +151,7 @@ FILE_OPENS = Declaration(
     "Record the small inputs and the outputs of the job. Give a restart the inputs of the first "
     "start.",
     ALWAYS,
+    is_optional=True,
 )
 
 FILE_CHANGES = Declaration(
@@ -155,6 +161,7 @@ FILE_CHANGES = Declaration(
     "Record the outputs of an attached job, and keep a repeated set-up or step from destroying "
     "them.",
     ALWAYS,
+    is_optional=True,
 )
 
 FILE_VIEW = Declaration(
@@ -164,6 +171,7 @@ FILE_VIEW = Declaration(
     "Show repeated code the files as its first attempt found them. A first start has none of "
     "these.",
     ALWAYS,
+    is_optional=True,
 )
 
 RECORDED_CODE = Declaration(
@@ -171,6 +179,7 @@ RECORDED_CODE = Declaration(
     "importlib.machinery.SourceFileLoader.{path_stats,get_data}",
     "Record the job's own modules, and give a restart their first content.",
     ALWAYS,
+    is_optional=True,
 )
 
 REMOVED_CODE = Declaration(
@@ -206,6 +215,7 @@ OUTPUT_NAMES = Declaration(
     "In an attached job, give a restart's set-up the first start's values, because output "
     "folders are named after them.",
     ALWAYS,
+    is_optional=True,
 )
 
 UNSEEDED_DRAWS = Declaration(
@@ -214,6 +224,7 @@ UNSEEDED_DRAWS = Declaration(
     "importlib._bootstrap._load_unlocked",
     "Give generators that the set-up never seeds the same draws at each start.",
     ALWAYS,
+    is_optional=True,
 )
 
 VARIABLE_READS = Declaration(
@@ -222,6 +233,7 @@ VARIABLE_READS = Declaration(
     "Note which environment variables the set-up reads, to tell a changed launch from the same "
     "one.",
     UNTIL_RUN_OPENS,
+    is_optional=True,
 )
 
 LOG_WRITES = Declaration(
@@ -250,6 +262,7 @@ BACKGROUND_SAVES = Declaration(
     "While an attached job's run is open, notice a save that goes on in the background, so that a "
     "stop waits for it and a restart repeats or names it.",
     (Phase.REPEATED_SET_UP, *STEPS),
+    is_optional=True,
 )
 
 # Attaching
@@ -329,6 +342,7 @@ OWN_SAVES_FIRST = Declaration(
     "Pause the writing of our checkpoints while the job saves its own.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 NATIVE_SAVES = Declaration(
@@ -338,6 +352,7 @@ NATIVE_SAVES = Declaration(
     "does not destroy them.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 FIRST_STEP = Declaration(
@@ -346,6 +361,7 @@ FIRST_STEP = Declaration(
     "keras.src.optimizers.base_optimizer.BaseOptimizer.apply",
     "Warn if the job trains without protection. Each removes itself within its first steps.",
     ALWAYS,
+    is_optional=True,
 )
 
 OWN_CHECKPOINT_GUARD = Declaration(
@@ -366,6 +382,7 @@ LOG_FILES = Declaration(
     "Continue the same log after a restart, with each step once.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 TRACKERS = Declaration(
@@ -376,6 +393,7 @@ TRACKERS = Declaration(
     "log its settings again.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 HYDRA_ERRORS = Declaration(
@@ -384,6 +402,7 @@ HYDRA_ERRORS = Declaration(
     "Keep the error that Hydra catches, for the failure's report.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 RAY_PROCESSES = Declaration(
@@ -402,6 +421,7 @@ PRETRAINED_ENTRY = Declaration(
     "Apply the next row while a model loads under ZeRO 3, on tested versions only.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 ZERO3_LOADING = Declaration(
@@ -413,6 +433,7 @@ ZERO3_LOADING = Declaration(
     "Under ZeRO 3, send no uninitialised weights between ranks, and in a restart read none that "
     "the restore overwrites.",
     ALWAYS,
+    is_optional=True,
 )
 
 WEIGHT_SYNC_ENTRY = Declaration(
@@ -420,6 +441,7 @@ WEIGHT_SYNC_ENTRY = Declaration(
     "<accelerator>.prepare",
     "Apply the next row if all ranks are certain to be restored, on tested versions only.",
     ALWAYS,
+    is_optional=True,
 )
 
 WEIGHT_SYNC = Declaration(
@@ -430,6 +452,7 @@ WEIGHT_SYNC = Declaration(
     "While a restarted Trainer wraps its model, skip the broadcasts of weights that the restore "
     "overwrites.",
     OUTSIDE_STEPS,
+    is_optional=True,
 )
 
 SKIPPED_COLLECTIVES = Declaration(
@@ -465,6 +488,7 @@ EARLY_LOADERS = Declaration(
     "Notice a loader that begins to iterate in its constructor.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 LOADER_POSITIONS = Declaration(
@@ -564,6 +588,7 @@ GRADIENT_NORM = Declaration(
     "torch.distributed.fsdp.FullyShardedDataParallel.clip_grad_norm_",
     "Read the gradient norm that the loop computes anyway, to find NaN and spikes.",
     STEPS,
+    is_optional=True,
 )
 
 FIRST_LOSS = Declaration(
@@ -572,6 +597,7 @@ FIRST_LOSS = Declaration(
     "Keep the first loss of each step that is not short, so that a restart can be compared with "
     "the interrupted step.",
     STEPS,
+    is_optional=True,
 )
 
 UNEVEN_INPUTS = Declaration(
@@ -596,6 +622,7 @@ FETCHES = Declaration(
     "See what a fetch changes in its dataset, so that a restart can restore it.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 LOADER_ITERATORS = Declaration(
@@ -630,6 +657,7 @@ PROGRESS_TASKS = Declaration(
     "Save the tasks of a progress bar, whose handles mean nothing to a restarted script.",
     ALWAYS,
     is_permanent=True,
+    is_optional=True,
 )
 
 FP8_SCALES = Declaration(

@@ -10,6 +10,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from unbroken.core.restarts.step_down import NEXT_LAUNCH
 from unbroken.core.scheduler.scheduler_job import OVER_BUDGET
 from unbroken.planner.quantities import duration
 from unbroken.reporting.spending import REMEDY
@@ -28,6 +29,7 @@ KINDS: dict[str, Level] = {
     "outage": "watch",
     "late": "watch",
     "shortage": "watch",
+    "stepped_down": "watch",
     "lagging": "watch",
     "recovering": "watch",
     "stopped": "watch",
@@ -79,6 +81,9 @@ def status_concerns(
     if problem := status.unprotected:
         text = f"The run is not protected since step {problem.since}: {problem.reason}."
         yield Concern("unprotected", text, f"{problem.remedy}.")
+    for part in status.step_downs:
+        kind = "unprotected" if part.level == "snapshots" else "stepped_down"
+        yield Concern(kind, part.notice, NEXT_LAUNCH)
     if failure := status.copy_failure:
         remedy = failure.outlook if status.state in ("running", "recovering") else _COPY_LATER
         yield Concern("copy_failed", failure.text, remedy)

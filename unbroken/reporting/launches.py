@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from unbroken.core.errors import Damaged
 from unbroken.core.host.mounts import mounts
@@ -24,9 +25,9 @@ from unbroken.core.ports import Clock, unix_time
 from unbroken.core.restarts.board import Board
 from unbroken.diagnosis.causes import GiveUpReport
 from unbroken.reporting.attempt import Attempt
-from unbroken.reporting.board import RENEW_S, advanced, current
 from unbroken.reporting.ledger import Ledger, account
 from unbroken.reporting.status import State, Status, with_board
+from unbroken.store.logs.board import RENEW_S, advanced, current
 
 FOLDER = "launches"
 SAVE_INTERVAL_S = 30.0
@@ -184,7 +185,7 @@ def launch_status(launch: Launch, now_s: float) -> Status:
         finished=finished,
     )
     board = current(launch.board, now_s)
-    return with_board(status, board if launch.exit_code is None else Board(excluded=board.excluded))
+    return with_board(status, board if launch.exit_code is None else replace(board, waiting=None))
 
 
 def _attempts(launch: Launch) -> Iterator[Attempt]:

@@ -29,11 +29,11 @@ from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.core.readable.wear import Wear
 from unbroken.core.restarts.board import Board, Waiting
 from unbroken.core.restarts.failures import Move
+from unbroken.core.restarts.step_down import StepDown
 from unbroken.core.scheduler.scheduler_job import stop_in_words
 from unbroken.diagnosis.causes import GiveUpReport, parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.reporting.attempt import Attempt
-from unbroken.reporting.board import current, read_board
 from unbroken.reporting.spending import Spending, read_spending
 from unbroken.reporting.timeline import (
     RECENT_STEPS,
@@ -44,6 +44,7 @@ from unbroken.reporting.timeline import (
     to_unix,
 )
 from unbroken.store.copies.archived import only_archived
+from unbroken.store.logs.board import current, read_board
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import newest_generation
@@ -75,6 +76,7 @@ class Status(Struct, frozen=True, kw_only=True):
         stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "budget", or "".
         waiting: What a job that is "recovering" waits for.
         excluded: The moves that have left a device or node out of the job.
+        step_downs: The parts of unbroken that the last launch has left out after errors in them.
         shortages: What was given back to a job that is short of memory or disk space, and what
             protection remains.
         wear: What a live job's checkpoints have lately written, scaled to a day.
@@ -108,6 +110,7 @@ class Status(Struct, frozen=True, kw_only=True):
     wear: Wear | None = None
     spending: Spending | None = None
     copy_failure: CopyFailure | None = None
+    step_downs: tuple[StepDown, ...] = ()
 
     @property
     def nearest_tier(self) -> TierStatus | None:
@@ -168,6 +171,15 @@ def read_status(
         and _is_live(lease, now_s)
     ):
         board = msgspec.structs.replace(board, waiting=_posted(lease.status, now_s).waiting)
+    # No worker reports to the agent then, which only stays for as long as the launcher does.
+    if status.gave_up is None and any(part.level == "snapshots" for part in board.step_downs):
+        is_live = lease is not None and _is_live(lease, now_s)
+        status = msgspec.structs.replace(
+            status,
+            state="running" if is_live else "stopped",
+            detail="the job has gone on without this run",
+            eta_s=None,
+        )
     return with_board(status, board)
 
 
@@ -198,7 +210,7 @@ def status_before_run(tier: Tier, now_s: float) -> Status | None:
 
 def with_board(status: Status, board: Board) -> Status:
     """Add what the launcher says. While it waits, the job is alive, even if no agent is."""
-    status = msgspec.structs.replace(status, excluded=board.excluded)
+    status = msgspec.structs.replace(status, excluded=board.excluded, step_downs=board.step_downs)
     if board.waiting is None:
         return status
     return msgspec.structs.replace(

@@ -20,6 +20,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from unbroken.core.errors import LayoutMismatch
+from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.limits import MAX_DEPTH
 from unbroken.core.log import logger
 from unbroken.state import (
@@ -38,6 +39,11 @@ from unbroken.state.rebuild import DICT_LIKE, LIST_LIKE, Builder, Pieces
 
 _WRAPPERS = ("module.", "_orig_mod.")
 _INNER_WRAPPER = re.compile(r"(?:(?<=^)|(?<=\.))(?:module|_orig_mod)\.")
+
+_EXTRAS = ("/extras/", "/rank_extras/")
+"""A restart may leave out the objects below these pointers."""
+_TRAINERS_COUNTERS = "/extras/trainer"
+"""Without its step and epoch, a trainer would begin the whole schedule again."""
 
 Path = tuple[Any, ...]
 
@@ -534,6 +540,9 @@ class _Load:
             return target
         if isinstance(target, dict | list | tuple | deque | set) and type(target) is not torch.Size:
             return self._put_container(pointer, target)
+        if has_state(target) and pointer.startswith(_EXTRAS) and pointer != _TRAINERS_COUNTERS:
+            restore_value(f"`{pointer[1:]}`", lambda: self._put_object(pointer, target))
+            return target
         if has_state(target):
             return self._put_object(pointer, target)
         return self.builder.build(pointer)

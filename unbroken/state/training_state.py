@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
@@ -34,6 +35,7 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged
+from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
 from unbroken.core.tensors.boxes import Box
@@ -119,6 +121,10 @@ def keyed_parts(value: Any, what: str) -> dict[str, Any]:
     if isinstance(value, list | tuple):
         return {str(i): item for i, item in enumerate(value)} if len(value) != 1 else {"": value[0]}
     return {"": value}
+
+
+def _load(scheduler: Any, pieces: Pieces, pointer: str) -> None:
+    scheduler.load_state_dict(build_for(pieces, pointer, scheduler.state_dict()))
 
 
 def _unknown_schedule(parts: Parts) -> list[str]:
@@ -502,13 +508,13 @@ class TrainingState:
             optimizer.restore_strides(naming.strides)
         precision.cast_moments(parts.optimizers.values())
         for key, scheduler in parts.schedulers.items():
-            scheduler.load_state_dict(
-                build_for(
-                    pieces, f"/scheduler/{pointers.token(key)}".rstrip("/"), scheduler.state_dict()
-                )
+            pointer = f"/scheduler/{pointers.token(key)}".rstrip("/")
+            restore_value(
+                f"the scheduler {key}".strip(), partial(_load, scheduler, pieces, pointer)
             )
         if precision.keeps_scaler:
-            parts.scaler.load_state_dict(rebuild(pieces, "/scaler"))
+            saved = rebuild(pieces, "/scaler")
+            restore_value("the loss scaler", partial(parts.scaler.load_state_dict, saved))
         if has_own_extras:
             load_into(
                 pieces,

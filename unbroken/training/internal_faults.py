@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import dis
-import signal
 from collections.abc import Iterator
 from types import TracebackType
 
 from unbroken.core.errors import StepLost, UnbrokenError
 from unbroken.core.interpreter.optional_part import PACKAGE
-from unbroken.core.ports import failpoint
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.suspects import is_from_outside
 
 _MEMORY_KINDS = ("device_memory", "host_memory")
 _OTHERS_KINDS = ("device", *_MEMORY_KINDS, "peer", "network", "timeout")
@@ -24,12 +23,10 @@ def is_own_fault(error: Exception) -> bool:
     """Return True for an error inside unbroken's code that nobody has raised on purpose."""
     if isinstance(error, UnbrokenError | StepLost | ExchangeFailed | Warning | MemoryError):
         return False
-    if kind_of_exception(error) in _OTHERS_KINDS:
+    if kind_of_exception(error) in _OTHERS_KINDS or is_from_outside(error):
         return False
     frames = list(_frames(error.__traceback__))
     codes = [frame.tb_frame.f_code for frame in frames]
-    if failpoint.__code__ in codes or any(code in codes for code in _signal_handlers()):
-        return False
     # An attached script has passed us no arguments, and would not have been asked for its state.
     if has_trained():
         return True
@@ -53,13 +50,6 @@ def _frames(frame: TracebackType | None) -> Iterator[TracebackType]:
     while frame is not None:
         yield frame
         frame = frame.tb_next
-
-
-def _signal_handlers() -> list[object]:
-    """A handler runs wherever the main thread is, so its error may surface in our frames."""
-    return [
-        getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()
-    ]
 
 
 def _is_our_raise(frame: TracebackType) -> bool:

@@ -13,7 +13,7 @@ from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.readable.error_text import encodable
 from unbroken.diagnosis.batch import describe_batch
 
-_STARTERS = (
+STARTERS = (
     runpy.run_path.__code__.co_filename,
     *(f"{PACKAGE}worker/{name}.py" for name in ("__main__", "script", "forkserver/server")),
 )
@@ -36,7 +36,7 @@ def error_report(error: BaseException, frames: TracebackType | None) -> str:
 
 def programs_frames(frames: TracebackType | None) -> TracebackType | None:
     """Leave out the frames that only start the program."""
-    while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_STARTERS):
+    while frames is not None and frames.tb_frame.f_code.co_filename.startswith(STARTERS):
         frames = frames.tb_next
     return frames
 

@@ -27,6 +27,9 @@ from unbroken.worker.link import LAUNCH_FILE, Failed, Refusing, Staged, tell
 from unbroken.worker.rank_errors import tell_last_error
 from unbroken.worker.restarting import exit_without_unwinding
 
+observers: list[Callable[[BaseException], None]] = []
+"""Each is called with an error that leaves one of our blocks, or that ends the process."""
+
 
 @contextlib.contextmanager
 def uncatchable(
@@ -46,7 +49,20 @@ def uncatchable(
     except (Exception, SystemExit) as error:
         if is_attached and _is_own_request(error) and environment(LAUNCH_FILE):
             _exit_for(error, leave)
+        _observe(error)
         raise
+
+
+def exit_at_once(error: Exception) -> None:
+    """End the process as if this error were uncaught. Returns if there is no launcher."""
+    if environment(LAUNCH_FILE):
+        _exit_for(error, lambda error: None)
+
+
+def _observe(error: BaseException) -> None:
+    for observer in observers:
+        with contextlib.suppress(Exception):  # a second error must not hide this one
+            observer(error)
 
 
 def _is_own_request(error: BaseException) -> bool:
@@ -152,6 +168,7 @@ def write_error_file(error: BaseException, frames: TracebackType | None) -> None
     A failure to write must not hide the error itself.
     """
     tell_last_error(error)
+    _observe(error)
     path = environment("TORCHELASTIC_ERROR_FILE")
     if os.path.exists(path):
         return

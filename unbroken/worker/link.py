@@ -25,6 +25,7 @@ from unbroken.core.protocol.messages import Note
 from unbroken.core.protocol.pace import Pace
 from unbroken.core.restarts.failures import Moment
 from unbroken.core.restarts.silence import Transport
+from unbroken.core.restarts.step_down import StepDown, Suspect
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.health.records import Finding
 from unbroken.worker.attached_link import own_placeholder
@@ -102,14 +103,23 @@ class Raised(Struct, frozen=True, tag=True):
     moment: Moment
 
 
-class Doubted(Struct, frozen=True, tag=True):
-    """A worker is about to exit with an error that its restore has probably caused.
+class Suspected(Struct, frozen=True, tag=True):
+    """A part of unbroken has probably caused a worker's error.
 
-    See `Failure.way_out`.
+    Attributes:
+        text: The beginning of the error's text. The script may catch it, and fail in another way.
+        way_out: See `Failure`.
+        step: The step in progress, if the suspect is a guess.
     """
 
-    step: int
+    suspect: Suspect
+    text: str
     way_out: str
+    step: int | None = None
+
+
+class WentPlain(Struct, frozen=True, tag=True):
+    """A worker trains without the unfinished run, as its launcher has decided."""
 
 
 class Blamed(Struct, frozen=True, tag=True):
@@ -339,7 +349,8 @@ Request = (
     | Ended
     | Blamed
     | Raised
-    | Doubted
+    | Suspected
+    | WentPlain
     | Staged
     | Sampled
     | Fits
@@ -363,6 +374,7 @@ class Conditions(Struct, kw_only=True):
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
             `bad_step` (I22).
         follows_mismatch: The previous workers have ended in collectives that did not match.
+        step_downs: The parts of unbroken that the workers leave out.
         failed_s: The Unix time of the failure since which no step has finished, or None.
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
@@ -390,6 +402,7 @@ class Conditions(Struct, kw_only=True):
     moves_ranks: bool = False
     bad_step: int = 0
     follows_mismatch: bool = False
+    step_downs: tuple[StepDown, ...] = ()
     failed_s: float | None = None
     notes: list[Note] = []
     stop_signal: str = ""

@@ -33,11 +33,14 @@ from unbroken.worker.attach.trainings import has_run, has_trained, nearest_train
 from unbroken.worker.attached_link import Recording, ask, own_placeholder
 from unbroken.worker.job_files.check import watch_files
 from unbroken.worker.job_files.current import end, install, job_files
+from unbroken.worker.job_files.own_checkpoints import must_resume
 from unbroken.worker.job_files.process import JobFiles
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
 from unbroken.worker.record.current import is_inherited, launch_record
 from unbroken.worker.record.inputs import NOT_AVAILABLE, NOT_USED
 from unbroken.worker.record.launch_record import Process, short_digest
+from unbroken.worker.stepped_down import leave_out_hooks
+from unbroken.worker.suspects import watch_errors
 
 _RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")
 _SHELLS = ("bash", "sh", "dash", "zsh")
@@ -70,6 +73,8 @@ def begin(
     Raises:
         UnbrokenError: The run's storage fails, and this node has no copy of the record.
     """
+    watch_errors()
+    leave_out_hooks()
     if (trial := trial_in_force()) is not None:
         watch_files(trial, has_trained)
     if launch_record() is not None and spawned_rank is None:
@@ -202,9 +207,17 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         has_other_nodes=environment("GROUP_WORLD_SIZE", "1") != "1",
         has_delegated=lambda: not has_trained() and _num_trained(link) > num_trained,
         is_training_program=is_training_program,
+        sees_all_outputs=attachment is not None and _must_see_outputs(launch),
         shared=_shared_folder(command) if attachment is not None else "",
         ask=partial(ask, link),
     )
+
+
+def _must_see_outputs(launch: Launch) -> bool:
+    """Return True if the program has to resume by itself, or if a file cannot be hidden."""
+    hooks = {part.name for part in launch.step_downs if part.level == "hook"}
+    has_run = bool(launch.runs) and all(part.level != "snapshots" for part in launch.step_downs)
+    return not hooks.isdisjoint(("file_opens", "file_view")) or (not has_run and must_resume())
 
 
 def _shared_folder(command: str) -> str:

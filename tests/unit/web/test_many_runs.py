@@ -16,8 +16,8 @@ from unbroken.cli.app import app
 from unbroken.core.ports import SystemClock
 from unbroken.core.restarts.board import Board, Waiting
 from unbroken.reporting import run_folders
-from unbroken.reporting.board import write_board
 from unbroken.reporting.run_folders import find_runs
+from unbroken.store.logs.board import write_board
 from unbroken.store.logs.journal import read_outline
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.object import ObjectTier

@@ -59,6 +59,7 @@ from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.ports import Tier
 from unbroken.core.readable import progress
 from unbroken.store.commits.quantise import in_words
+from unbroken.store.logs.board import read_board
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.log import is_exact
 from unbroken.store.packs.stored_state import StoredState
@@ -167,6 +168,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
         total_steps: The planned length of the run, if it is recorded.
         unchecked: What the certificate says nothing about.
         resumes: Whether each resume is verified, not verified or inexact, oldest first.
+        step_downs: What the last launch has given up after errors of unbroken, as sentences.
     """
 
     certified: bool
@@ -200,6 +202,7 @@ class Certificate(Struct, frozen=True, kw_only=True):
     total_steps: int | None = None
     unchecked: list[str] = []
     resumes: list[Resume] = []
+    step_downs: list[str] = []
 
 
 def certify(
@@ -297,6 +300,7 @@ def certify(
         finished=is_finished(events) if records_end else None,
         total_steps=planned_steps(events),
         resumes=resumes,
+        step_downs=[part.notice for part in read_board(tier, 0.0).step_downs],
         unchecked=[]
         if against is not None
         else _unchecked(history, has_recomputed=superseded_equal is not None),

@@ -29,7 +29,7 @@ from unbroken.core.journal.events import RECOVERY
 from unbroken.core.launch.faults import Fault, Struck, record_strike
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.health.drains import read_drains, read_roster
-from unbroken.reporting.board import read_board
+from unbroken.store.logs.board import read_board
 
 STEPS_BETWEEN_FAULTS = 2 * INTERVAL_STEPS
 HEALTH_INTERVAL_S = 1

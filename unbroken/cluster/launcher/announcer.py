@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec import to_builtins
+from msgspec.structs import replace
 
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import ProgressMonitor
@@ -17,9 +18,10 @@ from unbroken.core.protocol.messages import Posted
 from unbroken.core.restarts.board import Board, Waiting
 from unbroken.core.restarts.failures import Failure, Move, describe
 from unbroken.core.restarts.isolation import excluded
+from unbroken.core.restarts.step_down import NEXT_LAUNCH
 from unbroken.diagnosis.causes import Cause
-from unbroken.reporting.board import RENEW_S, advanced
 from unbroken.reporting.launches import LaunchRecorder
+from unbroken.store.logs.board import RENEW_S, advanced
 
 NO_RUN_WARNING = (
     "WARNING: the script had not opened an unbroken run, and is restarted from its first line. "
@@ -76,6 +78,9 @@ class Announcer:
                 and move.outcome not in job.reason
             ):
                 self._say(f"{move.outcome}: {move.reason}")
+        for part in job.step_downs:
+            if part not in self._board.step_downs:
+                self._say(f"WARNING: {part.notice} {NEXT_LAUNCH}")
         if is_training:
             self._over = job.waiting
         waiting = None if job.waiting == self._over else job.waiting
@@ -83,10 +88,9 @@ class Announcer:
             waiting = job.standstill.waiting
         if job.silence is not None:
             waiting = job.silence.waiting
-        if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
-            self._board = Board(
-                time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded
-            )
+        board = Board(waiting=waiting, excluded=self.excluded, step_downs=job.step_downs)
+        if board != replace(self._board, time_s=0.0):
+            self._board = replace(board, time_s=unix_time(self._clock))
         self._launches.post(self._board)
         # The agent would still show a wait for an exit when this launcher has gone.
         if job.standstill is None or job.standstill.cause.stage != "exit":

@@ -17,7 +17,7 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.restarts.board import Board
 from unbroken.health.job.alerts import Alert
-from unbroken.reporting.board import RENEW_S, advanced, write_board
+from unbroken.store.logs.board import RENEW_S, advanced, write_board
 from unbroken.store.tiers.choose import tier_at
 
 CLOSE_S = 2.0
@@ -90,6 +90,11 @@ class Bulletin:
         alerts = [
             Alert(f"{move.outcome}: {move.reason}", "failing", [move.part.node], snapshot=False)
             for move in new
+        ]
+        alerts += [
+            Alert(part.notice, "suspect", [], snapshot=False)
+            for part in board.step_downs
+            if part not in before.step_downs
         ]
         if _has_lasted(board) and not _has_lasted(before):
             alerts.append(Alert(f"The job is {board.waiting}", "suspect", [], snapshot=False))

@@ -258,8 +258,12 @@ class Evidence:
             )
         if attempt.blamed is not None:
             failure = replace(failure, step=attempt.blamed)
-        if (doubted := attempt.doubted) is not None and failure.kind in ("script", "data"):
-            return replace(failure, step=doubted.step, way_out=doubted.way_out, is_mistake=False)
+        # The other ranks of a restore raise an error that quotes the first one.
+        text = f"{failure.error}\n{failure.message}"
+        report = next((one for one in attempt.suspected if one.text in text), None)
+        if report is not None and failure.kind in ("script", "data"):
+            step = report.step or failure.step
+            return replace(failure, step=step, suspect=report.suspect, way_out=report.way_out)
         if attempt.skippable is not None and failure.kind in SKIPPABLE:
             return replace(failure, is_skippable=True, step=attempt.skippable)
         return failure

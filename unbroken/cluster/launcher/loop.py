@@ -255,6 +255,9 @@ class Launcher:
         name = job.leader.job or job.members[0].id
         launch.id = launch.id or name
         launch.round = f"{name}-{job.round}"
+        if launch.step_downs != job.step_downs:
+            launch.step_downs = job.step_downs
+            self._pool.clear_standbys()
         is_founder = not job.round and job.index_of(self.meeting.node.id) is not None
         if not is_founder and not self._rounds.job.members:
             self._pool.links.apply(RunExpected(job.run))

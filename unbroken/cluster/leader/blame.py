@@ -42,7 +42,7 @@ def root_cause(
         cause = replace(cause, node=members[index].host)
     # Node 0's agent keeps the journal, so it knows the exact step.
     progress = reports[0] if reports else cause
-    step = cause.step if cause.is_skippable or cause.way_out else progress.step
+    step = cause.step if cause.is_skippable or cause.suspect else progress.step
     return replace(
         cause, index=index or 0, run=progress.run, step=step, committed=progress.committed
     )
@@ -86,14 +86,14 @@ def _located(
     )
 
 
-def _precedence(failure: Failure) -> tuple[int, bool, bool]:
+def _precedence(failure: Failure) -> tuple[int, bool, bool, bool]:
     """Order failures from different nodes, whose clocks cannot be compared: the likeliest root
     cause first.
     """
     is_certain = any(
         code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for _, code in failure.codes
     )
-    return HEARSAY.get(failure.kind, 0), not failure.broken, not is_certain
+    return HEARSAY.get(failure.kind, 0), not failure.broken, not is_certain, not failure.suspect
 
 
 def _exit_codes(cause: Failure, causes: Sequence[Failure]) -> tuple[tuple[int, int], ...]:

@@ -17,6 +17,7 @@ from unbroken.core.protocol.pace import Pace
 from unbroken.core.restarts.board import Waiting
 from unbroken.core.restarts.failures import Failure, Move
 from unbroken.core.restarts.silence import Transport
+from unbroken.core.restarts.step_down import StepDown
 from unbroken.diagnosis.hangs import Late
 from unbroken.worker.link import Fits, Stage
 
@@ -397,6 +398,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         reason: Why the last round ended, or the job.
         failure: What ended the last round. None if that was planned.
         moves: Where ranks were moved, and which parts are left out, oldest first.
+        step_downs: The parts of unbroken that the workers leave out, oldest first.
         test: The test that the next round waits for.
         waiting: What else it waits for. After an outage, this stays set during the round that tries
             again.
@@ -438,6 +440,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     failure: Failure | None = None
     exit_code: int = 0
     moves: tuple[Move, ...] = ()
+    step_downs: tuple[StepDown, ...] = ()
     test: NodeTest | None = None
     waiting: Waiting | None = None
     standstill: Standstill | None = None

@@ -32,6 +32,7 @@ from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.errors import GaveUp
 from unbroken.core.restarts.board import Waiting, subject_of
 from unbroken.core.restarts.failures import Failure
+from unbroken.core.restarts.own_errors import in_force_after
 from unbroken.core.restarts.restart_policy import Options, Verdict, decide, exit_code
 from unbroken.diagnosis.causes import Cause
 
@@ -288,6 +289,7 @@ class Membership:
             verdict.decision != "restart"
             or verdict.move
             or verdict.undone
+            or failure.suspect is not None  # all ranks step down together
             or must_pause
             or must_restart_all
         ):
@@ -410,7 +412,8 @@ class Membership:
     def _judge(self, failure: Failure, waiting: list[Node]) -> Verdict:
         roster = self._roster
         room = nearest_first(room_of(roster, failure.index, waiting), failure.place)
-        verdict = decide(roster.now_s, remembered(self._history, failure), self._options, room)
+        history = remembered(self._history, failure)
+        verdict = decide(roster.now_s, history, self._options, room, roster.job.step_downs)
         if roster.is_alone:
             return verdict
         return replace(
@@ -444,6 +447,10 @@ class Membership:
             failure=failure,
             waiting=awaited,
         )
+        job = self._roster.job
+        if (step_downs := in_force_after(failure, job.step_downs)) != job.step_downs:
+            # The hot standbys have run their set-up with other parts.
+            self._roster.job = replace(job, step_downs=step_downs, standby_groups=())
 
     # Before a round
 

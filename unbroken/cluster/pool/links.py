@@ -58,7 +58,7 @@ class Attempt:
         skippable: The step in which one has failed, if it may be left out.
         blamed: The step in which one has failed, if the journal does not end there.
         moment: The part of its loop in which one has raised an error.
-        doubted: The report of one whose restore may have caused its error.
+        suspected: The reports of those that name a part of unbroken as their error's cause.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         ends: How ranks have failed, in the order in which that became known.
         paces, occupied: By rank.
@@ -68,7 +68,7 @@ class Attempt:
     skippable: int | None = None
     blamed: int | None = None
     moment: Moment = ""
-    doubted: link.Doubted | None = None
+    suspected: list[link.Suspected] = field(default_factory=list)
     corrupt: dict[int, str] = field(default_factory=dict)
     ends: list[RankEnd] = field(default_factory=list)
     has_stepped: bool = False
@@ -228,8 +228,8 @@ class WorkerLinks(Machine):
                 self.attempt.blamed = step
             case link.Raised(moment):
                 self.attempt.moment = moment
-            case link.Doubted():
-                self.attempt.doubted = request
+            case link.Suspected():
+                self.attempt.suspected.append(request)
             case link.Staged(stage):
                 self.stages[pid] = request
                 if stage == "loop":

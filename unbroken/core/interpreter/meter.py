@@ -92,6 +92,9 @@ def unmetered(function: Callable[P, T]) -> Callable[P, T]:
 unmetered_next: Callable[..., Any] = unmetered(next)
 """For a hook that reads the script's loader, sampler or dataset."""
 
+UNMETERED_CODE = unmetered_next.__code__
+"""In a traceback, the frames below this one do the script's work."""
+
 
 def decorated(value: Any, decorator: Callable[[Any], Any]) -> Any:
     """Apply `metered` or `unmetered` to an attribute's value, if it is Python code.

@@ -16,12 +16,15 @@ from unbroken.core.restarts.step_down import StepDown
 
 
 class PartRunner(Protocol):
-    """Decides whether a part runs, and what its error means. See `training/own_loops/stepping.py`."""
+    """Decides whether a part runs, and what its error means: see `own_loops/restore_errors.py`."""
 
     def run(self, part: StepDown, action: Callable[[], object]) -> bool: ...
 
     def is_left_out(self, part: StepDown) -> bool: ...
 
+
+TRAINING_DATA = StepDown("data", "the training data")
+"""The position of a trainer's loader."""
 
 _runners: list[PartRunner] = []
 """Empty outside a run that follows an external loop. Each part then runs, and its errors pass."""

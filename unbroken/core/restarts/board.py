@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from unbroken.core.restarts.failures import CauseKind, Move
+from unbroken.core.restarts.step_down import StepDown
 
 _AWAITED: dict[CauseKind, str] = {
     "storage": "storage",
@@ -41,12 +42,13 @@ class Board(Struct, frozen=True, kw_only=True):
     """What a job waits for, and which parts it has left out.
 
     It is the state at the Unix time `time_s`. `excluded` has the moves whose parts are out of the
-    job.
+    job, and `step_downs` the parts of unbroken that it does without.
     """
 
     time_s: float = 0.0
     waiting: Waiting | None = None
     excluded: tuple[Move, ...] = ()
+    step_downs: tuple[StepDown, ...] = ()
 
 
 def subject_of(kind: CauseKind) -> str:

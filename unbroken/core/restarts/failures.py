@@ -8,11 +8,14 @@ from typing import Literal
 
 from msgspec import Struct
 
+from unbroken.core.restarts.step_down import StepDown, Suspect
+
 CauseKind = Literal[
     "script", "data", "host_memory", "device_memory", "network", "timeout", "peer", "device",
     "node", "refused", "unknown", "hang", "device_hang", "mismatch", "slow_rank", "storage",
-    "service",
+    "service", "unbroken",
 ]  # fmt: skip
+"""Only a `Cause` has the kind "unbroken". Its `Failure` has a suspect, which may yet be cleared."""
 
 OUTAGES: tuple[CauseKind, ...] = ("storage", "service", "network")
 """The kinds that may end by themselves."""
@@ -133,7 +136,9 @@ class Failure(Struct, frozen=True, kw_only=True):
         stalled_s: For how long a hang or a node's silence had lasted by then.
         ran_s: How long the attempt has lasted.
         failed_test: How `place` has failed the test that followed.
-        way_out: For an error that has appeared only after a restore, how to go on without one.
+        suspect: The part of unbroken that has probably caused the error.
+        way_out: If there is a suspect, how a person can go on.
+        steps_down, takes_back: The part that later starts leave out, or have again.
         move, culprit, follows_data, skips: See `restart_policy.Verdict`.
         simplifies: Always False. It is a key of the released JSON output.
     """
@@ -172,6 +177,9 @@ class Failure(Struct, frozen=True, kw_only=True):
     is_cut_off: bool = False
     expired: Timeout = ""
     stalled_s: float = 0.0
+    suspect: Suspect | None = None
+    steps_down: StepDown | None = None
+    takes_back: StepDown | None = None
 
     @property
     def what(self) -> str:

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from unbroken.core.restarts.bad_steps import SKIPPABLE
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES, OUTAGES, Failure, HardwarePart, Move
 from unbroken.core.restarts.isolation import Finding, Room, excluded, investigate, streaks
+from unbroken.core.restarts.own_errors import rule_on
+from unbroken.core.restarts.step_down import StepDown
 
 OUTAGE_S = 1800
 NODE_START_S = 300.0
@@ -24,8 +26,6 @@ One that is not up after this long will not come.
 
 RELEASE_S = 300.0
 """How long killed workers may take to release their devices."""
-
-MAX_DOUBTED = 3
 
 MAX_PAUSE_S = 60.0
 MIN_DEVICE_PAUSE_S = 5.0
@@ -76,6 +76,7 @@ class Verdict(Struct, frozen=True):
         culprit: The part that the failure is known to follow.
         follows_data: The job stops for an error that skipping its step would get past.
         skips: The failure follows the data, so the workers may leave its step out.
+        ruled: The last failure with what `own_errors.rule_on` has decided, if it was asked.
     """
 
     decision: Literal["restart", "stop", "done"]
@@ -86,9 +87,11 @@ class Verdict(Struct, frozen=True):
     skips: bool = False
     outage: Outage | None = None
     follows_data: bool = False
+    ruled: Failure | None = None
 
     def applied_to(self, failure: Failure) -> Failure:
         """Return the failure as the history must have it."""
+        failure = self.ruled or failure
         is_eviction = self.move is not None and self.move.kind != "exchange"
         is_blameless = self.outage is not None and failure.kind == "device_memory"
         return replace(
@@ -107,14 +110,32 @@ NO_ROOM = Room()
 
 
 def decide(
-    now_s: float, history: Sequence[Failure], options: Options, room: Room = NO_ROOM
+    now_s: float,
+    history: Sequence[Failure],
+    options: Options,
+    room: Room = NO_ROOM,
+    step_downs: Sequence[StepDown] = (),
 ) -> Verdict:
     """Decide what to do after the last failure in `history`.
 
-    `now_s` uses the clock of `Failure.at_s`.
+    `now_s` uses the clock of `Failure.at_s`. `step_downs` are the parts of unbroken that the failed
+    start has left out.
     """
     if not history:
         return Verdict("done", "all workers ended by themselves")
+    ruling = rule_on(history, step_downs)
+    if ruling.decision == "stop":
+        return Verdict("stop", ruling.reason, ruled=ruling.failure)
+    verdict = _decide(now_s, [*history[:-1], ruling.failure], options, room)
+    if ruling.failure is history[-1] and not ruling.reason:
+        return verdict
+    if verdict.decision == "stop":
+        return replace(verdict, ruled=replace(ruling.failure, steps_down=None))
+    reason = "; ".join(filter(None, [verdict.reason, ruling.reason]))
+    return replace(verdict, reason=reason, ruled=ruling.failure)
+
+
+def _decide(now_s: float, history: Sequence[Failure], options: Options, room: Room) -> Verdict:
     last, what = history[-1], history[-1].what
     if reason := _final_reason(last, options):
         return Verdict("stop", reason)
@@ -123,7 +144,9 @@ def decide(
         return waiting
 
     used, _ = _spent(history, room.moves)
-    found = investigate(history, room, may_exchange=used <= options.max_restarts)
+    # An error of ours has its own experiment, and two at once would prove nothing.
+    may_exchange = used <= options.max_restarts
+    found = Finding() if last.suspect else investigate(history, room, may_exchange=may_exchange)
     if found.move is not None and options.max_restarts:
         reason = f"{what}; {found.move.outcome}"
         return Verdict("restart", reason, found.move, found.undone, found.culprit)
@@ -265,6 +288,8 @@ def _judge_repeats(
     try.
     """
     last, alike = history[-1], _alike(history, moves)
+    if last.suspect is not None:  # `rule_on` has counted its repeats
+        return None
     limit = options.same_step if last.step is not None else options.same_start
     if found.culprit is not None:
         if limit is None or len(streaks(history)[-1]) < limit:
@@ -274,8 +299,6 @@ def _judge_repeats(
             f"{found.culprit} is at fault ({found.evidence}), and nothing can take its place: "
             f"{last.what}",
         )
-    if last.way_out and all(failure.way_out for failure in alike):
-        return _judge_restores(alike, is_open=found.is_open)
     if (
         last.is_skippable
         and len(alike) > 1
@@ -301,14 +324,6 @@ def _judge_repeats(
             f"{last.what}",
         )
     return None
-
-
-def _judge_restores(alike: Sequence[Failure], *, is_open: bool) -> Verdict:
-    """Repeat the restore twice, because the error may be transient."""
-    doubt = "this error has appeared only after a restore, so unbroken has probably caused it"
-    if len(alike) < MAX_DOUBTED or is_open:
-        return Verdict("restart", doubt)
-    return Verdict("stop", f"{doubt}: {alike[-1].what}")
 
 
 def _alike(history: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:
@@ -346,7 +361,7 @@ def _on_places(failures: Sequence[Failure]) -> str:
 
 def _is_hopeless(failure: Failure, options: Options) -> bool:
     """Return True for a programming error, unless the user set an explicit restart budget."""
-    return failure.is_mistake and options.same_start is not None
+    return failure.is_mistake and failure.suspect is None and options.same_start is not None
 
 
 def _spent(history: Sequence[Failure], moves: Sequence[Move]) -> tuple[int, float]:

@@ -122,6 +122,6 @@ Warnings and advice:
     setup_check              the script or its set-up has changed since the snapshot
     unrestorable_variables   no restart could assign a variable
     reread_warning           a restart would have to read an iterator again
-    restore_errors           an error has probably been caused by the restore
+    resume_option            how the program resumes from its own checkpoint, for a remedy
     flag_advice              which flags would protect a loop that has no protection
 """

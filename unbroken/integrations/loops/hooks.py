@@ -28,6 +28,7 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker.attach.trainings import next_directory
 from unbroken.worker.exits import uncatchable
+from unbroken.worker.job_files.own_checkpoints import is_turned_off
 
 if TYPE_CHECKING:
     from unbroken.integrations.loops.run import LoopRun
@@ -182,7 +183,8 @@ class _LoopContext:
             self._is_level = True
             return
         with uncatchable():
-            if not _libraries_are_supported():
+            # Once one loop has lost its run, the loops inside it must not take the next folders.
+            if is_turned_off() or not _libraries_are_supported():
                 return
             from unbroken.integrations.loops.opening import open_run
 

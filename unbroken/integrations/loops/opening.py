@@ -14,6 +14,7 @@ import torch
 from torch.optim import Optimizer
 
 from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.integrations.library_changes import fits_libraries
 from unbroken.integrations.loops import frames, megatron_core
 from unbroken.integrations.loops.features import LoopFeature
 from unbroken.integrations.loops.graph import LoopGraph
@@ -24,6 +25,7 @@ from unbroken.integrations.loops.indirect_loops import (
 )
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.resume_option import resume_arguments
 from unbroken.integrations.loops.run import LoopRun
 from unbroken.integrations.loops.sites import Bindings, Site
 from unbroken.integrations.loops.trained_objects import TrainedObjects
@@ -36,6 +38,10 @@ from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.job_files.own_checkpoints import train_without_run
+from unbroken.worker.plain_command import find_resume_arguments
+from unbroken.worker.stepped_down import is_plain
+
+find_resume_arguments.append(resume_arguments)
 
 
 def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> LoopRun | None:
@@ -53,10 +59,16 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
     root = Level(site, frame, ordinal=0, updates_before=0)
     selected = configure(None, None, Options()).variables
     # The search inspects the script's arbitrary objects. An error in it must not end a job that
-    # would have run without unbroken (invariant I23 in docs/architecture.md).
-    found = OptionalPart(f"the protection of the loop at {site.place}").call(
-        lambda: _find_objects(root, selected, bindings)
-    )
+    # would have run without unbroken (invariant I23 in docs/architecture.md). If a run exists, its
+    # steps would be lost, so the launcher decides.
+    coming = nearest_training()
+    assert coming is not None, "the hooks check the attachment"
+    directory = coming.directory
+    if is_plain(directory) and not fits_libraries(directory):
+        return None
+    found = OptionalPart(
+        f"the protection of the loop at {site.place}", is_own=lambda _: not has_run(directory)
+    ).call(lambda: _find_objects(root, selected, bindings))
     if found is None:
         train_without_run()
         return None

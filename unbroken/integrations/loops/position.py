@@ -29,6 +29,7 @@ import msgspec
 import torch
 
 from unbroken.core.errors import Damaged
+from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.integrations.loops.cursors import BodyStandIn, Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.iterator_factory import last_assigned, new_iterator
@@ -210,12 +211,26 @@ class Resume:
         """Return True if the snapshot was taken in the level at this depth."""
         return depth == len(self.position.levels) - 1
 
-    def prepare_level(self, depth: int, level: Level) -> None:
-        """Give a level its saved start and count. Call before the loop's iterable is evaluated."""
+    def items_to_replay(self, depth: int) -> int:
+        """Return how many items of data the innermost `for` statement has to skip.
+
+        It is 0 for other levels, and for a `range` or a list, which only count.
+        """
+        number = self.position.levels[depth].cursor
+        if number is None or not self.is_innermost_depth(depth):
+            return 0
+        goal = self._goals[number]
+        return int(goal["count"]) if goal["loaders"] or goal["digest"] else 0
+
+    def prepare_level(self, depth: int, level: Level, *, replays: bool = True) -> None:
+        """Give a level its saved start and count. Call before the loop's iterable is evaluated.
+
+        Unless it `replays`, the loop begins with its first item.
+        """
         saved = self.position.levels[depth]
         level.first = saved.first
         self._stop_variables |= stop_variables(level.site)
-        if level.cursor is not None and saved.cursor is not None:
+        if replays and level.cursor is not None and saved.cursor is not None:
             level.cursor.set_goal(self._goals[saved.cursor])
             self._replayed_cursors[saved.cursor] = level.cursor
 
@@ -253,7 +268,8 @@ class Resume:
         own_states = packing.decode(saved.top_loaders) if saved.top_loaders else {}
         for tracker in LOADERS.trackers.values():
             if tracker.path in own_states:
-                tracker.load_own_state(own_states[tracker.path])
+                load = partial(tracker.load_own_state, own_states[tracker.path])
+                restore_value(f"the loader `{tracker.path}`", load)
         LOADERS.streams.write(packing.decode(saved.top_streams))
 
     def restore_snapshot(self, stack: Stack) -> None:
@@ -326,7 +342,8 @@ class Resume:
                 "is_next"
             )
             if tracker.path in saved and not has_begun_next:
-                tracker.restore(saved[tracker.path])
+                load = partial(tracker.restore, saved[tracker.path])
+                restore_value(f"the loader `{tracker.path}`", load)
             tracker.replay = None
 
     def _restore(self, saved: SavedCapture, stack: Stack) -> Restorer:

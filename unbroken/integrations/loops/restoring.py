@@ -18,11 +18,13 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import Dataset
 
+from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.iterator_stubs import DroppedPart
@@ -87,7 +89,7 @@ class Restorer(InitialEntriesDecoder):
         self._saved = saved
         self._goals = goals
         self._replayed_cursors = replayed_cursors
-        self._pending_writes: list[Callable[[], None]] = []
+        self._pending_writes: list[tuple[str, Callable[[], None]]] = []
         self._restored: list[_RestoredEntry] = []
         self.has_container_attributes = saved["data"].get("has_container_attributes", False)
         self.kept: Container[str] = ()
@@ -110,13 +112,14 @@ class Restorer(InitialEntriesDecoder):
         unsaved = () if self.has_container_attributes else graph.container_attributes
         for path, holder in graph.holders.items():
             if not self._is_excluded(path) and path not in unsaved:
-                self._restore_holder(path, holder, data["changes"].get(path))
+                change = data["changes"].get(path)
+                restore_value(f"`{path}`", partial(self._restore_holder, path, holder, change))
         self.missing += [path for path in data["changes"] if path not in graph.holders]
 
         # The objects are written only now. Decoding a cursor above runs the script's generators,
         # which may change these same objects.
-        for write in self._pending_writes:
-            write()
+        for path, write in self._pending_writes:
+            restore_value(f"`{path}`", write)
         self._pending_writes.clear()  # they refer to this object, and would keep its cursors alive
         self.restore_states()
         return assigned
@@ -125,7 +128,7 @@ class Restorer(InitialEntriesDecoder):
         """Restore the random generators, input files' offsets, and buffers such as a bytearray."""
         for path, state in self._saved["data"]["states"].items():
             if state is not None and path in self.graph.with_state and not self._is_excluded(path):
-                put_state(self.graph.with_state[path], state)
+                restore_value(f"`{path}`", partial(put_state, self.graph.with_state[path], state))
 
     def differences(self, frames: list[dict[str, Any]]) -> list[str]:
         """Verify the restore, and return the paths of the values that differ from the saved ones.
@@ -167,7 +170,25 @@ class Restorer(InitialEntriesDecoder):
                     # loop has built, whose origin is a whole node.
                     case ["cursor", *_, None | str()] if not self._is_excluded(name):
                         with contextlib.suppress(Missing):  # `_restore_entries` reports it
-                            self.value(node, live.get(name, ABSENT))
+                            self._decoded(name, node, live.get(name, ABSENT))
+
+    def _decoded(self, name: str, node: Any, live: Any) -> Any:
+        """Like `value`, for a variable or an entry that a restart may leave as it is.
+
+        Raises Missing if it is left out and has no value in this process.
+        """
+        outcome = [live]
+
+        def decode() -> None:
+            try:
+                outcome[0] = self.value(node, live)
+            except Missing as missing:
+                outcome[0] = missing
+
+        restore_value(f"`{name}`", decode)
+        if outcome[0] is ABSENT or type(outcome[0]) is Missing:
+            raise Missing() if outcome[0] is ABSENT else outcome[0]
+        return outcome[0]
 
     def _restore_variables(
         self, depth: int, nodes: Mapping[str, Any], live: Mapping[str, Any]
@@ -200,7 +221,7 @@ class Restorer(InitialEntriesDecoder):
                 if self._is_excluded(name) or self._is_excluded(path + label_of(key, 0)):
                     found |= {key: live[key]} if key in live else {}
                     continue
-                found[key] = self.value(node, live.get(key, ABSENT))
+                found[key] = self._decoded(name, node, live.get(key, ABSENT))
                 if key in self.kept and key in live:
                     found[key] = live[key]
                 elif key in self.kept and node is True:
@@ -238,7 +259,7 @@ class Restorer(InitialEntriesDecoder):
             except (Missing, IndexError):
                 self.missing.append(path)
                 return
-            self._pending_writes.append(functools.partial(self._fill_if_changed, value, items))
+            self._pending_writes.append((path, partial(self._fill_if_changed, value, items)))
             return
         live = self.graph.entries_of(value) or {}
         _, pairs, removed_keys = change or (None, [], [])
@@ -249,7 +270,7 @@ class Restorer(InitialEntriesDecoder):
         # What a dataset has opened or cached in this process stays. See `LoopEncoder.changes`.
         is_cache = change is None and issubclass(type(value), Dataset)
         if not is_cache:
-            self._pending_writes.append(functools.partial(self.assign, value, wanted))
+            self._pending_writes.append((path, partial(self.assign, value, wanted)))
 
     def _fill_if_changed(self, sequence: Any, items: list[Any]) -> None:
         """Give a list, deque or set these items, unless it has exactly these already."""

@@ -33,13 +33,14 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.errors import Refused
 from unbroken.core.interpreter.meter import metered
-from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.interpreter.restore_parts import is_left_out, restore_value
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
+from unbroken.core.restarts.step_down import StepDown
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
@@ -69,7 +70,6 @@ from unbroken.integrations.loops.resplit import (
     end_accumulation,
     loaders_in_use,
 )
-from unbroken.integrations.loops.restore_errors import fallback_advice, may_be_from_restore
 from unbroken.integrations.loops.saving import Capture, capture
 from unbroken.integrations.loops.setup_check import SetupCheck, join_names
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
@@ -83,7 +83,9 @@ from unbroken.training.recomputed import PartedDigest
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.exits import uncatchable
-from unbroken.worker.link import Ask, Doubted, tell
+from unbroken.worker.link import Ask, tell
+from unbroken.worker.plain_command import fallback_advice
+from unbroken.worker.suspects import whole_run
 
 NOT_REACHED = (
     "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore "
@@ -326,7 +328,7 @@ class LoopRun(Adapter):
                 self._begin_training(root.live_after if self._is_finished else root.live_around)
             self._prepare_level(root)
         except BaseException as error:
-            self._report_error_cause(error)
+            self._judge(error)
             self.abandon()
             raise
         self.exits.callback(after_each_step(self._optimizer_stepped).remove)
@@ -565,42 +567,18 @@ class LoopRun(Adapter):
                 self.boundary()
             elif is_from_evaluation(error):
                 self.cancel_step()
-            self._report_error_cause(error)
             self.leave(error)
             self.own_loop.interrupt()
         # The script may catch the error and start another training.
         if not isinstance(error, Exception) or not dist.is_initialized():
             self.abandon()
         # Unwind as after an error, even for `SystemExit`, or the training would count as finished.
-        self.exits.__exit__(RuntimeError, RuntimeError(), None)
+        self.exits.__exit__(BaseException, BaseException(), None)
 
-    def _report_error_cause(self, error: BaseException) -> None:
-        """Record an error as the script's, or report the restore to the launcher as its cause.
-
-        In the second case no batch is blamed, so no step is skipped. See `restore_errors`.
-        """
-        if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
-            return
-        loop = self.own_loop
-        plan = loop.session.generation.plan
-        bad_steps = loop.session.context.bad_steps
-        step = loop.completed + 1
-        # After one whole epoch, all code has probably met the restored values.
-        is_restore_suspect = (
-            self.is_resumed and plan.step > 0 and self._num_epochs < _EPOCHS_UNTIL_TRUSTED
-        )
-        with OptionalPart("the search for the cause of this error").guard():
-            is_doubted = is_restore_suspect and may_be_from_restore(
-                error,
-                has_passed_before=self._pending_resume is not None or step <= plan.last_step,
-                has_stepped=loop.completed > plan.step,
-                is_computing=bool(bad_steps.computing),
-            )
-            if is_doubted and not bad_steps.is_error_recorded(step, error):
-                bad_steps.computing = 0
-                tell(Doubted(step, fallback_advice()))
-            else:
-                bad_steps.record_script_error(step, error)
+    @property
+    def _is_restore_new(self) -> bool:
+        """Which variables to restore was a guess, and all code meets them only within an epoch."""
+        return self._num_epochs < _EPOCHS_UNTIL_TRUSTED
 
     # -- saving ------------------------------------------------------------------------------------
 
@@ -613,7 +591,7 @@ class LoopRun(Adapter):
         if isinstance(level.site.node, ast.For):
             level.cursor = Cursor()
         if self._pending_resume is not None:
-            self._pending_resume.prepare_level(len(self._levels) - 1, level)
+            self._prepare_replay(self._pending_resume, level)
         if level.cursor is not None:
             # `enumerate(loader)` calls `iter(loader)` before `over` is reached. That pass must
             # already count as this cursor's.
@@ -778,6 +756,7 @@ class LoopRun(Adapter):
             self._graph, saved["position"], saved["tensors"], self.own_loop.streams.device
         )
         self._is_finished = resume.position.is_finished
+        self.own_loop.restore_errors.at_work = whole_run(os.fspath(self.directory))
         REPEATING.set()
         if self.own_loop.completed:
             for optimizer in self._trained.optimizers.values():
@@ -785,6 +764,19 @@ class LoopRun(Adapter):
                 vars(optimizer)["_opt_called"] = True
         if resume.position.levels and not resume.is_saved_level(0, self._levels[0]):
             raise self._not_reached_error(resume)
+
+    def _prepare_replay(self, resume: Resume, level: Level) -> None:
+        """Give a level its saved position, unless the launcher has given up its data's replay."""
+        depth, errors = len(self._levels) - 1, self.own_loop.restore_errors
+        data = StepDown("data", f"the data of the loop at {level.site.place}")
+        num_items = resume.items_to_replay(depth)
+        begins_again = bool(num_items) and is_left_out(data)
+        resume.prepare_level(depth, level, replays=not begins_again)
+        if begins_again:
+            steps = num_items / self._iterations_per_step
+            errors.begin_epoch_again(data, self.own_loop.session, steps)
+        elif num_items:
+            errors.at_work = data
 
     def _roll_back_if_ranks_drifted(self) -> None:
         """Restart from an older checkpoint if a rank had left out a batch. See `rank_drift`.
@@ -852,6 +844,7 @@ class LoopRun(Adapter):
         REPEATING.clear()
         LOADERS.take_step_batches()  # batches that were fetched earlier belong to no step
         self.start_epoch()
+        self.own_loop.restore_errors.at_work = None
         self._updates_at_step_end = self._count_updates()
         self._has_begun = True
         for level in self._levels:
@@ -870,7 +863,8 @@ class LoopRun(Adapter):
         if iterators := ", ".join(f"`{text}`" for text in resume.short_cuts):
             findings.add(Finding.suspected(SHORT_CUT.format(iterators=iterators), SHORT_CUT_ADVICE))
         saved = self.own_loop.rank_state
-        restore_gradients(self._trained.optimizers.values(), saved["gradients"])
+        optimizers = self._trained.optimizers.values()
+        restore_value("the gradients", lambda: restore_gradients(optimizers, saved["gradients"]))
         megatron_core.restore(self._trained.megatron, saved, is_resplit=LOADERS.is_resplit)
         if LOADERS.is_resplit:
             end_accumulation(self._graph)
@@ -894,7 +888,7 @@ class LoopRun(Adapter):
                 step=self.own_loop.completed,
                 key=key,
                 directory=self.directory,
-                way_out=fallback_advice(),
+                way_out=fallback_advice(os.fspath(self.directory)),
             )
         )
 

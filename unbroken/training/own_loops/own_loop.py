@@ -32,6 +32,7 @@ from typing_extensions import Unpack
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import SaveWarning
 from unbroken.core.interpreter.meter import METER
+from unbroken.core.interpreter.restore_parts import parts_run_by
 from unbroken.core.ports import COST_CLOCK, SystemClock, failpoint, position
 from unbroken.data.failed import FailedBatch
 from unbroken.data.foreign import num_samples
@@ -53,6 +54,7 @@ from unbroken.training.own_loops.joins import JoinWatcher
 from unbroken.training.own_loops.loop_state import LoopState
 from unbroken.training.own_loops.own_data import OwnLoopData, config_of
 from unbroken.training.own_loops.rank_step import MicroBatch, RankStep, scalar_loss
+from unbroken.training.own_loops.restore_errors import RestoreErrors
 from unbroken.training.own_loops.safeguard import Safeguard, guarded
 from unbroken.training.own_loops.step_checks import StepChecks
 from unbroken.training.own_loops.step_queue import StepQueue
@@ -68,6 +70,7 @@ from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt
 from unbroken.worker.link import Blamed, tell
 from unbroken.worker.start_reason import StartReason, reason_after
+from unbroken.worker.suspects import suspect_by_traceback
 
 __all__ = ["OwnLoop", "OwnLoopData", "content_digest"]
 
@@ -155,6 +158,8 @@ class OwnLoop:
         self.joins = JoinWatcher(self._leaving_join, self._left_join)
         self._hooks = ExitStack()
         self._hooks.callback(self.joins.stop)
+        self.restore_errors = RestoreErrors(directory, config.if_unprotected, data.findings)
+        self._hooks.enter_context(parts_run_by(self.restore_errors))
         self._scaling = ExitStack()
         """Stays in force if saving is turned off."""
         live = LiveState(self.state.training, data, self.state.device)
@@ -168,7 +173,12 @@ class OwnLoop:
             ),
         )
         self._uneven = UnevenSteps(self.session)
-        self._open()
+        try:
+            self._open()
+        except BaseException as error:  # raised again
+            self._hooks.close()
+            suspect_by_traceback(error, directory, config.if_unprotected)
+            raise
 
     def _open(self) -> None:
         session = self.session

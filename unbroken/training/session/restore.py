@@ -21,10 +21,12 @@ from msgspec import Struct
 from unbroken.agent.client import AgentClient
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import CheckFailed, Damaged, NoCheckpoint, Unreadable
+from unbroken.core.interpreter.restore_parts import run_part
 from unbroken.core.journal.events import RESTORED
 from unbroken.core.journal.records import OPAQUE, CommitEntry, Piece
 from unbroken.core.protocol.messages import Bad, Note, Plan
 from unbroken.core.readable.amounts import size
+from unbroken.core.restarts.step_down import StepDown
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.flatten import view
 from unbroken.state.per_rank import Distrust, read_record, require_same_ranks
@@ -49,6 +51,8 @@ from unbroken.training.settings import RunSettings
 MAX_REASON_CHARS = 4000
 MAX_OBJECTS = 16
 """Corrupt objects to list in one report. A later read or `verify` finds the rest."""
+
+_BESIDE_WEIGHTS = ("/scheduler", "/scaler", "/extras", "/rank_extras", "/held", "/rank_held")
 
 _SEED = "Seed before the model is built (torch.manual_seed(...) with the same number on every rank)"
 _STAGES = (
@@ -361,7 +365,8 @@ class Restorer:
 
         verified = self._restore_resident(plan, loaded)
         if verified is None:
-            self._restore_objects(loaded)
+            whole = StepDown("snapshots", self._settings.directory)
+            run_part(whole, partial(self._restore_objects, loaded))
             verified = set()
         loaded.unverified = {
             pointer: staged
@@ -458,12 +463,18 @@ class Restorer:
             for pointer in wrong
             if pointer not in volatile and not f"{pointer}/".startswith(vacant)
         ]
-        if wrong:
+
+        def refuse() -> None:
             raise CheckFailed(
                 f"{len(wrong)} pieces differ from the checkpoint, first {wrong[:3]}: an object "
                 "changed its state while being loaded (a load_state_dict that casts or "
                 "re-initialises)"
             )
+
+        if any(not pointer.startswith(_BESIDE_WEIGHTS) for pointer in wrong):
+            run_part(StepDown("snapshots", self._settings.directory), refuse)
+        elif wrong:
+            run_part(StepDown("check", "the values beside the weights and the optimizer"), refuse)
 
     def _volatile(self, items: list[Item]) -> set[str]:
         """Return the pointers of the pieces that an object serialises itself, to other bytes each

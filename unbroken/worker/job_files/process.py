@@ -24,7 +24,7 @@ from unbroken.core.launch.permissions import Permission
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.patching.phase import ProcessPhase
-from unbroken.worker.attached_link import Continuing, Overwriting, Repeating
+from unbroken.worker.attached_link import Continuing, HandedOver, Overwriting, Repeating
 from unbroken.worker.job_files.background import BackgroundSaves
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.locks import Locks
@@ -100,7 +100,11 @@ class JobFiles:
         self.repeats = Repeats(storage, history, self.outputs)
         self.logs = Logs(storage, history, is_replaying=self.is_replaying)
         self.undo = Undo(storage, history, self.outputs.is_created, self._is_exempt_from_undo)
-        if record.has_outputs:
+        self._hide_later_outputs()
+
+    def _hide_later_outputs(self) -> None:
+        record = self.record
+        if record.has_outputs and not record.process.sees_all_outputs:
             self.outputs.hide(record.section)
 
     def _is_exempt_from_undo(self, path: str) -> bool:
@@ -414,6 +418,22 @@ class JobFiles:
         self.unfinished.end_all()
         self.unfinished.put_back()
 
+    def continue_without_run(self) -> None:
+        """End the replay, because the interrupted training goes on as the plain command.
+
+        No log is cut and no step is undone, because only the program knows where it has resumed.
+        """
+        if not self.is_replaying:
+            return
+        self.end_set_up()
+        self.is_replaying = False
+        self._last_section = self.record.section
+        self.after_replay.close()
+        self.logs.flush()
+        self.record.process.ask(HandedOver())
+        self.logs.resume([], self.record.section + 1, 0, is_early=False, repeats_steps=False)
+        self.on_view_change()
+
     def end_set_up(self) -> None:
         """Show the real files, because the run is about to be restored."""
         self.outputs.hidden = set()
@@ -539,6 +559,5 @@ class JobFiles:
         self.unfinished.end_all()
         self.logs.flush()
         self.logs.tallies.share_final()
-        if record.has_outputs:
-            self.outputs.hide(record.section)
+        self._hide_later_outputs()
         self.on_view_change()

@@ -20,13 +20,13 @@ class Hook:
     def __init__(self, original: Callable[..., Any], handler: Callable[..., Any]) -> None:
         functools.update_wrapper(self, original)
         self._original = original
-        self._handler = handler
+        self.handler = handler
         self._metered = functools.partial(metered(handler), unmetered(original))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         try:
             if METER.began_s is not None:  # our own call, which counts in full
-                return self._handler(self._original, *args, **kwargs)
+                return self.handler(self._original, *args, **kwargs)
             return self._metered(*args, **kwargs)
         except (OSError, ValueError, TypeError, UnbrokenError) as error:
             # It is the caller's error, and must not be diagnosed as ours.
@@ -35,7 +35,7 @@ class Hook:
 
     def switch_off(self) -> None:
         """Only call the original from now on, because `Patch.undo` cannot remove this hook."""
-        self._handler = lambda original, /, *args, **kwargs: original(*args, **kwargs)
+        self.handler = lambda original, /, *args, **kwargs: original(*args, **kwargs)
         self._metered = functools.partial(self._original)
 
     def __eq__(self, other: object) -> bool:

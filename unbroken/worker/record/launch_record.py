@@ -63,6 +63,7 @@ class Process:
         has_delegated: Returns True once a child of this process has finished the training, whose
             results it may then read.
         is_training_program: Returns True once it has loaded a training loop or a trainer.
+        sees_all_outputs: Repeated code finds what later code has written, as it would without us.
         shared: A folder for this command that outlives the launcher, on this host.
         ask: Reaches the launcher that keeps the job's files.
     """
@@ -87,6 +88,7 @@ class Process:
     is_requeued: bool = False
     has_delegated: Callable[[], bool] = lambda: False
     is_training_program: Callable[[], bool] = lambda: False
+    sees_all_outputs: bool = False
     shared: str = ""
     ask: Callable[[Request], Answer] = lambda request: Answer()
 

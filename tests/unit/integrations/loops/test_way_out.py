@@ -8,12 +8,9 @@ import pytest
 import torch
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.core.restarts.failures import Failure
-from unbroken.core.restarts.restart_policy import Options, decide
-from unbroken.integrations.loops import run
-from unbroken.integrations.loops.restore_errors import newest_checkpoint, without_loops
 from unbroken.state.discovery.selected import parse_variables
-from unbroken.worker.link import Doubted
+from unbroken.worker import suspects
+from unbroken.worker.plain_command import newest_checkpoint, without_loops
 
 TICKET = """
     for epoch in range(3):
@@ -27,11 +24,7 @@ TICKET = """
 @pytest.fixture
 def doubted_steps(monkeypatch):
     steps = []
-    monkeypatch.setattr(
-        run,
-        "tell",
-        lambda request: steps.append(request.step) if type(request) is Doubted else None,
-    )
+    monkeypatch.setattr(suspects, "tell", lambda report: steps.append(report.step))
     return steps
 
 
@@ -58,16 +51,6 @@ def test_an_error_of_one_batch_is_not_doubted(tmp_path, doubted_steps, fail_afte
     with pytest.raises(RuntimeError):
         script.until_done(RuntimeError, most=2)
     assert not doubted_steps
-
-
-def test_the_policy_repeats_the_restore_twice_and_then_stops():
-    failure = Failure(at_s=0, codes=((0, 1),), rank=0, error="NameError", step=7, way_out="go")
-    history, verdicts = [], []
-    for _ in range(3):
-        verdict = decide(0, [*history, failure], Options())
-        history.append(verdict.applied_to(failure))
-        verdicts.append(verdict.decision)
-    assert verdicts == ["restart", "restart", "stop"]
 
 
 NAMED = {

@@ -7,10 +7,12 @@ the trainer's start-up hooks, such as `on_train_begin`, have run again and creat
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import torch
 from torch import nn
 
+from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.state import sharded, tensors, wrappers
 from unbroken.state.discovery.comparison import checking
 from unbroken.state.discovery.decoder import Missing
@@ -18,7 +20,7 @@ from unbroken.training.own_loops.held import first_format
 from unbroken.training.own_loops.held.changes import form_of
 from unbroken.training.own_loops.held.codec import HeldDecoder
 from unbroken.training.own_loops.held.graph import HeldGraph
-from unbroken.training.own_loops.held.record import Record
+from unbroken.training.own_loops.held.record import Change, Record
 from unbroken.training.own_loops.held.script_tensors import ScriptTensors
 from unbroken.training.own_loops.held.selection import Selection
 from unbroken.training.own_loops.held.stored_tensors import StoredTensors
@@ -67,7 +69,14 @@ class RecordRestorer:
         if self._record.saved:
             return self._restore_first_format(walk_again)
         graph = self._selection.graph
-        failed = [path for path in self._record.written if not self._fill_tensor(graph, path)]
+        failed: list[str] = []
+
+        def fill(path: str) -> None:
+            if not self._fill_tensor(graph, path):
+                failed.append(path)
+
+        for path in self._record.written:
+            restore_value(f"`{path}`", partial(fill, path))
         return failed + self._apply_changes()
 
     def _apply_changes(self) -> list[str]:
@@ -88,8 +97,10 @@ class RecordRestorer:
         )
         selection.assignments.undo_repeated_assignments()
         selection.assignments.prepare_restore(record.changes, set(record.referenced))
-        applied, failed = [], []
-        for change in record.changes:
+        applied: list[Change] = []
+        failed: list[str] = []
+
+        def apply(change: Change) -> None:
             try:
                 decoder.apply(change)
                 applied.append(change)
@@ -98,6 +109,9 @@ class RecordRestorer:
                     failed.append(change.name)
                 else:
                     record.left.append(change.name)
+
+        for change in record.changes:
+            restore_value(f"`{change.name}`", partial(apply, change))
         with checking():
             failed += [change.name for change in applied if not decoder.is_applied(change)]
         return failed

@@ -25,7 +25,7 @@ MAX_EXCLUDED = 64
 def write_board(tier: Tier, board: Board) -> None:
     """Replace the board, or remove it if it has nothing to say. Raises StoreError or OSError."""
     register = TierRegister(tier, BOARD)
-    if board.waiting is None and not board.excluded:
+    if board.waiting is None and not board.excluded and not board.step_downs:
         register.clear()
     else:
         register.swap(

@@ -1,0 +1,133 @@
+"""Run the parts of an external loop's restore, and tell whose error ends the loop (I33).
+
+`core/restarts/step_down.py` describes what the launcher does with such a suspect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from unbroken.core.errors import UnbrokenError, describe
+from unbroken.core.interpreter.optional_part import OptionalPart
+from unbroken.core.journal.inexact import Finding
+from unbroken.core.log import logger
+from unbroken.core.restarts.step_down import StepDown
+from unbroken.diagnosis.errors import kind_of_exception
+from unbroken.training.own_loops.findings import ResumeFindings
+from unbroken.training.session.session import Session
+from unbroken.worker import suspects
+from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.exits import exit_at_once
+from unbroken.worker.stepped_down import step_downs
+
+
+class RestoreErrors:
+    """The `PartRunner` of one run in this process.
+
+    Args:
+        directory: The run folder.
+        if_unprotected: The run's option.
+        findings: Hears of each part that is left out.
+
+    Attributes:
+        at_work: The part that the script's own code is carrying out, if any. For example, a loader
+            moves to its position in the script's next fetch, which is outside any call of `run`.
+    """
+
+    def __init__(self, directory: str, if_unprotected: str, findings: ResumeFindings) -> None:
+        self.at_work: StepDown | None = None
+        self._directory = directory
+        self._if_unprotected = if_unprotected
+        self._findings = findings
+        self._left_out = set(step_downs())
+        self._has_lost_values = any(part.level == "value" for part in self._left_out)
+
+    def note_missing_hooks(self) -> None:
+        """Call after a restore. It may have depended on a hook that the job runs without."""
+        for part in self._left_out:
+            if part.level == "hook":
+                self._note(part)
+
+    def is_left_out(self, part: StepDown) -> bool:
+        """Return True if this start does without the part."""
+        # A value that is not restored cannot equal the snapshot's.
+        return part in self._left_out or (part.level == "check" and self._has_lost_values)
+
+    def run(self, part: StepDown, action: Callable[[], object]) -> bool:
+        """Call `action` unless the part is left out. Returns True if it has succeeded."""
+        if self.is_left_out(part):
+            if part in self._left_out and part.level != "data":  # see `begin_epoch_again`
+                self._note(part)
+            return False
+        try:
+            action()
+        except Exception as error:
+            if suspects.is_reported(error) or not suspects.may_be_ours(error):
+                raise
+            # One cause often affects many values, and two restarts for each would take hours.
+            if part.level == "value" and self._has_lost_values:
+                logger.warning(f"WARNING: {part.subject} has failed too ({describe(error)}).")
+                self._left_out.add(part)
+                self._note(part)
+                return False
+            self._report(error, part)
+            if has_trained():  # an attached script must not catch this error (I28)
+                exit_at_once(error)
+            raise
+        return True
+
+    def begin_epoch_again(self, data: StepDown, session: Session, num_steps: float) -> None:
+        """Record that the data of the epoch's first steps is read a second time."""
+        counters = session.counters
+        num_samples = round(num_steps * counters.samples / max(1, counters.step))
+        what = f"about {num_samples:,} samples" if num_samples else f"{num_steps:g} steps"
+        reason = f"{data.name} is read from the start of the epoch, which repeats {what}"
+        self._findings.add(Finding.changed(reason))
+
+    def judge(
+        self, error: BaseException, session: Session, completed: int, *, is_new: bool
+    ) -> None:
+        """Report the suspect of an error that ends the loop, or record it as the script's.
+
+        No step is skipped for an error that has a suspect.
+
+        Args:
+            completed: The number of finished steps.
+            is_new: Some code may be meeting the restored values for the first time.
+        """
+        if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
+            return
+        bad_steps, step = session.context.bad_steps, completed + 1
+        with OptionalPart("the search for the cause of this error").guard():
+            suspects.suspect_by_traceback(
+                error, self._directory, self._if_unprotected, at_work=self.at_work
+            )
+            is_doubted = is_new and self._may_be_from_restore(error, session, completed)
+            if is_doubted and not bad_steps.is_error_recorded(step, error):
+                part = self.at_work or suspects.whole_run(self._directory)
+                self._report(error, part, guessed_step=step)
+            if suspects.is_reported(error):
+                bad_steps.computing = 0
+            elif kind_of_exception(error) in ("script", "data"):
+                bad_steps.record_script_error(step, error)
+
+    def _may_be_from_restore(self, error: Exception, session: Session, completed: int) -> bool:
+        plan = session.generation.plan
+        # Our own search for the origin of a NaN raises FloatingPointError.
+        if not plan.step or isinstance(error, FloatingPointError):
+            return False
+        if not suspects.may_be_ours(error):
+            return False
+        if completed < plan.last_step or self.at_work is not None:
+            return True  # an earlier start has got past this point
+        is_computing = bool(session.context.bad_steps.computing)
+        may_be_batch = completed > plan.step and is_computing and not isinstance(error, NameError)
+        return kind_of_exception(error) == "script" and not may_be_batch
+
+    def _report(self, error: Exception, part: StepDown, guessed_step: int | None = None) -> None:
+        suspects.report_suspect(
+            error, part, self._directory, self._if_unprotected, guessed_step=guessed_step
+        )
+
+    def _note(self, part: StepDown) -> None:
+        self._findings.add(Finding.suspected(f"{part.subject} was left out after an error"))

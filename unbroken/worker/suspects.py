@@ -1,0 +1,209 @@
+"""Tell the launcher which part of unbroken has caused a worker's error, if one has (I33).
+
+There are three kinds of evidence:
+
+1. The error has left a named part of a restore (`core/interpreter/restore_parts.py`).
+2. Its traceback ends in the work of one of our hooks, and not in the function that the hook has
+   replaced. `suspect_by_traceback` looks at each error that ends a worker.
+3. The script has raised it just after a restore (`training/own_loops/restore_errors.py`).
+
+The launcher then runs the experiment of `core/restarts/step_down.py`, so a wrong suspicion costs
+two restarts, and nothing else.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+import traceback
+from collections.abc import Sequence
+from types import CodeType
+
+from unbroken.core.errors import CheckFailed, Damaged, StepLost, UnbrokenError, Unsound
+from unbroken.core.interpreter.meter import UNMETERED_CODE
+from unbroken.core.interpreter.optional_part import PACKAGE
+from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.options.settings import early_option
+from unbroken.core.ports import failpoint
+from unbroken.core.readable.error_text import encodable
+from unbroken.core.restarts.step_down import StepDown, Suspect
+from unbroken.diagnosis.stacks import Frame
+from unbroken.patching.patch import Declaration, is_replaced, row_of
+from unbroken.patching.table import ROWS
+from unbroken.store.tiers.choose import absolute
+from unbroken.worker import exits
+from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.error_report import STARTERS
+from unbroken.worker.link import Suspected, tell
+from unbroken.worker.plain_command import fallback_advice, has_trained_steps, newest_own_checkpoint
+from unbroken.worker.stepped_down import is_plain
+
+MAX_TEXT_CHARS = 80
+"""So much of an error's text tells the launcher which error a suspect belongs to."""
+
+_CYCLE = slice(-120, -20)
+"""The frames of an endless recursion that are surely part of its cycle."""
+
+_QUOTED_NAME = re.compile(r"'(\w+)'")
+
+_PASSED_ON = (OSError, ImportError, SyntaxError, FloatingPointError)
+"""A hook passes these on from a built-in function, which has no frame in the traceback. Our search
+for the origin of a NaN raises the last one about the script.
+"""
+
+_TRANSPARENT = tuple(
+    f"{PACKAGE}{name}.py"
+    for name in ("patching/patch", "core/interpreter/meter", "worker/exits", "worker/spawned")
+)
+"""These files only pass calls on."""
+
+_reported: BaseException | None = None
+
+
+def watch_errors() -> None:
+    """Look at each error that leaves a training or ends this process. Idempotent."""
+    if suspect_by_traceback not in exits.observers:
+        exits.observers.append(suspect_by_traceback)
+
+
+def is_reported(error: BaseException) -> bool:
+    """Return True if a suspect has been named for this error."""
+    return error is _reported
+
+
+def may_be_ours(error: BaseException) -> bool:
+    """Return False for an outage, a lack of memory, a lost peer, a signal or a deliberate error."""
+    from unbroken.diagnosis.errors import kind_of_exception
+
+    # The other failed checks are about the stored bytes, and leaving a part out cannot help.
+    is_failed_restore = isinstance(error, CheckFailed) and not isinstance(error, Damaged | Unsound)
+    is_deliberate = isinstance(error, UnbrokenError | StepLost | Warning) and not is_failed_restore
+    if not isinstance(error, Exception) or is_deliberate or is_from_outside(error):
+        return False
+    return kind_of_exception(error) in ("script", "data")
+
+
+def is_from_outside(error: BaseException) -> bool:
+    """Return True for an injected fault, and for the error of a signal handler.
+
+    A handler runs wherever the main thread is, so its error may surface in our frames.
+    """
+    handlers = (signal.getsignal(number) for number in signal.valid_signals())
+    codes = {failpoint.__code__, *(getattr(handler, "__code__", None) for handler in handlers)}
+    return not codes.isdisjoint(_codes(error))
+
+
+def report_suspect(
+    error: BaseException,
+    part: StepDown,
+    directory: str,
+    if_unprotected: str | None,
+    *,
+    guessed_step: int | None = None,
+) -> None:
+    """Name the part that has caused an error. The first call for an error counts.
+
+    Args:
+        directory: The run folder.
+        if_unprotected: The run's option, which a script may have passed itself, if it is known.
+        guessed_step: The step in which the script has raised it, if the part is only a guess.
+    """
+    global _reported
+    if is_reported(error):
+        return
+    _reported = error
+    wish = if_unprotected or early_option("run", "if_unprotected")
+    may_step_down = wish != "stop" and trial_in_force() is None
+    if part.level == "snapshots" and has_trained_steps(directory):
+        part = StepDown(part.level, part.name, newest_own_checkpoint())
+        may_step_down &= bool(part.checkpoint) and not is_plain(directory)
+    suspect = Suspect(part=part, is_guess=guessed_step is not None, may_step_down=may_step_down)
+    text = str(error).strip().partition("\n")[0][:MAX_TEXT_CHARS] or type(error).__name__
+    tell(Suspected(suspect, encodable(text), fallback_advice(directory), guessed_step))
+
+
+def whole_run(directory: str) -> StepDown:
+    """Return the part that stands for all that a run does in this process."""
+    return StepDown("snapshots", absolute(directory))
+
+
+def suspect_by_traceback(
+    error: BaseException,
+    directory: str = "",
+    if_unprotected: str | None = None,
+    *,
+    at_work: StepDown | None = None,
+) -> None:
+    """Report the hook in whose own work an error was raised, if there is one.
+
+    Args:
+        directory, if_unprotected: See `report_suspect`. An attached job can do without them.
+        at_work: The part of a restore that the hooks are carrying out, if any.
+    """
+    if not directory and (training := nearest_training()) is not None:
+        directory = training.directory
+    is_passed_on = isinstance(error, (*_PASSED_ON, UnbrokenError))
+    if not directory or is_reported(error) or is_passed_on or not may_be_ours(error):
+        return
+    codes = _codes(error)
+    if isinstance(error, RecursionError):  # the innermost frame is a matter of chance
+        codes = list(filter(_is_our_work, codes[_CYCLE]))
+    is_ours, row = _owner(codes)
+    if not is_ours and error.__cause__ is not None:  # Lightning wraps the errors of loggers
+        is_ours, row = _owner(_codes(error.__cause__))
+        is_ours &= not isinstance(error.__cause__, (*_PASSED_ON, UnbrokenError))
+    if not is_ours and not _is_about_our_object(error):
+        return
+    # A hook that protection needs is still in place once the job trains without its run.
+    if row is not None and (row.is_optional or is_plain(directory)):
+        name = next(name for name, one in ROWS.items() if one is row)
+        part = StepDown("hook", name.lower())
+    else:
+        part = at_work or whole_run(directory)
+    report_suspect(error, part, directory, if_unprotected)
+
+
+def _codes(error: BaseException) -> list[CodeType]:
+    return [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]
+
+
+def _owner(codes: Sequence[CodeType]) -> tuple[bool, Declaration | None]:
+    """Follow a traceback inwards. Returns whether it ends in our work, and in that of which row.
+
+    A library's frame belongs to its caller: a hook that calls torch wrongly is at fault.
+    """
+    is_ours, row = False, None
+    for code in codes:
+        if code is UNMETERED_CODE or _is_programs(code):
+            is_ours, row = False, None
+        elif _is_our_work(code):
+            is_ours, row = True, row_of(code) or row
+    return is_ours, row
+
+
+def _is_our_work(code: CodeType) -> bool:
+    file = code.co_filename
+    return file.startswith(PACKAGE) and not file.startswith((*_TRANSPARENT, *STARTERS))
+
+
+def _is_programs(code: CodeType) -> bool:
+    """Return True for code that the plain command runs too, whoever has called it."""
+    if code.co_filename.startswith(PACKAGE):
+        return False
+    # `reraise` brings the error of a DataLoader's worker.
+    is_entry = is_replaced(code) or code.co_name in ("<module>", "reraise")
+    return is_entry or Frame(code.co_filename, 0, code.co_name).is_script
+
+
+def _is_about_our_object(error: BaseException) -> bool:
+    """Return True if the program has missed a method of an object that we have put in its hands."""
+    if isinstance(error, AttributeError):
+        return type(getattr(error, "obj", None)).__module__.startswith("unbroken.")
+    # As in "object of type 'Pass' has no len()".
+    names = _QUOTED_NAME.findall(str(error)) if isinstance(error, TypeError) else []
+    modules = [module for name, module in list(sys.modules.items()) if name.startswith("unbroken.")]
+    found = (getattr(module, name, None) for module in modules for name in names)
+    return any(
+        hasattr(kind, "__next__") and kind.__module__.startswith("unbroken.") for kind in found
+    )
