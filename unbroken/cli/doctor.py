@@ -174,7 +174,7 @@ def _show_patches(as_json: bool) -> None:
         console().print(styled(feature, "bold", f". To turn off: {off}"))
         for patch in patches:
             console().print(Padding.indent(Text(patch.purpose), 2))
-            details = [*patch.targets, f"Phases: {describe_phases(patch)}"]
+            details = [*patch.targets, f"Phases: {describe_phases(patch)}", f"Name: {patch.name}"]
             console().print(Padding.indent(styled("\n".join(details), "dim"), 6))
         console().print()
     fitting = ", ".join(one.module for one in tried if not one.error) or "none"
