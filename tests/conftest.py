@@ -123,6 +123,12 @@ def no_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def protected_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A process that has lost one training's run protects no later loop."""
+    monkeypatch.setattr("unbroken.worker.job_files.own_checkpoints._is_turned_off", False)
+
+
+@pytest.fixture(autouse=True)
 def signals() -> Iterator[None]:
     """A run that was asked to stop leaves them ignored, as its process is about to end.
 

@@ -361,19 +361,7 @@ class Adapter:
         """
         self._release()
         if self.is_open:
-            self._judge(error)
             self.own_loop.leave(error)
-
-    def _judge(self, error: BaseException) -> None:
-        """Tell the launcher if one of our hooks or the restore has probably caused an error."""
-        loop = self.own_loop
-        loop.restore_errors.judge(error, loop.session, loop.completed, is_new=self._is_restore_new)
-
-    @property
-    def _is_restore_new(self) -> bool:
-        """Whether this start has yet to get further than both its snapshot and the last start."""
-        plan = self.own_loop.session.generation.plan
-        return self.own_loop.completed < max(plan.step + 1, plan.last_step)
 
     def abandon(self) -> None:
         """Like `close`, for a training that ends inside a step. That step is not saved."""

@@ -203,7 +203,7 @@ def _is_about_our_object(error: BaseException) -> bool:
     # As in "object of type 'Pass' has no len()".
     names = _QUOTED_NAME.findall(str(error)) if isinstance(error, TypeError) else []
     modules = [module for name, module in list(sys.modules.items()) if name.startswith("unbroken.")]
-    found = (getattr(module, name, None) for module in modules for name in names)
+    found = (vars(module).get(name) for module in modules for name in names)
     return any(
         hasattr(kind, "__next__") and kind.__module__.startswith("unbroken.") for kind in found
     )

@@ -83,6 +83,7 @@ FOLLOWED = {
     specific("bf16 off"): Fault(ValueError("Your setup doesn't support bf16/gpu.")),
     specific("quota is full"): Fault(OSError(errno.ENOSPC, "No space left on device")),
     specific("memory-mapped"): Fault(signal.SIGBUS),
+    specific("TRITON_CACHE_DIR"): Fault(OSError(errno.ESTALE, "Stale file handle", "/.triton/k")),
     specific("Fabric Manager"): Fault(RuntimeError("Error 802: system not yet initialized")),
     specific("visible devices"): Fault(RuntimeError("Found no NVIDIA driver on your system")),
     causes.REPLACE_PART: HERE + "test_a_broken_device_is_repaired_or_gets_a_spare",

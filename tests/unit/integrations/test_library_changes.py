@@ -16,7 +16,6 @@ from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
 from unbroken.integrations.follow import FollowedRun
 from unbroken.integrations.megatron import kept_batch
 from unbroken.integrations.unprotected_run import UnprotectedRun
-from unbroken.worker.job_files import own_checkpoints
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -83,7 +82,6 @@ def test_a_new_job_trains_unprotected_and_a_run_is_not_started_afresh(
 ):
     expected = train(directory)
     monkeypatch.setitem(TORCH, "torch:Tensor", "_gone")
-    monkeypatch.setattr(own_checkpoints, "_is_turned_off", False)
     new = directory.with_name("new")
     assert train(new) == expected and not new.exists()
     assert capsys.readouterr().err.count("have no torch.Tensor._gone") == 1

@@ -43,7 +43,8 @@ def test_I28_a_script_can_catch_the_exit_of_its_rank_but_not_its_loss(
     monkeypatch.setattr(spawned, "report_exit", int)
     monkeypatch.setattr(spawned, "exit_without_unwinding", sys.exit)
     spawned._fail_with_ranks(
-        SimpleNamespace(ProcessContext=context, ProcessExitedException=ProcessExitedException)
+        SimpleNamespace(ProcessContext=context, ProcessExitedException=ProcessExitedException),
+        is_attached=True,
     )
     with pytest.raises(ProcessExitedException if is_caught else SystemExit):
         context().join()

@@ -328,7 +328,7 @@ class LoopRun(Adapter):
                 self._begin_training(root.live_after if self._is_finished else root.live_around)
             self._prepare_level(root)
         except BaseException as error:
-            self._judge(error)
+            self.own_loop.find_cause(error)
             self.abandon()
             raise
         self.exits.callback(after_each_step(self._optimizer_stepped).remove)
@@ -575,11 +575,6 @@ class LoopRun(Adapter):
         # Unwind as after an error, even for `SystemExit`, or the training would count as finished.
         self.exits.__exit__(BaseException, BaseException(), None)
 
-    @property
-    def _is_restore_new(self) -> bool:
-        """Which variables to restore was a guess, and all code meets them only within an epoch."""
-        return self._num_epochs < _EPOCHS_UNTIL_TRUSTED
-
     # -- saving ------------------------------------------------------------------------------------
 
     def _prepare_level(self, level: Level) -> None:
@@ -756,7 +751,9 @@ class LoopRun(Adapter):
             self._graph, saved["position"], saved["tensors"], self.own_loop.streams.device
         )
         self._is_finished = resume.position.is_finished
-        self.own_loop.restore_errors.at_work = whole_run(os.fspath(self.directory))
+        errors = self.own_loop.restore_errors
+        errors.at_work = whole_run(os.fspath(self.directory))
+        errors.is_untried = lambda: self._num_epochs < _EPOCHS_UNTIL_TRUSTED
         REPEATING.set()
         if self.own_loop.completed:
             for optimizer in self._trained.optimizers.values():

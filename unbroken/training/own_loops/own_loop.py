@@ -665,8 +665,13 @@ class OwnLoop:
         """
         self.safeguard.call(self.session.rescuer.rescue)
 
+    def find_cause(self, error: BaseException) -> None:
+        """Tell the launcher if one of our hooks or the restore has probably caused an error."""
+        self.restore_errors.judge(error, self.session, self.completed)
+
     def leave(self, error: BaseException) -> None:
         """Report that this rank is exiting with an error, so that the others do not wait for it."""
+        self.find_cause(error)
         with self.safeguard.guard():  # a second error must not hide the script's
             self.checks.suspend()
             if self.reports.quiet:  # the journal cannot tell the launcher

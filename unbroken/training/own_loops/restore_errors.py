@@ -32,10 +32,13 @@ class RestoreErrors:
     Attributes:
         at_work: The part that the script's own code is carrying out, if any. For example, a loader
             moves to its position in the script's next fetch, which is outside any call of `run`.
+        is_untried: Returns True while some code of the script has yet to meet restored values that
+            were chosen by a guess. Otherwise a restore is trusted after its first new step.
     """
 
     def __init__(self, directory: str, if_unprotected: str, findings: ResumeFindings) -> None:
         self.at_work: StepDown | None = None
+        self.is_untried: Callable[[], bool] = lambda: False
         self._directory = directory
         self._if_unprotected = if_unprotected
         self._findings = findings
@@ -84,16 +87,10 @@ class RestoreErrors:
         reason = f"{data.name} is read from the start of the epoch, which repeats {what}"
         self._findings.add(Finding.changed(reason))
 
-    def judge(
-        self, error: BaseException, session: Session, completed: int, *, is_new: bool
-    ) -> None:
+    def judge(self, error: BaseException, session: Session, completed: int) -> None:
         """Report the suspect of an error that ends the loop, or record it as the script's.
 
-        No step is skipped for an error that has a suspect.
-
-        Args:
-            completed: The number of finished steps.
-            is_new: Some code may be meeting the restored values for the first time.
+        No step is skipped for an error that has a suspect. `completed` counts the finished steps.
         """
         if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
@@ -102,7 +99,7 @@ class RestoreErrors:
             suspects.suspect_by_traceback(
                 error, self._directory, self._if_unprotected, at_work=self.at_work
             )
-            is_doubted = is_new and self._may_be_from_restore(error, session, completed)
+            is_doubted = self._may_be_from_restore(error, session, completed)
             if is_doubted and not bad_steps.is_error_recorded(step, error):
                 part = self.at_work or suspects.whole_run(self._directory)
                 self._report(error, part, guessed_step=step)
@@ -116,7 +113,8 @@ class RestoreErrors:
         # Our own search for the origin of a NaN raises FloatingPointError.
         if not plan.step or isinstance(error, FloatingPointError):
             return False
-        if not suspects.may_be_ours(error):
+        is_new = completed < max(plan.step + 1, plan.last_step) or self.is_untried()
+        if not is_new or not suspects.may_be_ours(error):
             return False
         if completed < plan.last_step or self.at_work is not None:
             return True  # an earlier start has got past this point

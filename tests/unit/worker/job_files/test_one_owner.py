@@ -18,6 +18,7 @@ EXCEPTIONS = {
     "core/host/mounts.py": "guards `mkdir` against a lost mount, also in unattached jobs",
     "data/fetch_watch.py": "only notes what a dataset opens, also in jobs that are not attached",
     "worker/standby/tracer.py": "runs as a file, without the package",
+    "diagnosis/causes.py": "reads the text of an error, and decides nothing about a file",
 }
 
 
