@@ -103,6 +103,10 @@ class Refused(UnbrokenError):
     exit_code = 4
 
 
+class Unsupported(Refused):
+    """The job uses something that cannot be resumed. An attached job goes on without its run."""
+
+
 class MissingNames(Refused):
     """An installed library lacks something that its integration relies on."""
 

@@ -200,7 +200,7 @@ class Cause(Struct, frozen=True, kw_only=True):
     def of(cls, failure: Failure, own_node: str) -> Cause:
         """Describe a failure. `own_node` stands in where a job has only one node."""
         node = (failure.node or own_node) if failure.rank >= 0 else ""
-        step, suspect = failure.step, failure.suspect
+        step, suspect = failure.step, None if failure.kind == "refused" else failure.suspect
         is_after_step = False
         if step and failure.moment == "between_steps":
             step, is_after_step = step - 1, True

@@ -10,7 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Unsupported
 from unbroken.state import local_shards, optimizer_memory, pointers, sharded, unportable, wrappers
 from unbroken.state.flatten import flatten
 from unbroken.state.rebuild import Builder, Pieces, rebuild
@@ -90,7 +90,7 @@ class OptimizerState:
         # A wrapper's state_dict() would need all ranks.
         optimizer = next(filter(is_zero, members(optimizer).values()), optimizer)
         if is_zero(optimizer) and vars(optimizer)["_overlap_with_ddp"]:
-            raise Refused(
+            raise Unsupported(
                 "ZeroRedundancyOptimizer(overlap_with_ddp=True) has no state to restore into "
                 "before its third step: pass False"
             )

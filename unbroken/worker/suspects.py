@@ -4,7 +4,8 @@ There are three kinds of evidence:
 
 1. The error has left a named part of a restore (`core/interpreter/restore_parts.py`).
 2. Its traceback ends in the work of one of our hooks, and not in the function that the hook has
-   replaced. `suspect_by_traceback` looks at each error that ends a worker.
+   replaced, or it is our refusal of a feature. `suspect_by_traceback` looks at each error that
+   ends a worker.
 3. The script has raised it just after a restore (`training/own_loops/restore_errors.py`).
 
 The launcher then runs the experiment of `core/restarts/step_down.py`, so a wrong suspicion costs
@@ -20,7 +21,7 @@ import traceback
 from collections.abc import Sequence
 from types import CodeType
 
-from unbroken.core.errors import CheckFailed, Damaged, StepLost, UnbrokenError, Unsound
+from unbroken.core.errors import CheckFailed, Damaged, StepLost, UnbrokenError, Unsound, Unsupported
 from unbroken.core.interpreter.meter import UNMETERED_CODE
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.launch.trial import trial_in_force
@@ -141,8 +142,11 @@ def suspect_by_traceback(
         directory, if_unprotected: See `report_suspect`. An attached job can do without them.
         at_work: The part of a restore that the hooks are carrying out, if any.
     """
-    if not directory and (training := nearest_training()) is not None:
+    training = nearest_training()
+    if not directory and training is not None:
         directory = training.directory
+    if isinstance(error, Unsupported) and training is not None and training.is_in_numbered_folder:
+        report_suspect(error, whole_run(directory), directory, if_unprotected)
     is_passed_on = isinstance(error, (*_PASSED_ON, UnbrokenError))
     if not directory or is_reported(error) or is_passed_on or not may_be_ours(error):
         return

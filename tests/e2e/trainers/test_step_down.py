@@ -97,6 +97,19 @@ def test_three_ranks_leave_out_a_callbacks_state_and_keep_their_bits(tmp_path, p
     assert certificate.resumes[-1].verdict == "not verified"
 
 
+def test_a_job_with_a_feature_that_cannot_be_resumed_trains_without_its_run(tmp_path, plain):
+    job = start(tmp_path, "lightning", "--resume", "--two-loaders", ranks=2, kills=KILL).finish()
+    assert result_of(job) == plain("lightning", 2)
+    assert job.outcome["restarts"] == 2 and "2 training loaders at once" in job.errors
+    assert job.outcome["failures"][0]["steps_down"]["level"] == "snapshots"
+
+
+def test_if_unprotected_stop_refuses_such_a_feature(tmp_path):
+    stopping = {"UNBROKEN_IF_UNPROTECTED": "stop"}
+    job = start(tmp_path, "lightning", "--two-loaders", env=stopping).finish(4)
+    assert job.outcome["restarts"] == 0
+
+
 def test_if_unprotected_stop_gives_nothing_up(tmp_path):
     (tmp_path / "tally is broken").touch()
     job = start(tmp_path, "lightning", kills=KILL, env={"UNBROKEN_IF_UNPROTECTED": "stop"})

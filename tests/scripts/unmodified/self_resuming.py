@@ -26,6 +26,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("driver", choices=["trainer", "lightning", "loop"])
 parser.add_argument("--resume", action="store_true")
 parser.add_argument("--bug-at", type=int)
+parser.add_argument("--two-loaders", action="store_true")
 args = parser.parse_args()
 RANK, RANKS = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 EPOCHS, STEPS, BATCH = 3, 4, 2
@@ -115,7 +116,7 @@ def with_lightning():
             self.model = model
 
         def training_step(self, batch):
-            return self.model(**batch)["loss"]
+            return self.model(**batch[0] if args.two_loaders else batch)["loss"]
 
         def validation_step(self, batch):
             self.log("loss", self.model(**batch)["loss"], batch_size=BATCH, sync_dist=True)
@@ -125,6 +126,8 @@ def with_lightning():
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     saving = lightning.pytorch.callbacks.ModelCheckpoint("out", "{step}", save_top_k=-1)
+    loader = DataLoader(ROWS, BATCH)
+    loaders = [loader, DataLoader(ROWS, BATCH)] if args.two_loaders else loader
     lightning.Trainer(
         max_epochs=EPOCHS,
         accelerator="cpu",
@@ -134,7 +137,7 @@ def with_lightning():
         enable_progress_bar=False,
         enable_model_summary=False,
         callbacks=[*callbacks, Counting(), saving],
-    ).fit(Module(), DataLoader(ROWS, BATCH), DataLoader(ROWS, BATCH), ckpt_path=newest("out/*"))
+    ).fit(Module(), loaders, DataLoader(ROWS, BATCH), ckpt_path=newest("out/*"))
 
 
 def with_loop():

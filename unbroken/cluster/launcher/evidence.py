@@ -261,7 +261,9 @@ class Evidence:
         # The other ranks of a restore raise an error that quotes the first one.
         text = f"{failure.error}\n{failure.message}"
         report = next((one for one in attempt.suspected if one.text in text), None)
-        if report is not None and failure.kind in ("script", "data"):
+        is_waived = report is not None and report.suspect.may_step_down
+        kinds = ("script", "data", "refused") if is_waived else ("script", "data")
+        if report is not None and failure.kind in kinds:
             step = report.step or failure.step
             return replace(failure, step=step, suspect=report.suspect, way_out=report.way_out)
         if attempt.skippable is not None and failure.kind in SKIPPABLE:

@@ -16,7 +16,7 @@ from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.step_down import StepDown
 
 STEP_DOWN_AFTER = 2
-"""One error may be transient."""
+"""One error may be transient, unless it is a refusal."""
 
 STOP_AFTER = 3
 """A job that cannot step down stops after this many identical errors."""
@@ -49,7 +49,7 @@ def rule_on(history: Sequence[Failure], in_force: Sequence[StepDown]) -> Ruling:
 
     suspect, count = last.suspect, sum(one.suspect is not None for one in alike)
     can_step_down = suspect.may_step_down and suspect.part not in in_force
-    if can_step_down and count >= STEP_DOWN_AFTER:
+    if can_step_down and (count >= STEP_DOWN_AFTER or last.kind == "refused"):
         return Ruling("go on", replace(last, steps_down=suspect.part), suspect.blame)
     if count < STOP_AFTER:
         return Ruling("go on", last, suspect.blame)

@@ -190,7 +190,7 @@ def exit_code(
 def _final_reason(last: Failure, options: Options) -> str:
     if last.asked_to_end:
         return f"asked to stop, and {last.what}"
-    if any(code in FINAL_EXIT_CODES for _, code in last.codes):
+    if last.steps_down is None and any(code in FINAL_EXIT_CODES for _, code in last.codes):
         return f"{last.what}; a restart cannot fix that"
     if not _is_hopeless(last, options):
         return ""

@@ -17,7 +17,7 @@ from typing import Any
 
 from unbroken.compat.private_names import missing_names
 from unbroken.compat.transformers import is_split, split_epochs
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Refused, Unsupported
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions
 from unbroken.integrations.huggingface.kept_batch import TrainerBatch
@@ -239,7 +239,7 @@ def _refuse(trainer: Any) -> None:
         ]
     require_hooks("this Trainer", lacks, "transformers", UNTESTED)
     if getattr(trainer, "is_fsdp_xla_enabled", False):
-        raise Refused("UnbrokenCallback does not support XLA: use DDP, FSDP or DeepSpeed")
+        raise Unsupported("UnbrokenCallback does not support XLA: use DDP, FSDP or DeepSpeed")
     if trainer.state.is_hyper_param_search:
         raise Refused(
             "a hyperparameter search trains several runs: leave UnbrokenCallback out, or give "

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from unbroken.checkpoint.importing.foreign import trainer_state
 from unbroken.core.codec.metrics import with_valid_names
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Unsupported
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.log import logger
 from unbroken.data.failed import loaded
@@ -146,7 +146,7 @@ class TrainerLoop(Adapter):
         """
         if not self.loop_phase.has_started:
             self.abandon()
-            raise Refused(
+            raise Unsupported(
                 f"{type(self.trainer).__name__}._inner_training_loop does not call "
                 "self._run_epoch, so its data position cannot be restored: call _run_epoch for "
                 "each epoch, or protect the loop with unbroken.follow"

@@ -20,7 +20,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from unbroken.core.codec.metrics import with_valid_names
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Refused, Unsupported
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.data.split import SplitChange
@@ -567,7 +567,7 @@ class FittedLoop(Adapter):
         self.original["_load_combined_loader_states"]()
         loaders = self._fit._combined_loader.flattened
         if len(loaders) != 1:
-            raise Refused(
+            raise Unsupported(
                 f"{len(loaders)} training loaders at once are not supported: combine the datasets "
                 "in one loader"
             )
@@ -709,11 +709,11 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
     launcher = _classes(trainer.strategy.launcher)
     if not strategy & _STRATEGIES or "SingleDeviceXLAStrategy" in strategy:
         kind = type(trainer.strategy).__name__
-        raise Refused(
+        raise Unsupported(
             f"UnbrokenCallback does not support {kind}: use one of {', '.join(sorted(_STRATEGIES))}"
         )
     if "_MultiProcessingLauncher" in launcher:
-        raise Refused(
+        raise Unsupported(
             'spawned workers cannot be restarted. Use strategy="ddp" with unbroken run or torchrun'
         )
     launched = environment("WORLD_SIZE") or str(trainer.world_size)
@@ -730,7 +730,7 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
                 "use its result"
             )
     if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
-        raise Refused(
+        raise Unsupported(
             "training_step(dataloader_iter) hides the data position: use training_step(batch, "
             "batch_idx)"
         )

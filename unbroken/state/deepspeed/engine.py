@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Unsupported
 from unbroken.core.tensors.boxes import Box
 from unbroken.state import zero3
 from unbroken.state.deepspeed import cpu_adam
@@ -52,7 +52,7 @@ class DeepSpeedView(Engine):
 
     def __init__(self, engine: Any) -> None:
         if reason := _unsupported(engine):
-            raise Refused(f"DeepSpeed with {reason} is not supported here. {_REMEDY}")
+            raise Unsupported(f"DeepSpeed with {reason} is not supported here. {_REMEDY}")
         self._engine = engine
         self._wrapper = engine.optimizer
         self.module: nn.Module = engine.module
@@ -64,7 +64,7 @@ class DeepSpeedView(Engine):
                 self.optimizer = self._wrapper.optimizer
                 self.partitions = list(layout(self._wrapper))
             except AttributeError as error:
-                raise Refused(
+                raise Unsupported(
                     f"this version of DeepSpeed has another layout ({error}): pip install "
                     "'unbroken[deepspeed]'"
                 ) from error
