@@ -38,6 +38,7 @@ from unbroken.core.errors import Fenced, UnbrokenError
 from unbroken.core.host.hosts import own_node_name, require_job_size
 from unbroken.core.host.os import hostname
 from unbroken.core.journal.events import COPY_LEFT_FAILING, GAVE_UP, HEALTH, LINK_DOWN, UNPROTECTED
+from unbroken.core.journal.inexact import FINDINGS
 from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.ports import SystemNonces
 from unbroken.core.protocol import messages as m
@@ -265,6 +266,9 @@ class Coordinator(NodeAgent):
                 self._registry.note_unprotected(event.facts)
             elif event.name == LAG:
                 self._registry.lags.note(event.facts, self._registry.generation)
+            elif event.name in FINDINGS:
+                step = self._registry.last_applied or 0
+                self._registry.write_events([structs.replace(event, step=step)])
             else:  # the follower's monotonic clock means nothing here
                 self._registry.write_events(
                     [structs.replace(event, at=dict.fromkeys(event.at, self._clock.monotonic()))]
@@ -418,7 +422,7 @@ class Coordinator(NodeAgent):
             )
             self._notes.clear()
             return
-        if note.name == LINK_DOWN.name:
+        if note.name in (LINK_DOWN.name, *FINDINGS):
             self._registry.write_events([_event(note, self._registry.last_applied or 0)])
             return
         if note.name != HEALTH.name or self._server.worker(0) is None:

@@ -38,6 +38,7 @@ from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.host.hosts import own_node_name
 from unbroken.core.host.os import hostname, yield_to_others
 from unbroken.core.journal.events import NOT_RESCUED, UNPROTECTED
+from unbroken.core.journal.inexact import FINDINGS
 from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import EXIT_TIMEOUT_S
 from unbroken.core.protocol import messages as m
@@ -295,7 +296,7 @@ class Follower(NodeAgent):
 
     def _note(self, client: Client, note: m.Note) -> None:
         # The others are about restarts, which the launcher of node 0 journals.
-        if note.name in (UNPROTECTED.name, LAG):
+        if note.name in (UNPROTECTED.name, LAG, *FINDINGS):
             self.write_events([EventRecord(name=note.name, step=0, facts=note.facts)])
 
     def _status(self, client: Client, message: m.Status) -> None:

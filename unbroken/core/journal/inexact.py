@@ -18,6 +18,9 @@ from unbroken.core.journal.records import EventRecord
 INEXACT_RESUME: Final = "inexact resume"
 """Part of the storage format. Never reword it."""
 
+FINDINGS: Final = (DIVERGED.name, UNCHECKED.name)
+"""The names of the events that store a `Finding`."""
+
 _WITH = f"{INEXACT_RESUME} with "
 
 

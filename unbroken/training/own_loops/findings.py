@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+
+from unbroken.agent.client import AgentLost
 from unbroken.core.journal.inexact import INEXACT_RESUME, Finding
 from unbroken.core.log import logger
+from unbroken.core.protocol.messages import Note
+from unbroken.training.session.journal_client import MAX_FACT_CHARS
 from unbroken.training.session.session import Session
 from unbroken.worker.attach.wrapping import process_rank
 
@@ -26,7 +31,7 @@ class ResumeFindings:
                 continue
             self._known.append(finding)
             if self._session is not None:
-                self._journal(self._session, finding)
+                self._journal_late(self._session, finding)
             if self._session is not None or process_rank() == 0:
                 log_finding(finding, process_rank())
 
@@ -45,6 +50,16 @@ class ResumeFindings:
 
     def _journal(self, session: Session, finding: Finding) -> None:
         session.journal.note(finding.record(session.counters.step))
+
+    def _journal_late(self, session: Session, finding: Finding) -> None:
+        """The ranks share nothing after the first step, and only rank 0 writes the journal."""
+        if session.exchange.rank == 0:
+            self._journal(session, finding)
+            return
+        record = finding.record(session.counters.step)
+        facts = {key: text[:MAX_FACT_CHARS] for key, text in record.facts.items()}
+        with contextlib.suppress(AgentLost):  # the log has it
+            session.context.connections.link.send(Note(name=record.name, at={}, facts=facts))
 
 
 def log_finding(finding: Finding, rank: int = 0) -> None:

@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+import unbroken
+from tests.rigs.drivers import under_follow
 from unbroken.core.journal.inexact import Finding, is_inexact
 from unbroken.training.own_loops.findings import ResumeFindings
 
@@ -31,3 +33,18 @@ def test_rank_0_logs_and_journals_the_findings_of_all_ranks_once(capsys):
         "unbroken: WARNING: inexact resume on rank 2: b.",
         "unbroken: WARNING: inexact resume: c.",
     ]
+
+
+def test_a_later_finding_of_another_rank_reaches_the_certificate(tmp_path, runtime):
+    def differ_late(run, place, model):
+        if place == "step" and run.completed == 5:
+            session = run._loop.session
+            other_rank = SimpleNamespace(
+                exchange=SimpleNamespace(rank=2), counters=session.counters, context=session.context
+            )
+            ResumeFindings()._journal_late(other_rank, Finding.differed("a cache has other rows"))
+
+    under_follow(tmp_path / "run", differ_late)
+    certificate = unbroken.open(tmp_path / "run").certify()
+    assert certificate.grade == "inexact"
+    assert certificate.resumes[0].reasons == ["a cache has other rows"]
