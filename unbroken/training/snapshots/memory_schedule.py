@@ -36,7 +36,10 @@ EARLY_BUDGET = 0.0025
 """The further share for the snapshots before evaluations and saves."""
 
 FIRST_AFTER_S = 2.0
-"""The training time before the first one, whose cost is not known yet."""
+"""The training time before each of the first ones, whose usual cost is not known yet."""
+
+SAMPLING_S = 0.25
+"""What those may cost together beyond the budget, besides the slowest."""
 
 FIRST_TRAILING_S = 0.01
 """The assumed cost of the first snapshot that is copied behind a step."""
@@ -77,6 +80,14 @@ def is_affordable(
     """
     needed_s = (statistics.median_low(costs_s) + spent_s) / share if costs_s else FIRST_AFTER_S
     return trained_s >= max(needed_s, GAP_PER_NODE_S * (num_nodes - 1))
+
+
+def _needs_more_samples(costs_s: Sequence[float]) -> bool:
+    """The first snapshot also lays out the state, and the next ones are the first in their slots.
+
+    A slow one would cause a gap of 100 times its cost, in which no other sample corrects it.
+    """
+    return len(costs_s) < _NUM_COSTS and sum(sorted(costs_s)[:-1]) < SAMPLING_S
 
 
 class MemorySchedule:
@@ -166,8 +177,8 @@ class MemorySchedule:
             if trained_s < SHORT_STEPS_GAP_S:
                 return False
             spent_s = 0.0  # only their first steps had records
-            if len(costs_s) == 1:  # the first snapshot has also laid out the state
-                costs_s = []
+        if not trails and trained_s >= FIRST_AFTER_S and _needs_more_samples(costs_s):
+            costs_s = []
         return is_affordable(costs_s, trained_s, self._num_nodes, spent_s, self._share)
 
     def describe_cost(self, *, trails: bool) -> str:

@@ -69,12 +69,34 @@ def gap(taken):
 
 @pytest.mark.parametrize(("stall_s", "step_s"), [(0.1, 1.0), (0.004, 0.03), (2.0, 7.0)])
 def test_snapshots_use_the_budget_and_no_more(stall_s, step_s):
-    _, share = simulate([stall_s], step_s=step_s)
+    _, share = simulate([stall_s], step_s=step_s, steps=10_000)
     assert 0.85 * BUDGET < share < 1.01 * BUDGET
 
 
 def test_a_cheap_snapshot_is_taken_at_every_step():
     assert simulate([0.02], step_s=3.0, steps=5)[0] == [1, 2, 3, 4, 5]
+
+
+def gaps_s(costs_s):
+    """Return the training time after each of these snapshots of a sharded job."""
+    clock, found = HandClock(), []
+    schedule = MemorySchedule(None, clock, has_replicas=False)
+    for cost_s in costs_s:
+        schedule.took(1, cost_s)
+        found.append(0)
+        while not schedule.can_afford():
+            clock.sleep(1)
+            found[-1] += 1
+    return found
+
+
+@pytest.mark.parametrize("first_s", [(0.24, 0.035), (30.0, 0.035), (0.24, 0.1)])
+def test_slow_first_snapshots_do_not_make_the_later_ones_rare(first_s):
+    assert gaps_s([*first_s, 0.035, 0.035, 0.035, 0.035]) == [2, 2, 2, 2, 4, 4]
+
+
+def test_a_costly_snapshot_is_repeated_once_before_the_budget_applies():
+    assert gaps_s([2.995] * 3) == [2, 300, 300]
 
 
 def test_a_costly_first_trailing_snapshot_delays_no_other_but_two_do():
@@ -103,7 +125,8 @@ def test_work_at_every_step_shares_the_budget():
 def test_work_that_takes_the_whole_budget_delays_snapshots_only_while_it_lasts():
     clock = HandClock()
     schedule = MemorySchedule(None, clock)
-    schedule.took(1, 0.05)
+    for step in range(1, 6):
+        schedule.took(step, 0.05)
     for _ in range(12):
         clock.sleep(1)
         schedule.charge(0.02)
