@@ -37,14 +37,15 @@ def cpu_threads() -> int:
 def rank_cores(num_ranks: int = 0) -> float:
     """Return one rank's share of its node's cores. `num_ranks` defaults to LOCAL_WORLD_SIZE.
 
-    A rank may be bound to its share already, so the cores that are divided are those of the
-    machine's or the container's first process.
+    A rank may be bound to its share already, so the launcher's cores are divided. A container,
+    Slurm or `taskset` may confine those too.
     """
     given = environment("LOCAL_WORLD_SIZE")
     num_ranks = num_ranks or (int(given) if given.isdecimal() else 0) or 1
     own = shared = os.sched_getaffinity(0)
-    with contextlib.suppress(OSError):
-        shared = own | os.sched_getaffinity(1)
+    with contextlib.suppress(OSError, ValueError):
+        launcher = int(environment("UNBROKEN_LAUNCHER_PID") or os.getppid())
+        shared = own | os.sched_getaffinity(launcher)
     return min(len(own), min(len(shared), _cpu_quota()) / num_ranks)
 
 

@@ -58,3 +58,16 @@ def test_the_ring_takes_a_ranks_share_of_the_cores_also_if_it_is_bound_to_them(
     monkeypatch.setattr(pipeline, "_cpu_quota", lambda: quota)
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(48 if pid else own)))
     assert ring_threads() == threads
+
+
+@pytest.mark.parametrize("launcher", ["", "4711"], ids=["torchrun", "ours"])
+def test_the_ranks_share_the_cores_that_slurm_gives_their_launcher(launcher, monkeypatch):
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setenv("UNBROKEN_LAUNCHER_PID", launcher)
+    monkeypatch.setattr(pipeline, "_cpu_quota", lambda: math.inf)
+    monkeypatch.setattr("os.getppid", lambda: 99)
+    in_job = (0, int(launcher or 99))
+    monkeypatch.setattr(
+        "os.sched_getaffinity", lambda pid: set(range(16 if pid in in_job else 128))
+    )
+    assert pipeline.rank_cores() == 2
