@@ -17,7 +17,7 @@ from unbroken.planner.formulas import DAY_S
 from unbroken.planner.quantities import duration
 
 if TYPE_CHECKING:
-    from unbroken.planner.faults import TraceSummary
+    from unbroken.planner.faults import Trace, TraceSummary
     from unbroken.planner.scenario import Scenario
     from unbroken.planner.simulator import Simulation
 
@@ -111,6 +111,7 @@ def command(
         scenario = planning.scenario_of(given, run, preset, traced)
         for warning in input_warnings(scenario):
             say(f"WARNING: {warning}")
+        _say_what_is_simulated(scenario, replications, recorded)
         with showing_progress("Simulating", as_json):
             result = run_one(scenario, (policy or "barrier").lower())
         if as_json:
@@ -174,6 +175,20 @@ def _sweep(
         console().print("Simulated effective training time (ETTR)")
         planning.print_rows(sweep_rows(name, list(scenarios), results))
     say(f"wrote {html}")
+
+
+def _say_what_is_simulated(scenario: Scenario, replications: int, trace: Trace | None) -> None:
+    """Only a terminal shows the progress, so a long simulation is announced."""
+    from unbroken.planner.simulator import MAX_CRASHES, expected_events, simulated_part
+
+    part = simulated_part(scenario, replications, trace)
+    if part is not scenario:
+        say(
+            f"at {scenario.crashes_per_day:,.0f} crashes a day, {duration(part.wall_s)} are "
+            f"simulated, and the results are scaled to {duration(scenario.wall_s)}"
+        )
+    if (count := expected_events(part) * replications) > 2 * MAX_CRASHES:
+        say(f"simulating about {count:,.0f} failures; lower --replications to wait less")
 
 
 def _say_what_is_left_out(trace: TraceSummary, warnings: list[str]) -> None:

@@ -7,6 +7,7 @@ on the number of faults, not on GPUs or steps.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -34,6 +35,9 @@ MAX_REPLICATIONS = 1000
 MAX_EVENTS = 5_000_000
 """Expected failures over all replications."""
 
+MAX_CRASHES = 100_000
+"""Simulated crashes over all replications. They take a few seconds."""
+
 
 class Simulation(Struct, frozen=True, kw_only=True):
     """The result of simulating one policy.
@@ -56,6 +60,23 @@ class Simulation(Struct, frozen=True, kw_only=True):
     failures: float
 
 
+def simulated_part(scenario: Scenario, replications: int, trace: Trace | None) -> Scenario:
+    """Return the scenario, or its first days if those have `MAX_CRASHES` crashes.
+
+    A short test with a kill measures thousands a day. They need no repair, so all days are alike.
+    """
+    crashes = scenario.crashes_per_day * scenario.days * replications
+    if trace is not None or crashes <= MAX_CRASHES:
+        return scenario
+    return dataclasses.replace(scenario, days=scenario.days * MAX_CRASHES / crashes)
+
+
+def expected_events(scenario: Scenario) -> float:
+    """Return the failures and alarms of one replication."""
+    alarms_per_s = scenario.node_faults_per_s * scenario.recall / scenario.precision
+    return (scenario.failures_per_s + alarms_per_s) * scenario.wall_s
+
+
 def simulate(
     scenario: Scenario,
     policy: str,
@@ -64,7 +85,7 @@ def simulate(
     replications: int = 20,
     trace: Trace | None = None,
 ) -> Simulation:
-    """Simulate a job.
+    """Simulate a job, or its `simulated_part`, whose results are scaled to the whole.
 
     Args:
         scenario: The job and the cluster.
@@ -77,9 +98,10 @@ def simulate(
         ValueError: If the policy does not fit the job, the job outlasts the trace, or a size is
             past its limit.
     """
-    expected = (
-        scenario.failures_per_s + scenario.node_faults_per_s * scenario.recall / scenario.precision
-    ) * scenario.wall_s
+    wall_s = scenario.wall_s
+    scenario = simulated_part(scenario, replications, trace)
+    scale = wall_s / scenario.wall_s
+    expected = expected_events(scenario)
     require_few(expected)
     most = min(MAX_REPLICATIONS, int(MAX_EVENTS / max(1.0, expected)))
     if not 1 <= replications <= most:
@@ -121,12 +143,14 @@ def simulate(
         spares=spares,
         interval_s=chosen.interval_s,
         replications=replications,
-        wall_s=scenario.wall_s,
-        productive_s=float(ratios.mean()) * scenario.wall_s,
+        wall_s=wall_s,
+        productive_s=float(ratios.mean()) * wall_s,
         ettr=float(ratios.mean()),
         ci95=(float(low), float(high)),
-        lost_s={cause: sum(job.lost_s[cause] for job in jobs) / replications for cause in causes},
-        failures=sum(job.failures for job in jobs) / replications,
+        lost_s={
+            cause: scale * sum(job.lost_s[cause] for job in jobs) / replications for cause in causes
+        },
+        failures=scale * sum(job.failures for job in jobs) / replications,
     )
 
 

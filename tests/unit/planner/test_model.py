@@ -215,3 +215,15 @@ def test_the_tuner_follows_failures_but_not_noise() -> None:
     assert interval_s(100, restarts=4) == pytest.approx(50, rel=0.01)
     assert interval_s(100, write_s=200) == 400
     assert interval_s(100, restarts=0) == 600
+
+
+def test_frequent_crashes_are_simulated_in_part_and_scaled_to_the_whole(monkeypatch):
+    job = {"gpus": 8, "params": 1e6, "failure_rate": 0, "crashes_per_day": 1000, "step_s": 1}
+    job |= {"detect_s": 1, "restart_s": 10, "requeue_s": 10}
+    whole = simulate(build_scenario(job | {"days": 2}), "barrier", replications=2)
+    monkeypatch.setattr("unbroken.planner.simulator.MAX_CRASHES", 4000)
+    scaled = simulate(build_scenario(job | {"days": 1000}), "barrier", replications=2)
+    assert scaled.wall_s == 500 * whole.wall_s
+    assert scaled.ettr == pytest.approx(whole.ettr)
+    assert scaled.failures == pytest.approx(500 * whole.failures)
+    assert scaled.productive_s + sum(scaled.lost_s.values()) == pytest.approx(scaled.wall_s)
