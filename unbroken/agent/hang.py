@@ -205,6 +205,8 @@ def judge(
         warm_ups_s = [stall.warm_up_s for stall in stalls if stall.warm_up_s is not None]
         if warm_ups_s and all(map(_is_idle_in_warm_up, _timed(ranks))):
             limit_s = min(limit_s, max(step_s, IDLE_FLOOR_S, PAUSE_FACTOR * max(warm_ups_s)))
+        if not is_given and _gets_jobs_timeout(ranks, patience):
+            limit_s = max(limit_s, *(stall.transport.timeout_s for stall in stalls))
     if len(ranks) < world_size:  # the launcher is about to deal with a rank that has exited
         limit_s = max(limit_s, HANG_FLOOR_S)
     link = ""
@@ -218,6 +220,15 @@ def judge(
     return Judgement(
         diagnosis, limit_s, (timer.stalled_s if is_working else timer.quiet_s) > limit_s, link
     )
+
+
+def _gets_jobs_timeout(ranks: Sequence[RankStall], patience: float) -> bool:
+    """Return True if the ranks must get as long as the plain command would give them (I23).
+
+    Only idle ranks are restarted sooner, and only twice, because a third alarm stops the job.
+    """
+    states = {one.evidence.state for one in _timed(ranks)}
+    return "working" in states or (patience > HANG_PATIENCE and "frozen" not in states)
 
 
 def _clean_up_limit(ranks: Sequence[RankStall], step_s: float) -> float:

@@ -179,6 +179,25 @@ def test_the_alarm_names_the_rank_of_another_node_and_comes_once():
     assert judged.after(200) == alarm
 
 
+@pytest.mark.parametrize(
+    ("state", "patience", "is_given", "limit_s"),
+    [
+        ("working", 1, False, 2 * HOUR),
+        ("stuck", 1, False, 30),
+        ("stuck", 4, False, 120),
+        ("stuck", 16, False, 2 * HOUR),
+        ("frozen", 16, False, 480),
+        ("working", 16, True, 30),
+    ],
+)
+def test_I23_a_busy_rank_and_the_last_try_get_the_jobs_own_timeout(
+    state, patience, is_given, limit_s
+):
+    nodes = job(rank(1, state), is_given=is_given)
+    stalls = [replace(one, transport=Transport(2 * HOUR)) for one in nodes]
+    assert judge(stalls, advance(None, stalls, 0), patience).limit_s == limit_s
+
+
 def test_a_step_that_was_reported_gets_longer_the_next_time():
     judged = Judged(job(rank(1, "stuck")))
     assert judged.after(25)

@@ -358,7 +358,9 @@ def as_node(command: Command, copy: Copy, ranked: Ranked) -> Command:
     host = f"[{ranked.host}]" if ":" in ranked.host else ranked.host
     port = PORTS[(ranked.port + len(PORTS) // 2) % len(PORTS)]
     parse_conf = distributed().elastic.rendezvous.utils._parse_rendezvous_config
-    conf = command.config.rdzv_configs | parse_conf(command.rdzv_conf)
+    # The plain ranks would wait for a late one in `init_process_group`, by default for 30 minutes.
+    patience = {"timeout": int(distributed().constants.default_pg_timeout.total_seconds())}
+    conf = command.config.rdzv_configs | patience | parse_conf(command.rdzv_conf)
     config = replace(
         command.config,
         min_nodes=copy.count,

@@ -50,7 +50,7 @@ Ranks that hit the same bug exit some tenths of a second apart.
 PAUSE_S = 300.0
 """How long workers may take to reach a step boundary and commit when the job is resized.
 
-No scheduler is waiting for them.
+No scheduler is waiting for them, so they get the job's own timeout if that is longer.
 """
 
 FIRST_START_S = 60.0
@@ -426,7 +426,7 @@ class Launcher:
             return self._keep_workers(job)
         if action == "pause" and not self._is_pausing:
             self._say(f"{job.reason}; workers finish their step and commit")
-            self._pause_until_s = self._now() + PAUSE_S
+            self._pause_until_s = self._now() + max(PAUSE_S, pool.links.attempt.transport.timeout_s)
             pool.links.apply(Pausing(job.reason))
             pool.send(signal.SIGTERM)
         return action != "kill" and self._now() <= self._pause_until_s
