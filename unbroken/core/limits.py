@@ -151,10 +151,13 @@ Its agent waits as long for their write to begin.
 """
 
 COLLECTIVE_TIMEOUT_S = 600.0
-"""A collective fails after this long without progress.
+"""A collective fails after this long without progress, or after the job's own longer timeout.
 
 It is generous because rank 0 may evaluate while the others wait.
 """
+
+MAX_JOB_TIMEOUT_S = 86400.0
+"""A longer timeout of a process group counts as this. LLaMA-Factory's recipes set over 5 years."""
 
 MAX_ATTEMPTS = 3
 """In-place attempts at a step before the processes are restarted."""

@@ -111,7 +111,8 @@ class Options(TypedDict, total=False):
         copy_keep: Number of recent copies to keep, in addition to milestones.
         archive: "exact" removes each old milestone from the folder once it is verified in
             `copy_to`. "int7", "int8" or "fp8" also quantises it there. Default: "off".
-        collective_timeout: How long a rank waits for the others in a collective, "10m" by default.
+        collective_timeout: How long a rank waits for the others in a collective. Default: "10m", or
+            the timeout of the script's own process groups if that is longer.
         hang_timeout: How long a rank may stall before all ranks are restarted. "auto" (default)
             uses 5 times the median and spread of recent steps, and at least 30 s. A rank that is
             busy, evaluates, compiles or saves gets longer. Detection is off with None, in a
@@ -399,8 +400,8 @@ class RunConfig:
     collective_timeout: float = option(
         f"{COLLECTIVE_TIMEOUT_S:g}s",
         _collective_seconds,
-        "How long a rank waits for the others in a collective. Raise it if one rank evaluates "
-        "alone for longer.",
+        "How long a rank waits for the others in a collective. If unset, it is at least the "
+        "timeout of the script's own process groups.",
     )
     hang_timeout: float | Literal["auto"] | None = option(
         "auto",
@@ -494,6 +495,8 @@ class RunConfig:
     """
     is_watch_set: bool = field(default=False, compare=False)
     """The user has chosen `anomalies.watch`."""
+    is_collective_timeout_set: bool = field(default=False, compare=False)
+    """The user has chosen `collective_timeout`, so it applies even if the job's own is longer."""
     replay: Replay | None = None
     trial: Trial | None = None
     origins: tuple[str, ...] = field(default=(), compare=False)
@@ -560,6 +563,7 @@ def configure(
     )
     is_special = "replay" in values or "trial" in values
     values["is_paced"] = found["lose_at_most"].origin == "default" and not is_special
+    values["is_collective_timeout_set"] = found["collective_timeout"].origin != "default"
     values["is_watch_set"] = sets_watch(found["anomalies"].given)
     return _config(values, tuple(_describe_origin(one) for one in found.values() if one.is_foreign))
 

@@ -15,7 +15,7 @@ class Transport(Struct, frozen=True):
     """How long the workers' connections outlast a fault of the network.
 
     Attributes:
-        timeout_s: The process group's timeout, after which a collective fails by itself.
+        timeout_s: The job's own timeout, after which its collectives have failed by themselves.
         retry_s: How long an RDMA adapter repeats a transfer, with a margin. Nothing on the host
             shows that it does. 0 for TCP, whose retransmissions the kernel lists.
     """

@@ -61,6 +61,7 @@ from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.rounds import launch_round
 from unbroken.training.collectives.together import on_rank_0, together
+from unbroken.training.collectives.transport import job_timeout_s
 from unbroken.training.config import RUN, peer_bytes_per_s
 from unbroken.training.launches.attempts import tell_launcher
 from unbroken.training.recovery.memory import open_snapshot
@@ -107,8 +108,9 @@ class DcpSession:
         self._step: int | None = None  # the step that was last loaded or saved
         # (step, milestone) of the last snapshot sent on this link.
         self._unconfirmed: tuple[int, bool] | None = None
-        self._exchange = Exchange(torch.device("cpu"), PERSIST_TIMEOUT_S + COLLECTIVE_TIMEOUT_S)
-        self._exchange.connect(f"dcp/{launch_round()}")
+        timeout_s = PERSIST_TIMEOUT_S + max(COLLECTIVE_TIMEOUT_S, job_timeout_s())
+        self._exchange = Exchange(torch.device("cpu"), timeout_s)
+        self._exchange.connect(f"dcp/{launch_round(timeout_s)}")
         on_rank_0(self._exchange, self._check_folder)
         self._nodes = Nodes(self._exchange, self._directory, lineage, self._clock)
         self._nodes.discover()

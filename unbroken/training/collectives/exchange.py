@@ -590,7 +590,7 @@ def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) ->
         store, rank, world_size = next(
             rendezvous("env://", timeout=datetime.timedelta(seconds=timeout_s))
         )
-        store = c10d.PrefixStore(f"unbroken/{launch_round(store)}", store)
+        store = c10d.PrefixStore(f"unbroken/{launch_round(timeout_s, store)}", store)
         # After an error in any NCCL group, the default one would dump its trace and end the process
         # 8 minutes later, even if we recover.
         with (

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-from unbroken.core.limits import COLLECTIVE_TIMEOUT_S
 from unbroken.core.ports import SystemClock, SystemNonces, environment
 from unbroken.core.protocol.many_keys import get_many, set_many
 
@@ -19,8 +18,11 @@ FIRST_POLL_S, POLL_S = 0.001, 0.02
 _CURRENT = "unbroken/round"
 
 
-def launch_round(store: Any = None) -> str:
-    """Return the name. Call on all ranks. `store` defaults to that of the default process group."""
+def launch_round(timeout_s: float, store: Any = None) -> str:
+    """Return the name. Call on all ranks, which wait `timeout_s` for rank 0.
+
+    `store` defaults to the default process group's.
+    """
     # Rank 0 hosts a new store, and the ranks may have supervisors that count separately.
     if not environment("TORCHELASTIC_RUN_ID") and environment("UNBROKEN_KEEPER_PID"):
         return "0"
@@ -32,10 +34,11 @@ def launch_round(store: Any = None) -> str:
         store or dist.distributed_c10d._get_default_store(),
         int(environment("RANK")),
         int(environment("WORLD_SIZE")),
+        timeout_s,
     )
 
 
-def agree(store: Any, rank: int, world_size: int) -> str:
+def agree(store: Any, rank: int, world_size: int, timeout_s: float) -> str:
     """Agree on a new name through a store that may hold the keys of earlier launches.
 
     Rank 0 proposes the name. Another rank accepts it only after rank 0 has answered that rank's
@@ -49,7 +52,7 @@ def agree(store: Any, rank: int, world_size: int) -> str:
         return nonce
     answered = ""
     pause_s = FIRST_POLL_S
-    deadline_s = clock.monotonic() + COLLECTIVE_TIMEOUT_S
+    deadline_s = clock.monotonic() + timeout_s
     while clock.monotonic() < deadline_s:
         proposed = store.get(_CURRENT).decode()
         # After the read: rank 0 may already have made its next proposal.
@@ -60,4 +63,4 @@ def agree(store: Any, rank: int, world_size: int) -> str:
             answered, pause_s = proposed, FIRST_POLL_S
         clock.sleep(pause_s)
         pause_s = min(2 * pause_s, POLL_S)
-    raise RuntimeError(f"the other ranks did not start within {COLLECTIVE_TIMEOUT_S:g} s")
+    raise RuntimeError(f"the other ranks did not start within {timeout_s:g} s")

@@ -25,6 +25,7 @@ from unbroken.training.bad_steps import BadSteps
 from unbroken.training.collectives.exchange import Exchange, is_world_untouched, join_world
 from unbroken.training.collectives.rounds import launch_round
 from unbroken.training.collectives.together import on_rank_0
+from unbroken.training.collectives.transport import job_timeout_s
 from unbroken.training.config import RunConfig
 from unbroken.training.connections import Connections
 from unbroken.training.external_source import ExternalSource
@@ -90,6 +91,16 @@ class RunContext:
     def exchange(self) -> Exchange:
         return self.connections.exchange
 
+    @property
+    def collective_timeout_s(self) -> float:
+        """How long a rank waits for the others. The plain command would wait for the job's own
+        timeout, so only the user may choose a shorter one.
+        """
+        config = self.config
+        if config.is_collective_timeout_set:
+            return config.collective_timeout
+        return max(config.collective_timeout, job_timeout_s())
+
     @cached_property
     def run_key(self) -> str:
         """Identifies the run in this process, by the name under which the script has opened it."""
@@ -110,7 +121,7 @@ class RunContext:
     def connect_ranks(self) -> None:
         """Meet all ranks of the launch in a new process group, and agree on the run folder."""
         device = self.settings.device
-        timeout_s = self.config.collective_timeout
+        timeout_s = self.collective_timeout_s
         self._owns_world |= join_world(device, timeout_s)
         use_exit_codes()
         exchange = Exchange(device, timeout_s, is_light=self.settings.is_followed)
@@ -120,7 +131,7 @@ class RunContext:
         # store.
         number = _openings[attempt()]
         _openings[attempt()] += 1
-        exchange.connect(f"start/{launch_round()}/{number}")
+        exchange.connect(f"start/{launch_round(timeout_s)}/{number}")
 
         directory = agree_on_folder(self.settings.directory, exchange)
         self.change_settings(directory=directory)

@@ -246,7 +246,7 @@ class Membership:
         self, address: Address, key: str, amount: int, size: int, view: View
     ) -> tuple[Any, int]:
         clock = self._context.settings.clock
-        timeout = datetime.timedelta(seconds=self._context.config.collective_timeout)
+        timeout = datetime.timedelta(seconds=self._context.collective_timeout_s)
         store = PrefixStore(f"unbroken/regroup/{key}", TCPStore(*address, timeout=timeout))
         total, began_s = store.add("count", amount), clock.monotonic()
         while total % _ADMIT < size:
@@ -261,7 +261,7 @@ class Membership:
         context, ranks = self._context, self.ranks
         exchange = Exchange.among(
             context.settings.device,
-            context.config.collective_timeout,
+            context.collective_timeout_s,
             self.store,
             ranks.index(self.rank),
             len(ranks),
@@ -299,7 +299,7 @@ class Membership:
         return future.result()
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
-        timeout_s = self._context.config.collective_timeout
+        timeout_s = self._context.collective_timeout_s
         with self._changed:
             if not self._changed.wait_for(lambda: self.has_news or is_done(), timeout_s):
                 raise StepLost(f"the other ranks did not regroup within {timeout_s:g} s")

@@ -357,7 +357,7 @@ class Stages:
         """Bring the ranks that are behind, and the replacements, to the newest live state."""
         context = self._context
         donors = membership.group.donors
-        timeout_s = context.config.collective_timeout
+        timeout_s = context.collective_timeout_s
         if context.exchange.rank in donors:
             counters, handover = receive_state(
                 context.live, membership.store, context.exchange.rank, timeout_s=timeout_s

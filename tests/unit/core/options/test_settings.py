@@ -106,6 +106,7 @@ def test_the_table_the_typed_options_and_the_config_are_one() -> None:
     assert names == set(Options.__annotations__) | {"lose_at_most", "resume"}
     assert names == set(RunConfig.__annotations__) - {
         "interval",
+        "is_collective_timeout_set",
         "is_paced",
         "is_watch_set",
         "origins",

@@ -18,7 +18,7 @@ def test_each_launch_gets_one_new_name_whichever_rank_comes_first():
     def launches(rank):
         store, dice = TCPStore("127.0.0.1", server.port), random.Random(rank)
         # The pauses vary the order of arrival.
-        return [time.sleep(dice.random() / 20) or agree(store, rank, 3) for _ in range(8)]
+        return [time.sleep(dice.random() / 20) or agree(store, rank, 3, 600) for _ in range(8)]
 
     with ThreadPoolExecutor(3) as pool:
         first, second, third = pool.map(launches, range(3))
