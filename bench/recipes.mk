@@ -95,6 +95,9 @@ bench-launchers: $(NVRX) ## The first start, the calls of a step and a kill, bes
 bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3, against torchrun. 20 minutes.
 	$(call record,random_kills,random_kills --layouts zero3 --span 8)
 
+bench-compared-resumes: $(STAMP) $(ENGINES) ## What the resumes after 30 kills of a small Trainer job are compared by. 8 minutes.
+	$(call record,compared_resumes,random_kills --arms unbroken --layouts ddp zero3 --kills 15 --layers 1 --span 2)
+
 bench-verl: $(STAMP) ## What attaching and a kill cost verl. Needs root and `make stacks STACKS=verl`.
 	$(call record,verl_cost)
 

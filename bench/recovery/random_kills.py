@@ -19,6 +19,8 @@ so it includes repeated steps. torchrun's job may be killed again before it has 
 steps that it still had to repeat then count at their usual time. The second step of a process is
 slow under ZeRO 3, so the time lost runs at least to its end. `mean_until_beyond_s` does not.
 
+`compared` has, for each resume, what its journal found equal to the first attempt, or "differed".
+
 The arm "nodes" gives each rank an attached launcher of its own, with a third as the spare, and
 kills all processes of a node.
 
@@ -49,6 +51,7 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tests.rigs.journals import journal
 from tests.rigs.nodes import Node
 from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
@@ -144,6 +147,22 @@ class Job:
     def close(self) -> None:
         self.process.terminate()
         print(self.log, file=sys.stderr)
+
+    def finish(self) -> None:
+        (self.folder / "stop").touch()
+        self.process.wait(TIMEOUT_S)
+
+    def comparisons(self) -> list[str]:
+        """Return the results that each resume was compared by. Call after `finish`."""
+        found: list[set[str]] = []
+        for record in journal(self.folder / "run"):
+            if record["type"] == "begin":
+                found.append(set())
+            elif record.get("name") == "compared":
+                found[-1].update(record["facts"]["equal"], record["facts"]["close"])
+            elif record.get("name") == "diverged":
+                found[-1].add("differed")
+        return [" ".join(sorted(results)) for results in found[1:]]
 
     def _strike(self, rank: int) -> None:
         os.kill(self.steps(rank)[-1].pid, signal.SIGKILL)
@@ -298,6 +317,7 @@ class Losses:
     lost_s: list[float] = field(default_factory=list)
     until_beyond_s: list[float] = field(default_factory=list)
     steps_repeated: list[int] = field(default_factory=list)
+    compared: list[str] = field(default_factory=list)
     phases_s: dict[str, list[float]] = field(default_factory=dict)
 
     def add(self, job: Job) -> None:
@@ -322,6 +342,7 @@ class Losses:
             "mean_until_beyond_s": round(statistics.mean(self.until_beyond_s), 1),
             "lost_s": self.lost_s,
             "steps_repeated": self.steps_repeated,
+            "compared": self.compared,
             "mean_phases_s": {
                 name: round(statistics.mean(seconds), 2) for name, seconds in self.phases_s.items()
             },
@@ -336,8 +357,7 @@ def running(arm: str, layout: str, layers: int) -> Iterator[Job]:
         with contextlib.closing(job):
             job.until(lambda steps: len(steps) > WARM_UP_STEPS)
             yield job
-            (job.folder / "stop").touch()
-            job.process.wait(TIMEOUT_S)
+            job.finish()
 
 
 def kill_repeatedly(job: Job, arm: str, kills: list[Kill], span_s: float) -> None:
@@ -406,6 +426,9 @@ def measure(layout: str, options: argparse.Namespace) -> dict[str, Any]:
             with running(arm, layout, options.layers) as job:
                 kill_repeatedly(job, arm, kills[number :: options.rounds], options.span)
                 found[arm].add(job)
+                if arm != "torchrun":
+                    job.finish()
+                    found[arm].compared += job.comparisons()
     return {arm: losses.summary() for arm, losses in found.items()}
 
 
