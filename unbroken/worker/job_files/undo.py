@@ -38,7 +38,7 @@ from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.decide import states_at_snapshot
 from unbroken.worker.job_files.versions import STAND_IN, Displaced, below, status_of
 from unbroken.worker.record.credentials import has_credentials, is_credential_file
-from unbroken.worker.record.entries import Before, FileState
+from unbroken.worker.record.entries import Before, FileState, Output, Removed
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
@@ -238,7 +238,14 @@ class Undo:
         num_changes = Counter(path for path, _ in {(one.path, one.step) for one in entries})
         if len(entries) >= MAX_ENTRIES or max(num_changes.values(), default=0) >= CARRIED_AFTER:
             return None
-        return 1 + max((one.step for one in entries), default=0)
+        # A thread's changes have no `Before` entry.
+        written = [one for one in self._history.entries(Output) if not one.is_cache]
+        changes: list[Before | Output | Removed] = [
+            *entries,
+            *written,
+            *self._history.entries(Removed),
+        ]
+        return 1 + max((one.step for one in changes if one.section == section), default=0)
 
     def lost_changes(self, saved: SavedFiles, section: int, step: int) -> list[Before]:
         """Return this rank's entries that are newer than a snapshot, oldest first."""

@@ -9,6 +9,7 @@ import itertools
 import os
 import random
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -305,3 +306,14 @@ def test_I27_a_comparison_repeats_only_steps_that_have_changed_no_file(job, save
     saves(job, 0, 5, act)
     with job.start():
         assert recorded_launch.oldest_harmless_step() == expected
+
+
+def test_I27_a_comparison_repeats_no_step_whose_thread_has_saved(job):
+    def act(step):
+        if step == 3:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(lambda: Path("out/step-3.dat").write_text("weights")).result()
+
+    saves(job, 0, 5, act)
+    with job.start():
+        assert recorded_launch.oldest_harmless_step() == 4
