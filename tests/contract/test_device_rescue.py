@@ -3,12 +3,15 @@ watchdog ends them.
 """
 
 import functools
+import random
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 
+import unbroken
 from tests.rigs.device_kinds import ANY_ACCELERATOR, SEVERAL_DEVICES, STANDIN, or_skipped
+from tests.rigs.journals import events
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
 from tests.scripts.rescued_job import Failure
 from unbroken.core.journal.records import Piece
@@ -71,6 +74,21 @@ def test_I18_ranks_that_are_blocked_in_a_collective_give_their_state(strike, lay
     assert strike(
         layout, Failure(1, 4, action=action), STANDIN_HANGS="1", RESCUED_SLOWLY_S="1"
     ) == (3, 3, [])
+
+
+@pytest.mark.parametrize("kind", STANDIN)
+def test_I34_blocked_ranks_with_noisy_kernels_compare_their_resumes(kind, tmp_path):
+    """After a kill in the forward pass, the survivors always have a loss."""
+    dice = random.Random(0)
+    fixed = [Failure(1, 3), Failure(0, 6), Failure(2, 9)]
+    timed = [Failure(dice.randrange(RANKS), 12 + 5 * n, delay=dice.random()) for n in range(7)]
+    env = {"RESCUED_DEVICE": kind, "STANDIN_HANGS": "1", "STANDIN_NOISE": "1e-3"}
+    launch(tmp_path, "ddp", fixed + timed, ranks=RANKS, epochs=12, env=RESCUE_ALONE | env)
+    run = tmp_path / "run"
+    assert events(run, "interrupted") and not events(run, "diverged")
+    resumes = unbroken.open(run).certify().resumes
+    assert [one.compared for one in resumes[: len(fixed)]] == [True] * len(fixed)
+    assert "inexact" not in [one.verdict for one in resumes]
 
 
 @pytest.mark.parametrize("kind", SEVERAL_DEVICES)

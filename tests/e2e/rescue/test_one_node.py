@@ -4,6 +4,7 @@ script.
 
 import pytest
 
+import unbroken
 from tests.rigs.commands import run_command
 from tests.rigs.rescues import RESCUE_ALONE, launch, restarts
 from tests.scripts.rescued_job import Failure
@@ -24,6 +25,8 @@ def test_I18_replicas_stand_in_for_a_killed_rank_unless_the_update_has_begun(tmp
     assert struck == launch(tmp_path / "plain", "ddp", epochs=5, plain=True)
     killed, first_rank, raised, in_update, two_dead, in_rescue = restarts(tmp_path / "killed/run")
     assert (killed.finished, killed.resumed, killed.stood_in_for) == (3, 3, [1])
+    resumes = unbroken.open(tmp_path / "killed/run").certify().resumes
+    assert [one.compared for one in resumes[:3]] == [True] * 3
     assert (first_rank.finished, first_rank.resumed, first_rank.stood_in_for) == (5, 5, [0])
     assert (raised.finished, raised.resumed, raised.stood_in_for, raised.reasons) == (8, 8, [], [])
     assert (two_dead.finished, two_dead.resumed, two_dead.stood_in_for) == (12, 12, [0, 2])

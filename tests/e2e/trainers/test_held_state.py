@@ -54,6 +54,7 @@ def test_I18_a_rescue_includes_the_held_state(directory, driver, kind):
     assert driver(directory, kind, **rarely) == driver(None, kind)
     end_agent(directory)
     assert restarts(directory)[0].resumed == 7
+    assert unbroken.open(directory).certify().grade == "sequence"
 
 
 @pytest.mark.long

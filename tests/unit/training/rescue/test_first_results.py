@@ -1,13 +1,14 @@
 """A resume that repeats no step is compared with what the interrupted step had computed."""
 
 import contextlib
+import itertools
 
 import pytest
 import torch
 from torch import nn
 
 import unbroken
-from tests.rigs.interrupted_job import FAILS_IN, events, train
+from tests.rigs.interrupted_job import FAILS_IN, Crash, crash, events, train
 from tests.rigs.short_steps import count_as_short
 from tests.rigs.tiny_run import end_agent
 from unbroken.core.codec.losses import bits
@@ -29,6 +30,73 @@ def test_I34_a_rescued_resume_is_compared_with_the_interrupted_step(directory, f
     assert events(directory, "compared") == [(FAILS_IN, facts)]
     assert not events(directory, "diverged")
     assert torch.autograd._make_grads is MAKE_GRADS
+
+
+def with_lightning(directory, layer, rows):
+    import lightning
+
+    from unbroken.integrations.lightning import UnbrokenCallback
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def training_step(self, batch, _):
+            return self.layer(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters())
+
+    off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False)
+    trainer = lightning.Trainer(
+        max_epochs=1, accelerator="cpu", callbacks=[UnbrokenCallback(directory)], **off
+    )
+    trainer.fit(Model(), torch.utils.data.DataLoader(rows, 4, shuffle=True))
+
+
+def with_trainer(directory, layer, rows):
+    import transformers
+
+    from unbroken.integrations.huggingface import UnbrokenCallback
+
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def forward(self, labels):
+            return {"loss": self.layer(labels).square().mean()}
+
+    args = transformers.TrainingArguments(
+        directory.with_name("out"),
+        num_train_epochs=1,
+        per_device_train_batch_size=4,
+        save_strategy="no",
+        use_cpu=True,
+    )
+    data, callbacks = [{"labels": row} for row in rows], [UnbrokenCallback(directory)]
+    transformers.Trainer(Model(), args, train_dataset=data, callbacks=callbacks).train()
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("driver", [with_lightning, with_trainer])
+def test_I34_a_trainer_that_fails_in_its_backward_pass_is_compared(directory, driver):
+    def start(fails_in):
+        def arm(module, inputs, output):
+            if next(passes) == fails_in:
+                output.register_hook(crash)
+
+        torch.manual_seed(0)
+        layer, passes = nn.Sequential(nn.Linear(4, 4), nn.Dropout()), itertools.count(1)
+        layer.register_forward_hook(arm)
+        driver(directory, layer, torch.randn(24, 4))
+
+    with pytest.raises(Crash):
+        start(FAILS_IN)
+    start(0)
+    facts = {"generation": 0, "equal": ["batch", "loss"], "close": []}
+    assert events(directory, "compared") == [(FAILS_IN, facts)]
 
 
 def test_I34_lost_state_is_found_without_a_repeated_step(directory):
