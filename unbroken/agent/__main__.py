@@ -10,13 +10,15 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 
 from unbroken.agent import warm
 from unbroken.agent.channel import address, listen
 from unbroken.agent.coordinator import Coordinator
+from unbroken.agent.fetched import FetchedPieces
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.lock import AgentLock
-from unbroken.agent.service import say
+from unbroken.agent.service import NodeAgent, say
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.log import ignore_write_errors
 from unbroken.core.ports import SystemClock, SystemNonces
@@ -26,16 +28,20 @@ from unbroken.store.tiers.choose import identity_of
 LOCK_WAIT_S = 10.0
 """How long to wait for an agent that is shutting down."""
 
-_CLUSTER_MODULES = ("unbroken.agent.follower", "unbroken.snapshot.transfer")
+_CLUSTER_MODULES = ("unbroken.agent.follower", "unbroken.agent.early_fetch")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Serve one lineage of a run folder until it is no longer needed, and return the exit code."""
     args = list(sys.argv[1:] if argv is None else argv)
+    fetched = FetchedPieces()
     if len(args) == 2 and args[0] == warm.FLAG and args[1].isdecimal():
         for name in _CLUSTER_MODULES:
             importlib.import_module(name)
-        if (claimed := warm.wait_until_claimed(int(args[1]))) is None:
+        from unbroken.agent.early_fetch import start_early_fetch
+
+        claimed = warm.wait_until_claimed(int(args[1]), partial(start_early_fetch, pieces=fetched))
+        if claimed is None:
             return 0
         args = claimed
     if not 1 <= len(args) <= 3 or not all(map(str.isdecimal, args[2:])):
@@ -57,11 +63,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     # A checkpoint makes thousands of objects, and each full collection would walk all modules
     # again.
     gc.freeze()
+    agent: NodeAgent
     if first_rank == 0:
-        return Coordinator(folder, lock, listener).run()
-    from unbroken.agent.follower import Follower  # a single node does not load ZeroMQ
+        agent = Coordinator(folder, lock, listener)
+    else:
+        from unbroken.agent.follower import Follower  # a single node does not load ZeroMQ
 
-    return Follower(folder, lock, listener, first_rank).run()
+        agent = Follower(folder, lock, listener, first_rank)
+    agent.fetches.pieces = fetched
+    del fetched  # a reference here would keep the memory after the restore
+    return agent.run()
 
 
 if __name__ == "__main__":

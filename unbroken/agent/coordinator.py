@@ -24,6 +24,7 @@ from unbroken.agent.copy_news import CopyNews
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.followers import Followers
 from unbroken.agent.hang_judge import HangJudge
+from unbroken.agent.holders import LEASE_KEY, HolderIndex, Published
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.peer_messages import Left
 from unbroken.agent.persist import Outcome
@@ -90,6 +91,7 @@ class Coordinator(NodeAgent):
         self._retained_by: Client | None = None
         self._clocks: dict[str, list[ClockEntry]] = {}
         self._clocks_due_s = 0.0
+        self._holders: dict[str, Any] = {}
         self._shortages: dict[str, str] = {}
         self._answers |= {
             m.Retain: self._retain,
@@ -202,6 +204,7 @@ class Coordinator(NodeAgent):
                 "memory": clock()[:MAX_CLOCK_ENTRIES],
                 "peer": clock(of_copies=True)[:MAX_CLOCK_ENTRIES],
             }
+            self._index_holders()
         nodes = self._followers.nodes
         shown = nodes[: MAX_HOSTS_SHOWN - 1]
         hosts = [hostname(), *(node.host for node in shown)]
@@ -211,12 +214,26 @@ class Coordinator(NodeAgent):
             "nodes": 1 + len(nodes),
             "hosts": hosts,
             "clocks": self._clocks,
+            **self._holders,
         }
         if (on_local_disks := self._registry.local.last_step) is not None:
             facts["last_on_local_disks"] = on_local_disks
         if names != hosts:
             facts["node_names"] = names
         return facts
+
+    def _index_holders(self) -> None:
+        """Note which agents a replacement of each node should ask for its state."""
+        memory = self._memory
+        if memory.peer_access is None:
+            return
+        own = list(map(memory.parts, sorted(memory.update(self._table))))
+        inventories = self._registry.table.inventories.by_agent.values()
+        others = (one.parts for node in inventories for one in reversed(node.snapshots))
+        memory.holders.update(filter(None, itertools.chain(own, others)))
+        if own:
+            published = Published(memory.secret_file, own[-1][0], memory.holders.choose(0))
+            self._holders = {LEASE_KEY: to_builtins(published)}
 
     def _num_workers(self) -> int:
         return len(self._server.ranks) + len(self._followers.ranks)
@@ -364,6 +381,8 @@ class Coordinator(NodeAgent):
 
     def _opened(self, client: Client, message: m.Opened) -> None:
         only_rank_0(client)
+        self.fetches.drop()
+        self._memory.holders = HolderIndex()
         base = self._folder.planned()
         journal = self._folder.opened(message)
         journal.add([_event(note, message.step) for note in self._notes])
@@ -377,6 +396,7 @@ class Coordinator(NodeAgent):
 
     def _release(self, client: Client, message: m.Release) -> None:
         only_rank_0(client)
+        self.fetches.drop()
         self._folder.release()  # syncs the journal, which `forget` abandons
         self._registry.forget()
         client.send(message)

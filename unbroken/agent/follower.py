@@ -285,6 +285,7 @@ class Follower(NodeAgent):
         self._require_member(client)
         self.generation = message.generation
         self._has_resumed = True
+        self.fetches.drop()
         self._not_rescued = ""
         self._table.discard_after(message.keep_step)
         self._hold(self._directive.hold)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from unbroken.agent.holders import HolderIndex
 from unbroken.agent.peer_copy import Buffers, copy_part
 from unbroken.agent.peer_messages import CopyPart
 from unbroken.agent.write_gate import WriteGate
@@ -26,14 +27,14 @@ from unbroken.core.journal.records import STAGED_ONCE, EventRecord
 from unbroken.core.ports import COST_CLOCK, Clock, environment
 from unbroken.core.protocol.messages import Join, SnapshotPart
 from unbroken.health.network.routes import Routes
-from unbroken.snapshot.memory_source import MemorySource, name_of
+from unbroken.snapshot.memory_source import Entry, MemorySource, name_of
 from unbroken.snapshot.node_snapshot import NodeSnapshot
 from unbroken.snapshot.peer_layouts import Layouts, layout_id
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.snapshot.slots import Slot
 
 if TYPE_CHECKING:  # a single node does not load the HTTP server
-    from unbroken.snapshot.transfer import PeerSource, SnapshotServer
+    from unbroken.snapshot.transfer import Offer, PeerSource, SnapshotServer
 
 
 @dataclass
@@ -57,11 +58,12 @@ class NodeMemory:
 
     A copy lives no longer than this node's own part of its snapshot.
 
-    `source`, `peers` and `layouts` are thread-safe. Call the other methods from the event loop.
+    `source`, `offer`, `peers` and `layouts` are thread-safe. Call the others from the event loop.
 
     Attributes:
         copies_from: The first rank of the node that was copied last. The health monitor probes the
             links from it.
+        holders: Which node has which parts. Only the coordinator fills it.
     """
 
     def __init__(self, clock: Clock, wake: Callable[[], None] = lambda: None) -> None:
@@ -76,6 +78,8 @@ class NodeMemory:
         self._secret = b""
         self.secret_file = ""
         self.layouts = Layouts()
+        self.holders = HolderIndex()
+        self._originals: dict[tuple[int, ...], Sequence[Entry]] = {}
         self.copies_from: int | None = None
         self._copier = ThreadPoolExecutor(1, "peer-copy", initializer=yield_to_others)
         self._buffers = Buffers()
@@ -103,7 +107,9 @@ class NodeMemory:
         if secret != self._secret:
             if self._server is not None:
                 self._server.close()
-            self._server = SnapshotServer(address_towards(invitation.host), secret, self.source)
+            self._server = SnapshotServer(
+                address_towards(invitation.host), secret, self.source, self.offer
+            )
             named = None if is_loopback(invitation.host) else named_interface()
             self._named_host = "" if named is None else named.address
             self._secret = secret
@@ -148,6 +154,14 @@ class NodeMemory:
                 for part in found.copies
             ),
         )
+
+    def offer(self, first_rank: int) -> Offer:
+        """Return what a node with new ranks needs to know for its early fetch."""
+        from unbroken.snapshot.transfer import Offer
+
+        had = next((one for ranks, one in self._originals.items() if first_rank in ranks), ())
+        snapshots = [(snapshot, self.parts(snapshot)) for snapshot in self._snapshots]
+        return Offer(snapshots, [entry.key for entry in had], self.holders.choose(first_rank))
 
     def contents(self, snapshot: SnapshotId) -> tuple[list[Slot], dict[SnapshotPart, MemorySource]]:
         """Return this node's slots of a snapshot, and its copies."""
@@ -275,6 +289,8 @@ class NodeMemory:
                 )
             # A new dict, because other threads iterate over it.
             found.copies = found.copies | {part: copy}
+            # They outlive the copy, because a rescued snapshot may have none.
+            self._originals = {one.ranks: one.original for one in found.copies.values()}
             found.frozen_bytes += sum(
                 len(one.data) for one in copy.staged.values() if one.piece.kind in STAGED_ONCE
             )

@@ -218,7 +218,8 @@ def copy_part(
     """
     peer, target = peers[order.source], [part.ranks for part in order.parts].index(own.ranks)
     shards = layouts.shard_map(order.parts, peers, own.layout())
-    entries = unreplicated(peer.entries(), shards, order.parts, order.source, target)
+    listed = peer.entries()
+    entries = unreplicated(listed, shards, order.parts, order.source, target)
     known = {one.checksum: one.data for copy in older for one in copy.staged.values()}
     need_bytes = (
         sum(entry.size_bytes for entry in entries if entry.checksum not in known)
@@ -249,7 +250,9 @@ def copy_part(
             place[:] = known[entry.checksum]
             staged.append(_verified(entry, place))
             start += entry.size_bytes
-    return MemorySource(peer.ranks, staged)
+    copy = MemorySource(peer.ranks, staged)
+    copy.original = listed
+    return copy
 
 
 def _size_of(entries: Iterable[Entry]) -> int:

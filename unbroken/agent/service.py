@@ -21,6 +21,7 @@ from typing import Any
 from msgspec import Struct, structs
 
 from unbroken.agent.channel import address
+from unbroken.agent.fetch_service import FetchService
 from unbroken.agent.folder import RunFolder
 from unbroken.agent.local_tier import LocalTier
 from unbroken.agent.lock import AgentLock
@@ -86,10 +87,12 @@ class NodeAgent(ABC):
         self._is_leaving = False
         self._board = m.Posted(time_s=0.0, waiting=None)
         self._diagnosis = OptionalPart("hang detection", on_off=self._warn)
+        self.fetches = FetchService(self._server, self._clock, say)
         self._answers: dict[type[Struct], Callable[[Client, Any], None]] = {
             m.NeedSlots: self._need_slots,
             m.OldSlots: self._old_slots,
             m.FindSlots: self._find_slots,
+            m.Fetch: self._fetch,
             m.Watch: self._watch,
             m.Leaving: self._leaving,
             m.Dismiss: self._dismiss,
@@ -169,6 +172,7 @@ class NodeAgent(ABC):
             self._keep_place()
             self._diagnosis.call(self._watchdog.look)
             self._rescue.turn()
+            self.fetches.turn()
             self._turn()
         self._rescue.close()
         self._memory.gate.close()
@@ -392,6 +396,11 @@ class NodeAgent(ABC):
                 )
         client.send(structs.replace(message, secret_file=self._memory.secret_file))
 
+    def _fetch(self, client: Client, message: m.Fetch) -> None:
+        only_workers(client)
+        _, secret = self._memory.peer_access or ("", b"")
+        self.fetches.start(client, message, secret)
+
     def _watch(self, client: Client, message: m.Watch) -> None:
         self._watchdog.answer(client, message)
 
@@ -425,6 +434,7 @@ class NodeAgent(ABC):
         self._folder.space.is_over_quota = message.is_over_quota
         if message.lacks_memory and not self._server.ranks:
             say("the job has run out of memory, so the slots are given back")
+            self.fetches.drop()
             self._table.take_back()
             self._vacate()
 

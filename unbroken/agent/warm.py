@@ -2,7 +2,7 @@
 
 The agent's ranks are not known yet. The process therefore waits on a socket in the launcher's
 private folder, until the first worker that needs an agent sends it the arguments and the
-environment of an ordinary start.
+environment of an ordinary start. Meanwhile it can fetch the node's state (`early_fetch.py`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import re
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -27,7 +27,16 @@ FLAG = "--warm"
 _POLL_S = 60.0
 
 
-class _Order(Struct, frozen=True):
+class NewRanks(Struct, frozen=True, tag="new_ranks"):
+    """This node has got `ranks` in the running `job`, whose run is in `directory`."""
+
+    directory: str
+    job: str
+    ranks: tuple[int, ...]
+    world_size: int
+
+
+class _Order(Struct, frozen=True, tag="order"):
     args: Sequence[str]
     env: dict[str, str]
     log: str
@@ -74,18 +83,20 @@ def claim_warm(args: Sequence[str], env: Mapping[str, str], log: str) -> int | N
     return None
 
 
+def tell_warm(node: NewRanks) -> None:
+    """Make this launcher's warm agent fetch the state of these ranks. Best effort, and no wait."""
+    _send(msgspec.json.encode(node))
+
+
 def cancel_warm() -> None:
     """Make this launcher's warm agent exit, if nobody has claimed it."""
-    if (path := _path()) and os.path.exists(path):
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
-            connection.setblocking(False)
-            with short_socket_path(path) as name:
-                connection.connect(name)
-            os.unlink(path)
+    if _send(b""):
+        with contextlib.suppress(OSError):
+            os.unlink(_path())
 
 
-def wait_until_claimed(launcher_pid: int) -> list[str] | None:
-    """Wait for `claim_warm`, and adopt its environment and log.
+def wait_until_claimed(launcher_pid: int, fetch: Callable[[NewRanks], None]) -> list[str] | None:
+    """Wait for `claim_warm`, and adopt its environment and log. `tell_warm` calls `fetch`.
 
     Returns the arguments, or None if this process should exit.
     """
@@ -95,30 +106,47 @@ def wait_until_claimed(launcher_pid: int) -> list[str] | None:
         open(os.devnull, "rb") as null,
     ):
         os.dup2(null.fileno(), 0)
-        while not (ready := wait_any([listener.fileno(), launcher.fileno()], _POLL_S)):
-            pass
-        if launcher.fileno() in ready:
-            return None
-        connection = listener.accept()[0]
-    connection.settimeout(CONNECT_TIMEOUT_S)
-    with connection, connection.makefile("rb") as stream:
-        if not (message := stream.read()):
-            return None
-        order = msgspec.json.decode(message, type=_Order)
-        # It would import other modules.
-        if (order.python, order.env.get("PYTHONPATH")) != (
-            sys.executable,
-            environment("PYTHONPATH"),
+        while launcher.fileno() not in (
+            ready := wait_any([listener.fileno(), launcher.fileno()], _POLL_S)
         ):
-            return None
-        os.environ.clear()
-        os.environ.update(order.env)
-        os.umask(order.umask)
-        with open(order.log, "ab") as log:
-            os.dup2(log.fileno(), 1)
-            os.dup2(log.fileno(), 2)
-        connection.sendall(b"%d" % os.getpid())
+            if not ready:
+                continue
+            with listener.accept()[0] as connection, connection.makefile("rb") as stream:
+                connection.settimeout(CONNECT_TIMEOUT_S)
+                if not (raw := stream.read()):
+                    return None
+                message = msgspec.json.decode(raw, type=_Order | NewRanks)
+                if isinstance(message, _Order):
+                    return _adopt(message, connection)
+            fetch(message)
+    return None
+
+
+def _adopt(order: _Order, connection: socket.socket) -> list[str] | None:
+    # It would import other modules.
+    if (order.python, order.env.get("PYTHONPATH")) != (sys.executable, environment("PYTHONPATH")):
+        return None
+    os.environ.clear()
+    os.environ.update(order.env)
+    os.umask(order.umask)
+    with open(order.log, "ab") as log:
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
+    connection.sendall(b"%d" % os.getpid())
     return list(order.args)
+
+
+def _send(message: bytes) -> bool:
+    """Return True if this launcher has a warm agent, and the message is on its way to it."""
+    if (path := _path()) and os.path.exists(path):
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+            connection.setblocking(False)
+            with short_socket_path(path) as name:
+                connection.connect(name)
+            if message:
+                connection.sendall(message)
+            return True
+    return False
 
 
 def _path() -> str:

@@ -13,6 +13,7 @@ from typing import NamedTuple, Protocol
 from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
+from unbroken.core.protocol.messages import PieceToFetch
 from unbroken.core.tensors.boxes import Box
 from unbroken.core.tensors.ownership import Layout, ShardMap, shard_key
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
@@ -42,6 +43,10 @@ class Entry(NamedTuple):
     @property
     def key(self) -> Key:
         return Key.of(self.piece, self.rank)
+
+    def to_fetch(self) -> PieceToFetch:
+        """Describe the piece for a node's agent."""
+        return PieceToFetch(*self.key, self.size_bytes, self.checksum)
 
     def staged(self, data: memoryview) -> Staged:
         """Return the piece with these bytes, unverified."""
@@ -73,13 +78,18 @@ class Source(Protocol):
         """Return the verified bytes [start, end) of a box."""
 
     def read_all(self, entries: Sequence[Entry]) -> Iterator[memoryview]:
-        """Yield the verified bytes of whole pieces, in order. Neighbours may share a buffer."""
+        """Yield the verified bytes of whole pieces, in order."""
 
 
 class MemorySource:
-    """A `Source` in this process: mapped slots, or the copy of a peer's. It is thread-safe."""
+    """A `Source` in this process: mapped slots, or the copy of a peer's. It is thread-safe.
+
+    Attributes:
+        original: For a copy, all pieces of its original. It omits those that have replicas.
+    """
 
     layout_id = ""
+    original: Sequence[Entry] = ()
 
     def __init__(
         self,

@@ -5,8 +5,10 @@ then the checkpoint in storage.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import TypeVar
 
 from unbroken.core.codec.digest import state_root
@@ -15,10 +17,21 @@ from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
 from unbroken.core.tensors.boxes import Box
 from unbroken.core.tensors.ownership import Layout, ShardMap, shard_piece
+from unbroken.snapshot.download import MAX_HOLDERS
 from unbroken.snapshot.memory_source import Entry, Key, MemorySource, Source
 from unbroken.store.packs.stored_state import StoredState
 
+S = TypeVar("S")
 T = TypeVar("T")
+
+SharedRead = Callable[[Sequence[Entry], Sequence[int]], Iterator[tuple[Entry, memoryview, str]]]
+"""Reads pieces once for all ranks of a node, from the peers at these positions among the sources.
+
+It yields each piece that it could get and verify, with its origin for `bytes_from`.
+"""
+
+LEAST_SHARED_BYTES = 1 << 20
+"""A rank's own pieces are usually a few random states, which are not worth a `SharedRead`."""
 
 
 class SnapshotReader:
@@ -28,6 +41,7 @@ class SnapshotReader:
         sources: The parts of the step that are in memory, nearest first.
         stored: Its checkpoint, if it has one. Without it, all `sources` must answer and hold the
             whole state together.
+        read_shared: Is tried before this rank reads from a peer itself.
 
     Attributes:
         pieces: The logical pieces by pointer, with sharded tensors described as a whole.
@@ -40,7 +54,13 @@ class SnapshotReader:
         Damaged: Here and in all methods, if no source has a valid copy.
     """
 
-    def __init__(self, sources: Sequence[Source], stored: StoredState | None) -> None:
+    def __init__(
+        self,
+        sources: Sequence[Source],
+        stored: StoredState | None,
+        read_shared: SharedRead = lambda entries, holders: iter(()),
+    ) -> None:
+        self._read_shared = read_shared
         self._sources = sources
         self._stored = stored
         self.bytes_from: Counter[str] = Counter()
@@ -101,12 +121,15 @@ class SnapshotReader:
     ) -> list[tuple[Piece, Buffer]]:
         """Return pieces that belong to one of the saving ranks alone."""
 
-        def read(source: Source) -> list[tuple[Piece, Buffer]]:
+        def read(number: int) -> list[tuple[Piece, Buffer]]:
+            source = self._sources[number]
             entries = [entry for entry in source.entries(rank) if wanted(entry.piece)]
-            return list(self._read_all(source, entries))
+            is_large = sum(entry.size_bytes for entry in entries) >= LEAST_SHARED_BYTES
+            found = self._read_all(entries, [number], is_shared=is_large and self._is_peer(number))
+            return [(entry.piece, data) for entry, data in found]
 
         with self._or_storage():
-            return _first(read, (source for source in self._sources if rank in source.ranks))
+            return _first(read, (at for at, one in enumerate(self._sources) if rank in one.ranks))
         assert self._stored is not None
         return [
             (found.piece, self._counted("storage", data))
@@ -124,36 +147,42 @@ class SnapshotReader:
         Those that a peer holds whole come in batches, because there are thousands of small ones.
         """
         left = dict(boxes)
-        for source, keys in self._held_by_peers(boxes).items():
+        entries_of = functools.cache(lambda number: self._sources[number].entries())
+        for holders, keys in self._held_by_peers(boxes).items():
             with contextlib.suppress(Damaged):  # the rest is read below, from any holder
-                entries = [entry for entry in source.entries() if entry.key in keys]
-                # A batch is one buffer. Frozen weights must not share theirs, because the caller
-                # may drop them as they arrive.
-                entries.sort(key=lambda entry: (entry.piece.kind, entry.size_bytes))
-                pieces = self._read_all(source, entries)
-                for entry, (piece, data) in zip(entries, pieces, strict=True):
-                    self.checksums[piece.pointer] = entry.checksum
-                    del left[piece.pointer]
-                    yield piece.pointer, data
+                entries = [entry for entry in _first(entries_of, holders) if entry.key in keys]
+                for entry, data in self._read_all(entries, holders, is_shared=True):
+                    self.checksums[entry.piece.pointer] = entry.checksum
+                    del left[entry.piece.pointer]
+                    yield entry.piece.pointer, data
         for pointer, box in left.items():
             with self._or_storage():
                 yield pointer, self._from_any_holder(pointer, box)
 
-    def _held_by_peers(self, boxes: Mapping[str, Box | None]) -> dict[Source, set[Key]]:
-        """Return the boxes whose nearest holder is another node, by that node."""
+    def _held_by_peers(self, boxes: Mapping[str, Box | None]) -> dict[tuple[int, ...], set[Key]]:
+        """Return the boxes whose nearest holder is another node, by the nearest such holders."""
         found = defaultdict(set)
         for pointer, box in boxes.items():
             tiling = self._shards.tilings[pointer]
             want = box or tiling.whole
-            if want in tiling.holders and not isinstance(
-                nearest := self._sources[tiling.holders[want][0]], MemorySource
-            ):
+            holders = tiling.holders.get(want, ())
+            if holders and self._is_peer(holders[0]):
+                nearest = tuple(islice(filter(self._is_peer, holders), MAX_HOLDERS))
                 found[nearest].add(Key(pointer, want))
         return found
 
-    def _read_all(self, source: Source, entries: Sequence[Entry]) -> Iterator[tuple[Piece, Buffer]]:
-        for entry, data in zip(entries, source.read_all(entries), strict=True):
-            yield entry.piece, self._counted(_origin(source), data)
+    def _is_peer(self, number: int) -> bool:
+        return not isinstance(self._sources[number], MemorySource)
+
+    def _read_all(
+        self, entries: Sequence[Entry], holders: Sequence[int], *, is_shared: bool
+    ) -> Iterator[tuple[Entry, Buffer]]:
+        left = {entry.key: entry for entry in entries}
+        for entry, data, origin in self._read_shared(entries, holders) if is_shared else ():
+            yield left.pop(entry.key), self._counted(origin, data)
+        source, rest = self._sources[holders[0]], list(left.values())
+        for entry, data in zip(rest, source.read_all(rest), strict=True):
+            yield entry, self._counted(_origin(source), data)
 
     def _from_any_holder(self, pointer: str, box: Box | None) -> Buffer:
         tiling = self._shards.tilings[pointer]
@@ -182,7 +211,7 @@ def _origin(source: Source) -> str:
     return "memory" if isinstance(source, MemorySource) else "peer"
 
 
-def _first(read: Callable[[Source], T], sources: Iterable[Source]) -> T:
+def _first(read: Callable[[S], T], sources: Iterable[S]) -> T:
     errors = []
     for source in sources:
         try:

@@ -278,9 +278,9 @@ class HttpClient:
         )
 
     def post(
-        self, request: bytes, into: memoryview | None = None, *, is_urgent: bool = True
+        self, request: bytes, into: Sequence[memoryview] = (), *, is_urgent: bool = True
     ) -> memoryview:
-        """Return the verified reply. A bulk reply must fill `into`, and the caller verifies it.
+        """Return the verified reply. A bulk reply goes `into` these, and the caller verifies it.
 
         After a request that is not urgent, the connection yields the CPU and the network to others.
 
@@ -318,7 +318,7 @@ class HttpClient:
         return self._http.getresponse()
 
     def _receive(
-        self, response: HTTPResponse, request_signature: str, into: memoryview | None
+        self, response: HTTPResponse, request_signature: str, into: Sequence[memoryview]
     ) -> memoryview:
         signature, length, checksum = (
             response.getheader(name, "") for name in ("X-Signature", "Content-Length", "X-Checksum")
@@ -327,11 +327,12 @@ class HttpClient:
             signature, self._secret, request_signature, response.status, length, checksum
         ):
             raise ConnectionError(f"HTTP status {response.status} without a valid signature")
-        if into is not None and response.status == HTTPStatus.OK:
-            if int(length) != len(into):
-                raise RemoteError(f"sent {length} bytes in place of {len(into)}")
-            self._fill(into, response, lambda block: None)
-            return into
+        if into and response.status == HTTPStatus.OK:
+            if int(length) != (size_bytes := sum(map(len, into))):
+                raise RemoteError(f"sent {length} bytes in place of {size_bytes}")
+            for place in into:
+                self._fill(place, response, lambda block: None)
+            return memoryview(b"")
         # NumPy asks for huge pages and does not clear them.
         body, found = np.empty(int(length), np.uint8).data, xxh3_128()
         self._fill(body, response, found.update)

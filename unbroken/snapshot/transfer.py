@@ -1,8 +1,8 @@
 """Read snapshots from the memory of other nodes' agents, over `snapshot.signed_http`.
 
-The server sends whole pieces straight from the slot, and they are hashed only on arrival. A part of
-a piece has no checksum, so the server checks the piece first. The training process group is not
-used, because it is broken exactly when recovery needs it.
+The server sends whole pieces straight from the slot, and `snapshot.download` hashes them only on
+arrival. A part of a piece has no checksum, so the server checks the piece first. The training
+process group is not used, because it is broken exactly when recovery needs it.
 """
 
 from __future__ import annotations
@@ -10,13 +10,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import itertools
-import queue
 import ssl
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import numpy as np
@@ -27,28 +25,18 @@ from unbroken.core.host.hosts import node_timeout_s
 from unbroken.core.ports import Buffer, SystemClock
 from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.core.tensors.ownership import Layout
+from unbroken.snapshot.download import Wanted, download
 from unbroken.snapshot.memory_source import Entry, Key, MemorySource, name_of
 from unbroken.snapshot.signed_http import HttpClient, HttpServer, RemoteError, tls_context
 from unbroken.snapshot.slot_table import SnapshotId
-from unbroken.store.pipeline import side_by_side
 
 MAX_READ_BYTES = 72 << 20
 """The limit for a request with several boxes, which the server may have to assemble in
 its memory.
 """
 
-BATCH_BYTES = 16 << 20
-"""`read_all` joins pieces into requests of about this size, which makes the cost of a request
-negligible.
-"""
-
-NUM_STREAMS = 4
-"""The connections of `read_all`.
-
-One is limited by a core at each end, and the ends take turns to hash.
-"""
-
-_MAX_BATCH_PIECES = 1000  # keeps a request within its size limit
+READ_AHEAD_BYTES = 128 << 20
+"""`read_all` holds about this much, or one piece, because its caller may drop what it gets."""
 
 _OUTAGE = (errno.EHOSTUNREACH, errno.ENETUNREACH)
 """A link that is down gives these at once.
@@ -58,7 +46,23 @@ The last address is tried again for as long as a silent node would be waited for
 
 _clock = SystemClock()
 
-T = TypeVar("T")
+
+class Offer(Struct, frozen=True):
+    """An agent's answer to a node that has new ranks.
+
+    Attributes:
+        snapshots: The parts that it has of each snapshot.
+        keys: The pieces of the last node with those ranks, if it has a copy of that node.
+        holders: The agents that the node should ask. Only the coordinator knows them.
+    """
+
+    snapshots: Sequence[tuple[SnapshotId, Sequence[SnapshotPart]]] = ()
+    keys: Sequence[Key] = ()
+    holders: tuple[SnapshotPart, ...] = ()
+
+
+class _GetOffer(Struct, tag="offer"):
+    first_rank: int
 
 
 class _GetLayout(Struct, tag="layout"):
@@ -77,9 +81,11 @@ class _Read(Struct, tag="read"):
 
 class _Pull(Struct, tag="pull"):
     keys: Sequence[Key]
+    start: int = 0
+    end: int = sys.maxsize
 
 
-_Question = _GetLayout | _GetEntries | _Read | _Pull
+_Question = _GetOffer | _GetLayout | _GetEntries | _Read | _Pull
 _Request = tuple[SnapshotId, int, _Question]
 """The snapshot, the first rank of its part, and the question."""
 
@@ -87,13 +93,19 @@ _Request = tuple[SnapshotId, int, _Question]
 class SnapshotServer(HttpServer):
     """Serves this node's snapshots, read-only.
 
-    `find` returns the part of a snapshot that starts with a rank.
+    `find` returns the part of a snapshot that starts with a rank, and `offer` the answer to the
+    node with this first rank.
     """
 
     def __init__(
-        self, host: str, secret: bytes, find: Callable[[SnapshotId, int], MemorySource]
+        self,
+        host: str,
+        secret: bytes,
+        find: Callable[[SnapshotId, int], MemorySource],
+        offer: Callable[[int], Offer] = lambda first_rank: Offer(),
     ) -> None:
         self._find = find
+        self._offer = offer
         super().__init__(host, secret, lambda: partial(self._answer, defaultdict(set)))
 
     def _answer(
@@ -101,6 +113,8 @@ class SnapshotServer(HttpServer):
     ) -> tuple[Sequence[bytes | memoryview], Callable[[], None] | None]:
         """`verified` holds the pieces that were checked for this connection."""
         snapshot, rank, question = msgspec.msgpack.decode(request, type=_Request)
+        if isinstance(question, _GetOffer):
+            return [msgspec.msgpack.encode(self._offer(question.first_rank))], lambda: None
         source = self._find(snapshot, rank)
         if isinstance(question, _GetLayout):
             layout = source.layout()
@@ -113,7 +127,8 @@ class SnapshotServer(HttpServer):
         if isinstance(question, _GetEntries):
             return [msgspec.msgpack.encode(source.entries(question.rank))], lambda: None
         if isinstance(question, _Pull):
-            return [source.staged[key].data for key in question.keys], None
+            span = slice(question.start, question.end)
+            return [source.staged[key].data[span] for key in question.keys], None
         views, size_bytes = [], 0
         for key in question.keys:
             views.append(source.read(key, question.start, question.end, verified[snapshot, rank]))
@@ -144,12 +159,21 @@ class PeerSource:
     ) -> None:
         self.ranks = part.ranks
         self.layout_id = part.layout_id
+        self.part = part
+        self.failure: Damaged | None = None
         self._another = partial(PeerSource, secret, snapshot, part, tls, pace)
         self._snapshot = snapshot
-        self._part = part
         hosts = filter(None, dict.fromkeys((part.faster_host, part.host)))
         self._clients = [HttpClient(host, part.port, secret, tls, pace) for host in hosts]
         self._cause = "it has no address"
+
+    def another(self) -> PeerSource:
+        """Return the same source, with a connection of its own."""
+        return self._another()
+
+    def offer(self, first_rank: int) -> Offer:
+        """Ask what this source's agent has for a node, of any snapshot."""
+        return msgspec.msgpack.decode(self._ask(_GetOffer(first_rank)), type=Offer)
 
     def layout(self, like: Layout | None = None) -> Layout:
         found = msgspec.msgpack.decode(
@@ -173,66 +197,48 @@ class PeerSource:
         return self._ask(_Read(keys))
 
     def read_all(self, entries: Sequence[Entry]) -> Iterator[memoryview]:
-        def read(stream: PeerSource, batch: Sequence[Entry]) -> list[memoryview]:
+        ends = itertools.accumulate(entry.size_bytes for entry in entries)
+        numbered = zip(ends, entries, strict=True)
+        for _, group in itertools.groupby(numbered, lambda one: one[0] // READ_AHEAD_BYTES):
+            batch = [entry for _, entry in group]
             # NumPy asks for huge pages and does not clear them.
-            place = np.empty(sum(entry.size_bytes for entry in batch), np.uint8).data
-            return stream._fetch(batch, place, is_urgent=True)
-
-        return self._in_streams(_batches(entries), read)
+            places = [np.empty(entry.size_bytes, np.uint8).data for entry in batch]
+            yield from self._download(batch, places, is_urgent=True)
 
     def pull(self, entries: Sequence[Entry], target: memoryview) -> Iterator[memoryview]:
         """Like `read_all`, but into `target` and with low priority."""
-        batches = list(_batches(entries))
-        ends = itertools.accumulate(
-            (sum(entry.size_bytes for entry in batch) for batch in batches), initial=0
-        )
+        ends = itertools.accumulate((entry.size_bytes for entry in entries), initial=0)
         places = [target[start:end] for start, end in itertools.pairwise(ends)]
+        return self._download(entries, places, is_urgent=False)
 
-        def pull(stream: PeerSource, task: tuple[Sequence[Entry], memoryview]) -> list[memoryview]:
-            return stream._fetch(*task, is_urgent=False)
-
-        return self._in_streams(zip(batches, places, strict=True), pull)
+    def fill(
+        self, keys: Sequence[Key], span: range | None, places: Sequence[memoryview], is_urgent: bool
+    ) -> None:
+        """Receive whole pieces, or a `span` of one, unverified."""
+        question = _Pull(keys) if span is None else _Pull(keys, span.start, span.stop)
+        self._ask(question, places, is_urgent=is_urgent)
 
     def close(self) -> None:
         """Close the connection."""
         for client in self._clients:
             client.close()
 
-    def _fetch(
-        self, batch: Sequence[Entry], place: memoryview, *, is_urgent: bool
-    ) -> list[memoryview]:
-        self._ask(_Pull([entry.key for entry in batch]), place, is_urgent=is_urgent)
-        views = _split(place, batch)
-        for entry, data in zip(batch, views, strict=True):
-            entry.staged(data).verify()
-        return views
-
-    def _in_streams(
-        self, tasks: Iterable[T], act: Callable[[PeerSource, T], list[memoryview]]
+    def _download(
+        self, entries: Sequence[Entry], places: Sequence[memoryview], *, is_urgent: bool
     ) -> Iterator[memoryview]:
-        """Share the tasks among new connections, and yield their results in order."""
-        idle: queue.SimpleQueue[PeerSource] = queue.SimpleQueue()
-
-        def run(task: T) -> list[memoryview]:
-            stream = idle.get()
-            try:
-                return act(stream, task)
-            finally:
-                idle.put(stream)
-
-        with contextlib.ExitStack() as stack:
-            for _ in range(NUM_STREAMS):
-                idle.put(stack.enter_context(contextlib.closing(self._another())))
-            # After an error, the threads must end before their connections close.
-            for views in stack.enter_context(
-                contextlib.closing(side_by_side(tasks, run, NUM_STREAMS))
-            ):
-                yield from views
+        wanted = [
+            Wanted(entry.key, entry.checksum, place, (self,))
+            for entry, place in zip(entries, places, strict=True)
+        ]
+        for place, error in zip(places, download(wanted, is_urgent=is_urgent), strict=True):
+            if error is not None:
+                raise error
+            yield place
 
     def _ask(
-        self, question: _Question, into: memoryview | None = None, *, is_urgent: bool = True
+        self, question: _Question, into: Sequence[memoryview] = (), *, is_urgent: bool = True
     ) -> memoryview:
-        name = f"{name_of(self.ranks)} at {self._part.host}:{self._part.port}"
+        name = f"{name_of(self.ranks)} at {self.part.host}:{self.part.port}"
         deadline_s = _clock.monotonic() + node_timeout_s()
         while self._clients:
             try:
@@ -258,25 +264,6 @@ class PeerSource:
             "same TLS settings"
         )
         raise Unreadable(name, f"its agent cannot be reached ({self._cause}). {remedy}")
-
-
-def _split(data: memoryview, entries: Sequence[Entry]) -> list[memoryview]:
-    ends = itertools.accumulate((entry.size_bytes for entry in entries), initial=0)
-    return [data[start:end] for start, end in itertools.pairwise(ends)]
-
-
-def _batches(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
-    batch: list[Entry] = []
-    size_bytes = 0
-    for entry in entries:
-        is_full = size_bytes + entry.size_bytes > BATCH_BYTES or len(batch) == _MAX_BATCH_PIECES
-        if batch and is_full:
-            yield batch
-            batch, size_bytes = [], 0
-        batch.append(entry)
-        size_bytes += entry.size_bytes
-    if batch:
-        yield batch
 
 
 @contextlib.contextmanager

@@ -21,7 +21,7 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.protocol.messages import SnapshotPart
 from unbroken.core.tensors.boxes import whole
 from unbroken.health.network.routes import Routes
-from unbroken.snapshot import signed_http, transfer
+from unbroken.snapshot import download, signed_http, transfer
 from unbroken.snapshot.memory_source import Key, MemorySource
 from unbroken.snapshot.node_snapshot import Staged
 from unbroken.snapshot.peer_layouts import Layouts
@@ -246,12 +246,12 @@ def test_pieces_travel_in_batches_on_several_connections(monkeypatch):
             for p, v in zip(pieces, values, strict=True)
         ],
     )
-    monkeypatch.setattr(transfer, "BATCH_BYTES", 1000)
-    threads, together = [], threading.Barrier(transfer.NUM_STREAMS)
+    monkeypatch.setattr(download, "BATCH_BYTES", 1000)
+    threads, together = [], threading.Barrier(download.NUM_STREAMS)
 
     def find(snapshot, rank):
         threads.append(threading.current_thread())
-        if len(set(threads)) == len(threads) <= transfer.NUM_STREAMS:
+        if len(set(threads)) == len(threads) <= download.NUM_STREAMS:
             together.wait(60)
         return source
 
@@ -260,7 +260,7 @@ def test_pieces_travel_in_batches_on_several_connections(monkeypatch):
         peer_of(server) as peer,
     ):
         assert list(map(bytes, peer.read_all(source.entries()))) == values
-        assert (len(threads), len(set(threads))) == (7, transfer.NUM_STREAMS)
+        assert (len(threads), len(set(threads))) == (10, download.NUM_STREAMS)
         values[1][0] ^= 1
         with pytest.raises(Damaged, match="/5000 does not match its checksum"):
             list(peer.read_all(source.entries()))

@@ -287,6 +287,7 @@ class Launcher:
         self._replacer.reset(notice)
         self._idle_workers.reset()
         self._shortages.give_back(job.failure)
+        self._idle.spare.fetch_early(job, ranks, is_new=was_drained or not before.members)
         self._evidence.paths.prepare(pool.links.launch, self._around.monitor.directory or job.run)
         with self._around.inbox.interrupting():
             pool.warm_up()

@@ -8,7 +8,7 @@ Its single standbys do not know which ranks they will get, so they wait when the
 from __future__ import annotations
 
 from unbroken.agent.channel import AGENT_MODULE, agent_environment
-from unbroken.agent.warm import start_warm
+from unbroken.agent.warm import NewRanks, cancel_warm, start_warm, tell_warm
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.shared_imports import SharedImports
 from unbroken.cluster.leader.job_state import JobState, NodeState
@@ -66,6 +66,17 @@ class Spare:
         # A script that opens no run would train instead of waiting.
         if job.run and is_wanted and standbys.is_short():
             standbys.fill(self._pool.environments(likely), PER_ATTEMPT + PER_NODE)
+
+    def fetch_early(self, job: JobState, ranks: range, *, is_new: bool) -> None:
+        """Call before the workers start. A node that `is_new` in the job fetches their state while
+        they run their set-up.
+        """
+        if self._pool.links.launch.lacks_memory:  # an earlier round's fetch may hold some
+            cancel_warm()
+        # Survivors that stay may be training, and then send their live state.
+        elif is_new and job.run and not job.lost:
+            start_warm(AGENT_MODULE, agent_environment())
+            tell_warm(NewRanks(job.run, job.leader.job, tuple(ranks), job.world_size))
 
     def started(self) -> None:
         """Note that the node has ranks again."""

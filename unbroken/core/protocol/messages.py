@@ -5,6 +5,7 @@ local socket.
 - Rank 0 sends `Begin` and gets the `Plan` that every rank loads. It then sends `Bad`, for another
   `Plan`, or `Opened`, which is echoed.
 - `NeedSlots` -> `Slots` and `Watch` -> `Watched` return file descriptors.
+- `Fetch` -> `Fetched` returns the file with pieces from other nodes.
 - `Ready` has no reply. The snapshot's outcome reaches all workers as `Committed` or `Failed`.
 - `Refuse` -> `Verdict`, once all ranks have voted.
 
@@ -26,6 +27,7 @@ from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.protocol.rescue_messages import RescueMessage
 from unbroken.core.restarts.board import Waiting
 from unbroken.core.restarts.silence import Transport
+from unbroken.core.tensors.boxes import Box
 
 FOLLOWERS_PER_MESSAGE = 1024
 
@@ -524,6 +526,43 @@ class FindSlots(Struct, frozen=True, kw_only=True, tag="find_slots"):
     secret_file: str = ""
 
 
+class PieceToFetch(Struct, frozen=True, array_like=True):
+    """A box of a logical piece, or of a piece that belongs to `rank` alone."""
+
+    pointer: str
+    box: Box
+    rank: int | None
+    size_bytes: int
+    checksum: bytes
+
+
+class Fetch(Struct, frozen=True, kw_only=True, tag="fetch"):
+    """Request pieces of a snapshot, of which each of the `holders` has all.
+
+    `snapshot` is a `SnapshotId`. A `Wait` may precede the reply.
+    """
+
+    snapshot: tuple[int, int, bool, int, bool]
+    holders: tuple[SnapshotPart, ...]
+    pieces: tuple[PieceToFetch, ...]
+
+
+class FetchedPiece(Struct, frozen=True, array_like=True):
+    """Where a piece is in the agent's file. It `is_shared` if another rank has asked first."""
+
+    offset: int
+    is_shared: bool
+
+
+class Fetched(Struct, frozen=True, kw_only=True, tag="fetched"):
+    """The agent's reply to `Fetch`, with None for each piece that has not arrived intact.
+
+    Carries the descriptor of its file as ancillary data, unless nothing has arrived.
+    """
+
+    pieces: tuple[FetchedPiece | None, ...]
+
+
 class Resumed(Struct, frozen=True, kw_only=True, tag="resumed"):
     """To a follower: `generation` is open, and snapshots after `keep_step` are void. Echoed."""
 
@@ -586,6 +625,8 @@ Message = (
     | Listen
     | Join
     | FindSlots
+    | Fetch
+    | Fetched
     | Resumed
     | Dismiss
     | Release

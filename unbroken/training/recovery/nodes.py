@@ -281,7 +281,7 @@ class Nodes:
             [*parts[first], *others], plan.stored_world_size
         ):
             return InMemory()
-        return InMemory(found.slots, [*parts[first][bool(found.slots) :], *others], secret)
+        return InMemory(found.slots, [*parts[first][bool(found.slots) :], *others], secret, link)
 
     def open_generation(self, link: AgentClient, plan: Plan, opened: Opened) -> None:
         """Have the coordinator open the plan's generation, then tell the followers."""

@@ -95,7 +95,8 @@ class RankReader:
             self, wants=lambda piece: piece.pointer in pointers, substitute=None
         )
         try:
-            loaded = reader.read(plan, memory)
+            # The restore has ended, so the agent would never free what it fetched now.
+            loaded = reader.read(plan, dataclasses.replace(memory, agent=None))
         except UnbrokenError:  # the agent or a peer has gone, but may have committed the step first
             loaded = reader.read(replace(plan, source="disk"), InMemory())
         with contextlib.closing(loaded):

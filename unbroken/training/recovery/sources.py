@@ -11,12 +11,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from unbroken.agent.client import AgentClient
 from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry, Piece
 from unbroken.core.ports import Buffer, Tier
 from unbroken.core.protocol.messages import Plan, SlotSource, SnapshotPart
 from unbroken.core.tensors.boxes import Box
-from unbroken.snapshot.memory_source import MemorySource, Source
+from unbroken.snapshot.memory_source import Entry, MemorySource, Source
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
 from unbroken.snapshot.reader import SnapshotReader
 from unbroken.snapshot.slot_table import SnapshotId
@@ -24,6 +25,7 @@ from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.state.per_rank import shares_with_first
 from unbroken.store.packs.stored_state import StoredState
 from unbroken.store.repository import Repository
+from unbroken.training.recovery.agent_reads import read_through_agent
 
 Shares = Callable[[Iterable[Piece]], Mapping[str, Box]]
 """Given descriptions of full tensors, returns this rank's box of each one that is sharded here."""
@@ -72,12 +74,13 @@ class Loaded:
 @dataclass(frozen=True)
 class InMemory:
     """Where a step is in memory: in this node's `slots`, and in `peers`, nearest first, whose
-    agents accept `secret`.
+    agents accept `secret`. With an `agent`, the ranks of this node share what they read from them.
     """
 
     slots: tuple[SlotSource, ...] = ()
     peers: Sequence[SnapshotPart] = ()
     secret: bytes = field(default=b"", repr=False)
+    agent: AgentClient | None = field(default=None, compare=False)
 
 
 def planned_commit(tier: Tier, plan: Plan, lineage: str = MAIN_LINEAGE) -> CommitEntry:
@@ -99,20 +102,25 @@ def open_reader(
     given.
     """
     sources: list[Source] = [] if local is None else [MemorySource.of(local)]
-    with contextlib.ExitStack() as stack:
-        if memory.peers:
-            # A single node does not load ZeroMQ.
-            from unbroken.snapshot.transfer import peer_sources
-
-            snapshot = SnapshotId(
-                plan.step,
-                plan.stored_generation,
-                plan.milestone,
-                plan.stored_world_size,
-                not plan.early,
-            )
-            sources += stack.enter_context(peer_sources(memory.secret, snapshot, memory.peers))
+    if not memory.peers:
         yield SnapshotReader(sources, stored)
+        return
+    # A single node does not load the HTTP server.
+    from unbroken.snapshot.transfer import peer_sources
+
+    snapshot = SnapshotId(
+        plan.step, plan.stored_generation, plan.milestone, plan.stored_world_size, not plan.early
+    )
+
+    def read_shared(
+        entries: Sequence[Entry], holders: Sequence[int]
+    ) -> Iterator[tuple[Entry, memoryview, str]]:
+        if memory.agent is not None:
+            parts = [memory.peers[number - len(sources)] for number in holders]
+            yield from read_through_agent(memory.agent, snapshot, entries, parts)
+
+    with peer_sources(memory.secret, snapshot, memory.peers) as peers:
+        yield SnapshotReader([*sources, *peers], stored, read_shared)
 
 
 def read_state(
