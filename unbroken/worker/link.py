@@ -189,6 +189,13 @@ class Occupied(Struct, frozen=True, tag=True):
     reserved_bytes: int = 0
 
 
+class SetUpEnded(Struct, frozen=True, tag=True):
+    """A worker is about to open its run. Its set-up has needed up to `peak_bytes` on the host."""
+
+    local_rank: str
+    peak_bytes: int
+
+
 class Parked(Struct, frozen=True, tag=True):
     """A hot standby has begun to wait."""
 
@@ -330,6 +337,7 @@ Request = (
     | Stepped
     | Paced
     | Occupied
+    | SetUpEnded
     | Parked
     | Unparked
     | Report

@@ -11,6 +11,7 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Iterable
+from typing import Any
 
 from unbroken.core.host.os import pidfd, wait_any
 from unbroken.core.readable.amounts import size
@@ -78,7 +79,12 @@ class Leftovers:
 
 def free_device_bytes(uuids: list[str]) -> dict[str, int]:
     """Return the free memory of those devices that NVML knows."""
-    found: dict[str, int] = {}
+    return {uuid: memory.free for uuid, memory in device_memory(uuids).items()}
+
+
+def device_memory(uuids: list[str]) -> dict[str, Any]:
+    """Return the `free` and `total` bytes of those devices that NVML knows."""
+    found: dict[str, Any] = {}
 
     def ask() -> None:
         import pynvml
@@ -89,7 +95,7 @@ def free_device_bytes(uuids: list[str]) -> dict[str, int]:
             for uuid in uuids:
                 with contextlib.suppress(pynvml.NVMLError):  # as for a MIG instance, or a lost GPU
                     handle = pynvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid}")
-                    found[uuid] = pynvml.nvmlDeviceGetMemoryInfo(handle).free
+                    found[uuid] = pynvml.nvmlDeviceGetMemoryInfo(handle)
 
     # The calls may hang on a broken GPU.
     thread = threading.Thread(target=ask, name="unbroken-nvml", daemon=True)

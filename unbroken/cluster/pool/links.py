@@ -62,6 +62,7 @@ class Attempt:
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         ends: How ranks have failed, in the order in which that became known.
         paces, occupied: By rank.
+        set_up_bytes: The peak of each set-up's host memory, by local rank.
         fits: What rank 0 has reported, if anything.
     """
 
@@ -75,6 +76,7 @@ class Attempt:
     transport: Transport = field(default_factory=Transport)
     paces: dict[int, Pace] = field(default_factory=dict)
     occupied: dict[int, link.Occupied] = field(default_factory=dict)
+    set_up_bytes: dict[str, int] = field(default_factory=dict)
     fits: link.Fits | None = None
     has_trainer: bool = False
 
@@ -253,6 +255,8 @@ class WorkerLinks(Machine):
                 self.attempt.paces[rank] = pace
             case link.Occupied(rank):
                 self.attempt.occupied[rank] = request
+            case link.SetUpEnded(local_rank, peak_bytes):
+                self.attempt.set_up_bytes[local_rank] = peak_bytes
             case link.Fits():
                 self.attempt.fits = request
             case link.Parked():

@@ -48,6 +48,19 @@ def moved_bytes(pid: int) -> int:
         return 0
 
 
+def peak_private_bytes(pid: int) -> int:
+    """Return the most memory that the process has held, less what it now shares with others.
+
+    The kernel keeps one peak, which also counts the pages of files that are no longer mapped.
+    """
+    try:
+        with open(f"/proc/{pid}/status", "rb") as file:
+            kib = dict(re.findall(rb"(\w+):\s+(\d+) kB", file.read()))
+        return 1024 * (int(kib[b"VmHWM"]) - int(kib[b"RssFile"]) - int(kib[b"RssShmem"]))
+    except (OSError, KeyError):
+        return 0
+
+
 class TransferMeter:
     """Tells whether some processes move data through files or the network, in any of
     their threads.
