@@ -17,8 +17,10 @@ from unbroken.cluster.launcher.rounds import Rounds, assignment_in
 from unbroken.cluster.leader.job_state import JobState, StandbyGroup, StandbyPart
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.hot_standby import HotStandbys
+from unbroken.cluster.pool.leftovers import device_memory
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.host.os import available_memory_bytes
+from unbroken.core.host.usage import peak_private_bytes
 from unbroken.core.options.settings import early_option
 
 MIN_FREE_SHARE = 0.15
@@ -144,7 +146,7 @@ class StandbyKeeper:
         may_start &= early_option("launch", "launch_record") != "off"
         if standbys is None or standbys.has_given_up:
             return replace(part, stage="ended")
-        if group.is_planned and not (may_start and self._fits(standbys)):
+        if group.is_planned and not (may_start and self._fits(standbys, asks_driver=True)):
             return replace(part, stage="ended")
         if index != 0:
             return part
@@ -191,26 +193,43 @@ class StandbyKeeper:
         """An explicit number of standbys is the user's decision."""
         return not standbys.fits_job or self._fits(standbys)
 
-    def _fits(self, standbys: HotStandbys) -> bool:
-        """A standby is taken to need as much as a worker."""
-        pool = self._pool
-        for device in list(pool.links.attempt.occupied.values()) if pool.is_started else ():
-            if (share := device.free_share) is None:
+    def _fits(self, standbys: HotStandbys, *, asks_driver: bool = False) -> bool:
+        """NVML is slow to start, so a caller that polls goes by the workers' reports."""
+        return self._fits_devices(standbys, asks_driver=asks_driver) and self._fits_host(standbys)
+
+    def _fits_devices(self, standbys: HotStandbys, *, asks_driver: bool) -> bool:
+        """Workers report only between steps, and an evaluation may have filled a device since."""
+        links = self._pool.links
+        devices = list(links.attempt.occupied.values()) if self._pool.is_started else []
+        uuids = [one.device for one in devices if one.device]
+        measured = device_memory(uuids) if asks_driver and uuids else {}
+        for one in devices:
+            if one.free_share is None:  # no step has shown yet what the job needs
                 return False
+            memory = measured.get(one.device)
+            share = one.free_share if memory is None else memory.free / memory.total
             if share < MIN_FREE_DEVICE_SHARE:
-                standbys.report_no_room(f"{MIN_FREE_DEVICE_SHARE:.0%} of each device's memory")
+                if not standbys.pids:  # else they have taken that room themselves
+                    standbys.report_no_room(f"{MIN_FREE_DEVICE_SHARE:.0%} of each device's memory")
                 return False
-        if any(
-            one.free_device_share < MIN_FREE_DEVICE_SHARE
-            for one in list(pool.links.parked.values())
-        ):
-            return False
+        parked = list(links.parked.values())
+        return all(one.free_device_share >= MIN_FREE_DEVICE_SHARE for one in parked)
+
+    def _fits_host(self, standbys: HotStandbys) -> bool:
+        """A standby is taken to need as much as a worker, and at least the set-up's peak.
+
+        A set-up that loads weights on the host may hold little of that when it ends.
+        """
+        pool = self._pool
+        peak_bytes = sum(list(pool.links.attempt.set_up_bytes.values())) if pool.is_started else 0
+        room_bytes = available_memory_bytes() - self._min_free_bytes
         if self._parts:
-            return available_memory_bytes() > self._min_free_bytes + 2 * _private_bytes(
-                standbys.pids
-            ) // len(self._parts)
+            pids, num_groups = standbys.pids, len(self._parts)
+            # A spare has no workers to go by.
+            peak_bytes = peak_bytes or sum(map(peak_private_bytes, pids)) // num_groups
+            return room_bytes > max(peak_bytes, 2 * _private_bytes(pids) // num_groups)
         workers = [process.pid for process in pool.living.values()] if pool.is_started else []
-        missing_bytes = self._min_free_bytes + _private_bytes(workers) - available_memory_bytes()
+        missing_bytes = max(peak_bytes, _private_bytes(workers)) - room_bytes
         if missing_bytes > 0:
             standbys.report_no_room(f"{missing_bytes / 1e6:,.0f} MB more host memory")
         return missing_bytes <= 0

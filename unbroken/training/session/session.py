@@ -59,15 +59,15 @@ from unbroken.training.session.ending import Ending, finish_last_write
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.grace import SAVE_SHARE_OF_GRACE, grace_period_s
 from unbroken.training.session.membership import Group
+from unbroken.training.session.memory_reports import DeviceReports, report_set_up
 from unbroken.training.session.stages import Stages
 from unbroken.training.session.step_journal import StepJournal
 from unbroken.training.session.trial_course import TrialCourse
 from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.training.snapshots.trailing import BoundaryRecord
 from unbroken.training.timing import total_steps
-from unbroken.worker.link import LAUNCH_FILE, Occupied, tell
+from unbroken.worker.link import LAUNCH_FILE
 from unbroken.worker.preempt import Signalled, StopRequest
-from unbroken.worker.standby.allocations import free_share, reservation
 
 _open_sessions: WeakValueDictionary[str, Session] = WeakValueDictionary()
 
@@ -120,7 +120,7 @@ class Session:
         self.is_superseded = False
         self.paused_by = ""
         self._is_cut_short = False
-        self._owes_device_report = False
+        self._device_reports: DeviceReports | None = None
         self.generation = Generation(Plan(generation=-1, step=0, source="fresh"))
         self.counters = self.generation.counters
         self.rescuer = Rescuer(context.connections, context.live)
@@ -216,7 +216,8 @@ class Session:
         with OptionalPart("the start-up message", is_own=is_own_fault).guard():
             announce(context, generation, memory)
         self.journal.start()
-        self._report_device(has_stepped=False)
+        if context.settings.device.type != "cpu":
+            self._device_reports = DeviceReports(context.settings.device, self.exchange.rank)
         if (
             not context.settings.policy.continues
         ):  # such a policy handles the launcher's notices itself
@@ -231,6 +232,7 @@ class Session:
         A process that enters a running job passes `join`, which calls `regroup` instead.
         """
         key = self.context.run_key
+        report_set_up()
         finish_last_write(key)
         earlier = _open_sessions.get(key)
         try:
@@ -301,8 +303,8 @@ class Session:
             stop = self.checkpointer.boundary(flags, record, last=last, put_off=put_off)
             if trial is not None and self.exchange.rank == 0:
                 trial.copy(step, context.settings.directory)
-        if self._owes_device_report and step > self.generation.plan.step:
-            self._report_device(has_stepped=True)
+        if self._device_reports is not None and step > self.generation.plan.step:
+            self._device_reports.stepped()
         if step > self.generation.plan.step:
             self._compiled.store_if_due()
         num_steps = partial(total_steps, context.settings, context.live.source)
@@ -504,16 +506,6 @@ class Session:
         finally:
             recorded_launch.run_closed()
             self._release()
-
-    def _report_device(self, *, has_stepped: bool) -> None:
-        """Keep hot standbys off an accelerator until a step has shown that they fit, and say how
-        much of it a restart must wait for.
-        """
-        device = self.context.settings.device
-        self._owes_device_report = not has_stepped
-        if device.type != "cpu":
-            share = free_share(device, if_unknown=1.0) if has_stepped else None
-            tell(Occupied(self.exchange.rank, share, *reservation(device)))
 
     def _journal_pause(self) -> None:
         self.checkpointer.journal.note(

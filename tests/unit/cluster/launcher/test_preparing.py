@@ -9,6 +9,7 @@ import pytest
 from tests.rigs.simulated_job import simulated, ticks
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.hot_standby import HotStandbys
+from unbroken.worker.link import Occupied, SetUpEnded
 
 
 @pytest.mark.usefixtures("runtime")
@@ -94,6 +95,28 @@ def test_a_node_that_cannot_have_standbys_lets_the_job_move_at_once(job, monkeyp
     keep_standbys(job, 5)
     assert (job.order, job.state.promotes, job.state.failure) == (["c", "b"], 0, None)
     assert not any(one.start_group.called for one in standbys.values())
+
+
+@pytest.mark.parametrize(
+    ("report", "free_now", "starts"),
+    [
+        (Occupied(0, 0.6, "gpu"), 5, False),
+        (Occupied(0, 0.05, "gpu"), 60, True),
+        (Occupied(0, 0.05, "unknown to NVML"), 60, False),
+        (SetUpEnded("0", 1 << 50), 60, False),
+        (SetUpEnded("0", 1 << 20), 60, True),
+    ],
+)
+def test_a_plan_goes_by_the_device_now_and_by_the_set_ups_peak(
+    job, monkeypatch, report, free_now, starts
+):
+    memory = {"gpu": mock.Mock(free=free_now, total=100)}
+    monkeypatch.setattr("unbroken.cluster.launcher.standbys.device_memory", lambda _: memory)
+    standbys = give_standbys(job)
+    job.launchers["c"].links.take(1, report)
+    job.set("a", drain="too hot")
+    keep_standbys(job, 5)
+    assert standbys["c"].start_group.called == starts
 
 
 def test_I27_the_standbys_of_a_planned_change_are_guarded_also_without_attach(links):

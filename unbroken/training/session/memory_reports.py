@@ -1,0 +1,49 @@
+"""Tell the launcher how much memory this worker needs.
+
+It decides from that whether standbys fit, and how much of a device a restart must wait for.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+
+import torch
+
+from unbroken.core.host.usage import peak_private_bytes
+from unbroken.core.ports import COST_CLOCK, environment
+from unbroken.worker.link import Occupied, SetUpEnded, tell
+from unbroken.worker.standby.allocations import free_share, reservation
+
+PERIOD_S = 5.0
+MIN_CHANGE = 0.01
+"""Of the device's size. A report waits for the launcher, so smaller changes are left out."""
+
+
+def report_set_up() -> None:
+    """Call before the slots are mapped, which would hide the set-up's peak."""
+    tell(SetUpEnded(environment("LOCAL_RANK"), peak_private_bytes(os.getpid())))
+
+
+class DeviceReports:
+    """Reports a rank's accelerator: as unknown at once, and then whenever it has changed.
+
+    Longer batches and evaluations enlarge torch's cache long after the first step.
+    """
+
+    def __init__(self, device: torch.device, rank: int) -> None:
+        self._device = device
+        self._rank = rank
+        self._share = math.inf
+        self._due_s = -math.inf
+        tell(Occupied(rank, None, *reservation(device)))
+
+    def stepped(self) -> None:
+        """Call at the boundary after each step."""
+        if (now_s := COST_CLOCK.monotonic()) < self._due_s:
+            return
+        self._due_s = now_s + PERIOD_S
+        share = free_share(self._device, if_unknown=1.0)
+        if abs(share - self._share) >= MIN_CHANGE:
+            self._share = share
+            tell(Occupied(self._rank, share, *reservation(self._device)))
