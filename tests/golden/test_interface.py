@@ -286,7 +286,8 @@ def story(directory):
         for record in journal(directory)
         if record["type"] != "root"
     ]
-    words = [word for word in words if word not in ("evaluation", "memory_only", "recovery")]
+    timed = ("evaluation", "memory_only", "recovery", "compared", "interrupted")
+    words = [word for word in words if word not in timed]
     return [
         word
         for word, before in zip(words, ["", *words], strict=False)

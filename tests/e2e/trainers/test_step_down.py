@@ -65,6 +65,7 @@ def test_a_job_without_an_error_of_ours_gives_nothing_up(tmp_path, plain, driver
     assert result_of(job) == plain(driver)
     assert job.outcome["restarts"] == 1 and levels_of(job) == []
     assert (tmp_path / "tally").read_text() == "12"
+    assert [resume.reasons for resume in unbroken.open(job.run).certify().resumes] == [[]]
     assert set(os.listdir(tmp_path / "called")) == {row for one, row in ROWS if one == driver}
 
 
