@@ -12,12 +12,11 @@ from msgspec.structs import replace
 from unbroken.compat.pytorch import current_accelerator, device_count
 from unbroken.core.errors import describe
 from unbroken.core.ports import whole_environment
-from unbroken.core.restarts.devices import VARIABLES, listed
+from unbroken.core.restarts.devices import NVIDIA_FILES, VARIABLES, listed
 from unbroken.health.job.preflight import DeviceResult
 
 REPEATS = 5
 QUICK_BYTES = 32 << 20
-NVIDIA_FILES = "/dev/nvidia[0-9]*"
 
 
 def usable_accelerator() -> str | None:

@@ -6,6 +6,7 @@ Only the address that the user gives is contacted: no default, no proxy and no r
 from __future__ import annotations
 
 import contextlib
+import glob
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -15,6 +16,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from unbroken.core.log import logger
+from unbroken.core.restarts.devices import NVIDIA_FILES
 
 TIMEOUT_S = 2.0
 MAX_BYTES = 1 << 16
@@ -25,14 +27,18 @@ Elsewhere, 404 suggests a wrong path.
 """
 
 AZURE_EVENTS = ("Preempt", "Terminate", "Reboot", "Redeploy")
+GOOGLE_MAINTENANCE = b"TERMINATE_ON_HOST_MAINTENANCE"
 GOOGLE_LEADS_S = {
     b"TRUE": 30,
-    b"TERMINATE_ON_HOST_MAINTENANCE": 60,
+    GOOGLE_MAINTENANCE: 60,
     b"FALSE": None,
     b"NONE": None,
     b"MIGRATE_ON_HOST_MAINTENANCE": None,
 }
 """Google's notices name no time. These are the shortest warnings that it gives."""
+
+GOOGLE_GPU_LEAD_S = 3600
+"""Its warning of maintenance on a machine with GPUs."""
 
 REBALANCE_LEAD_S = 120
 """AWS may send its recommendation together with the notice of two minutes."""
@@ -70,6 +76,7 @@ class NoticeReader:
         self._url = urlsplit(url)
         self._headers = {"Metadata-Flavor": "Google", "Metadata": "true"}
         self._expects_404 = self._url.path.endswith(ABSENT_UNTIL_NOTICE)
+        self._was_clear = False
 
     def read(self) -> Notice | None:
         """Return the notice, if there is one.
@@ -92,6 +99,10 @@ class NoticeReader:
             return None
         if status == 200 and body in GOOGLE_LEADS_S:
             lead_s = GOOGLE_LEADS_S[body]
+            self._was_clear |= lead_s is None
+            # A notice that was there at the launch may be almost an hour old.
+            if body == GOOGLE_MAINTENANCE and self._was_clear and glob.glob(NVIDIA_FILES):
+                lead_s = GOOGLE_GPU_LEAD_S
             return Notice("the instance is about to be stopped", None, lead_s) if lead_s else None
         with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
             if status == 200 and (answer := msgspec.json.decode(body, type=_Answer)) != _Answer():

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from unbroken.core.restarts.failures import Move
 
+NVIDIA_FILES = "/dev/nvidia[0-9]*"
+
 VARIABLES = {
     "CUDA_VISIBLE_DEVICES": "cuda",
     "HIP_VISIBLE_DEVICES": "cuda",

@@ -17,6 +17,7 @@ from typer.testing import CliRunner
 
 from tests.rigs.monitors import MonitoredJob, placement
 from unbroken.cli.app import app
+from unbroken.cluster.health import preemption
 from unbroken.cluster.health.drainer import Drainer
 from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import HealthOptions
@@ -324,6 +325,24 @@ def test_the_leader_learns_how_much_time_a_notice_leaves(tmp_path, journal, answ
         clock.utc = lambda: "2001-09-09T01:46:50+00:00"
         job.tick()
         assert job.published[2].notice_s == max(0, left_s - 10)
+
+
+MAINTENANCE = "TERMINATE_ON_HOST_MAINTENANCE"
+
+
+@pytest.mark.parametrize(
+    ("device", "first", "lead_s"),
+    [("nvidia0", "NONE", 3600), ("null", "NONE", 60), ("nvidia0", MAINTENANCE, 60)],
+)
+def test_google_gives_a_machine_with_gpus_an_hour(tmp_path, monkeypatch, device, first, lead_s):
+    (tmp_path / device).touch()
+    monkeypatch.setattr(preemption, "NVIDIA_FILES", f"{tmp_path}/nvidia[0-9]*")
+    answers = {"/notice": (200, first)}
+    with metadata_service(answers) as url:
+        reader = NoticeReader(f"{url}/notice")
+        reader.read()
+        answers["/notice"] = 200, MAINTENANCE
+        assert reader.read().lead_s == lead_s
 
 
 @pytest.mark.parametrize(("name", "warnings"), [("instance-action", 0), ("instance_action", 1)])
