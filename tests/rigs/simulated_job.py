@@ -127,6 +127,9 @@ class Node(virtual_job.Launcher):
         end: The job's last state, once it has exited.
     """
 
+    bulletin = None
+    monitor_type = ProgressMonitor
+
     def __init__(self, world, name, **fields):
         folder = world.folder / name
         folder.mkdir()
@@ -165,7 +168,7 @@ class Node(virtual_job.Launcher):
         else:
             self.world, self.name = world, name
             self.set(host=endpoint.given_name)
-        self.inbox_of_signals, self.monitor = SignalInbox(()), ProgressMonitor(self.links)
+        self.inbox_of_signals, self.monitor = SignalInbox(()), self.monitor_type(self.links)
         setup = Setup(
             config=command.config,
             python="",
@@ -180,6 +183,7 @@ class Node(virtual_job.Launcher):
         )
         around = Surroundings(
             budget=self.budget,
+            bulletin=self.bulletin,
             monitor=self.monitor,
             launches=LaunchRecorder(world, None),
             inbox=self.inbox_of_signals,

@@ -61,7 +61,7 @@ def assert_exact(tmp_path, whole):
 
 def wait_for_lease(cluster, tmp_path, count):
     worker = wait_for_halt(cluster, tmp_path, count)
-    cluster.until(lambda: list(tmp_path.glob("run/leaders/*/0*")), "the leader's lease")
+    cluster.until(lambda: list(tmp_path.glob("run/.leaders/*/0*")), "the leader's lease")
     return worker
 
 

@@ -14,7 +14,7 @@ from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState, action_for
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import Rules
-from unbroken.cluster.leader.silent_nodes import missed_leader, should_hold_lease, without_leader
+from unbroken.cluster.leader.silent_nodes import known_job, missed_leader, should_hold_lease
 from unbroken.core.errors import Transient
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options
@@ -86,13 +86,15 @@ class Launcher:
         if self.job:
             self.last, self.last_s = self.job, self.heard_s
         self.obey(None if is_closed else self.known_job())
-        lease = world.lease if world.reaches(self.name, STORAGE) else Unreachable()
+        lease = self.lease()
         try:
-            if self.membership:
+            if self.membership and lease:
                 self.election.renew(
                     now_s, lease, has_nodes=should_hold_lease(self.job, world.rules)
                 )
-            elif self.election.leader == self.leader:
+            elif (
+                not self.membership and self.election.leader == self.leader and not self.node.signal
+            ):
                 self.election.watch(
                     now_s,
                     lease,
@@ -100,19 +102,25 @@ class Launcher:
                     is_closed=is_closed,
                     has_resigned=bool(self.job and self.job.lacks_lease),
                 )
-            self.beacons.look(now_s, lease, self.missed())
+            if lease:
+                self.beacons.look(now_s, lease, self.missed())
         except Transient:
             pass
         if self.election.leader != self.leader:
             self.take_role()
 
+    def lease(self):
+        return self.world.lease if self.world.reaches(self.name, STORAGE) else Unreachable()
+
     def known_job(self):
-        rules, silent_s = self.world.rules, self.now_s - self.last_s
-        if self.last is None or (self.job and silent_s <= rules.timeouts.suspect_s):
-            return self.job
-        alive = self.beacons.alive(self.now_s)
-        kept = without_leader(self.last, self.node, rules, silent_s, alive)
-        return kept or (self.job if silent_s <= rules.timeouts.node_s else None)
+        return self.last and known_job(
+            self.last,
+            self.node,
+            self.world.rules,
+            self.now_s - self.last_s,
+            self.beacons.alive(self.now_s),
+            has_answered=self.job is not None,
+        )
 
     def missed(self):
         if self.membership:
@@ -130,7 +138,7 @@ class Launcher:
             self.now_s,
             [self.node, *self.inbox.values()],
             closed,
-            may_start=self.election.is_confirmed(self.now_s),
+            may_start=not self.lease() or self.election.is_confirmed(self.now_s),
             cut_off=self.beacons.alive(self.now_s),
         )
         self.job, self.heard_s = replace(job, leader=self.leader), self.now_s

@@ -39,6 +39,7 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.tasks import TaskPool
 from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.cluster.requeue import requeue
+from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import print_refusal
 from unbroken.core.ports import SystemNonces, environment
@@ -168,9 +169,7 @@ class Node:
     def _report_giving_up(self, job: JobState) -> GiveUpReport | None:
         """Describe the failure that has ended the job. Node 0 also journals it and alerts."""
         launcher, health = self._launcher, self._command.health
-        was_stopped = launcher.end_signal is not None or (
-            job.failure is not None and job.failure.asked_to_end
-        )
+        was_stopped = launcher.end_signal is not None or job.was_asked_to_end
         if not job.exit_code or was_stopped or not launcher.history:
             return None
         gave_up = GiveUpReport.of(job.reason, launcher.history[-1], launcher.meeting.node.host)
@@ -375,7 +374,9 @@ def _pool(
 def _meeting(command: Command, around: Surroundings, vote: TaskVote | None) -> Meeting:
     arguments = command.endpoint, command.options, around.clock
     if command.has_rendezvous:
-        return Rendezvous(*arguments)
+        # A launcher inside a command has no --attach. `unbroken check` leaves that folder alone.
+        attachment = attachment_in_force() if trial_in_force() is None else None
+        return Rendezvous(*arguments, attachment.directory if attachment else "")
     if command.config.max_nodes > 1:
         return ElasticRendezvous(
             *arguments, config=command.config, waiting=around.inbox.interrupting, say=around.say

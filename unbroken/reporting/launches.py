@@ -14,7 +14,6 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from unbroken.core.errors import Damaged
 from unbroken.core.host.mounts import mounts
@@ -185,7 +184,7 @@ def launch_status(launch: Launch, now_s: float) -> Status:
         finished=finished,
     )
     board = current(launch.board, now_s)
-    return with_board(status, board if launch.exit_code is None else replace(board, waiting=None))
+    return with_board(status, board if launch.exit_code is None else board.lasting)
 
 
 def _attempts(launch: Launch) -> Iterator[Attempt]:

@@ -209,14 +209,16 @@ def status_before_run(tier: Tier, now_s: float) -> Status | None:
 
 
 def with_board(status: Status, board: Board) -> Status:
-    """Add what the launcher says. While it waits, the job is alive, even if no agent is."""
+    """Add what the launcher says. While it waits or restarts, the job is alive without an agent."""
     status = msgspec.structs.replace(status, excluded=board.excluded, step_downs=board.step_downs)
-    if board.waiting is None:
+    has_no_writer = status.state in ("stopped", "dead") and not (status.finished or status.gave_up)
+    if board.waiting is None and not (board.is_restarting and has_no_writer):
         return status
     return msgspec.structs.replace(
         status,
         state="recovering",
-        detail=str(board.waiting),
+        detail=str(board.waiting or "the workers are starting again"),
+        stop_cause="",
         waiting=board.waiting,
         gave_up=None,
         finished=False,

@@ -40,7 +40,7 @@ def test_I13_a_spare_replaces_the_leader_and_the_job_shrinks_and_grows(tmp_path,
     assert [size for _, size in start_sources(tmp_path)] == [3, 3, 2, 3]
     steps = [record["step"] for record in journal(tmp_path / "run") if "units" in record]
     assert all(steps.count(step) == 1 for step in range(15, 25)), "growing repeats no step"
-    assert not list(tmp_path.glob("run/leaders/*/0*"))
+    assert not list(tmp_path.glob("run/.leaders/*/0*"))
     assert_exact(tmp_path, whole)
 
 

@@ -130,7 +130,7 @@ def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(
         return cluster.get("job", job["metadata"]["name"])["status"]
 
     halt(1, size)
-    kubelet.until(lambda: list(tmp_path.glob("run/leaders/*/0*")), "the leader's lease")
+    kubelet.until(lambda: list(tmp_path.glob("run/.leaders/*/0*")), "the leader's lease")
     victim = sorted(kubelet.pods)[index]
     cluster.post(victim, "Eviction", "policy/v1")
     kubelet.until(lambda: "SIGTERM: workers finish" in kubelet.pods[victim].output, "the signal")

@@ -117,7 +117,7 @@ def test_I16_with_the_lease_in_etcd_and_tls_a_spare_replaces_the_leader(tmp_path
         nodes[0].kill()
         assert [node.wait() for node in nodes[1:]] == [0, 0]
     assert "now leads the job" in nodes[1].stderr + nodes[2].stderr
-    assert not lease.read().value and not (tmp_path / "run/leaders").exists()
+    assert not lease.read().value and not (tmp_path / "run/.leaders").exists()
     assert event_records(tmp_path, "restored")[-1]["facts"]["peer_bytes"]
     assert_exact(tmp_path, whole)
 

@@ -76,7 +76,7 @@ def test_a_worker_is_replaced_and_then_the_node_of_rank_0(tmp_path, reference): 
     with cluster_of(tmp_path, text) as cluster:
         nodes = start_in_order(cluster, 4, "3:3", *ASYNC)
         cluster.until(
-            lambda: marks(tmp_path, "halt") and list(tmp_path.glob("run/leaders/*/0*")),
+            lambda: marks(tmp_path, "halt") and list(tmp_path.glob("run/.leaders/*/0*")),
             "step 11, and the leader's lease",
         )
         cluster.until(

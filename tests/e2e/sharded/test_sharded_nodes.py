@@ -113,7 +113,7 @@ def test_a_job_shrinks_and_grows_without_reading_storage(tmp_path, whole):
             cluster.wait_for_faults(count)
             cluster.until(
                 lambda n=count: (
-                    is_saved_everywhere(folder, 3 * n, 4 - n) and list(folder.glob("leaders/*/0*"))
+                    is_saved_everywhere(folder, 3 * n, 4 - n) and list(folder.glob(".leaders/*/0*"))
                 ),
                 "all is ready",
             )

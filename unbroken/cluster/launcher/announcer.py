@@ -68,7 +68,7 @@ class Announcer:
         self._said.clear()
 
     def show(self, job: JobState, node: NodeState, *, is_training: bool) -> None:
-        """Keep the board up to date. The node of rank 0 does that."""
+        """Keep the board up to date. The job's `reporter` posts it."""
         before = self.excluded
         self.excluded = tuple(excluded(job.moves))
         for move in self.excluded:
@@ -83,12 +83,18 @@ class Announcer:
                 self._say(f"WARNING: {part.notice} {NEXT_LAUNCH}")
         if is_training:
             self._over = job.waiting
-        waiting = None if job.waiting == self._over else job.waiting
+        waiting = job.absence or (None if job.waiting == self._over else job.waiting)
         if job.standstill is not None and job.phase == "running":
             waiting = job.standstill.waiting
         if job.silence is not None:
             waiting = job.silence.waiting
-        board = Board(waiting=waiting, excluded=self.excluded, step_downs=job.step_downs)
+        board = Board(
+            waiting=waiting,
+            excluded=self.excluded,
+            step_downs=job.step_downs,
+            missing=job.missing,
+            is_restarting=_is_restarting(job, node),
+        )
         if board != replace(self._board, time_s=0.0):
             self._board = replace(board, time_s=unix_time(self._clock))
         self._launches.post(self._board)
@@ -99,7 +105,8 @@ class Announcer:
         # that one's.
         has_news = self._board != Board() or self._monitor.has_own_run
         if self._bulletin is not None:
-            self._bulletin.post(self._board if node.holds_run and has_news else None)
+            is_due = job.reporter == node.id and has_news
+            self._bulletin.post(self._board if is_due else None, job.run)
 
     def _post_to_agent(self) -> None:
         """The board is a new file each time, which a full or missing disk refuses."""
@@ -159,6 +166,16 @@ class Announcer:
                 | _changes(job, is_alone=False)
             )
             self._monitor.note_for_next_agent(RECOVERY, {"respawn": self._clock.monotonic()}, facts)
+
+
+def _is_restarting(job: JobState, node: NodeState) -> bool:
+    """On several nodes, the run may have no writer until new workers open it."""
+    if not job.leader.job or any(part.level == "snapshots" for part in job.step_downs):
+        return False
+    if job.phase in ("resizing", "stopping", "gathering"):
+        return bool(job.members)
+    is_in_loop = node.round == job.round and node.has_looped
+    return job.phase != "ended" and job.round > 0 and not is_in_loop
 
 
 def _facts_of(failure: Failure | None, own_node: str) -> dict[str, Any]:

@@ -11,13 +11,12 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.ports import Clock, unix_time
+from unbroken.core.ports import Clock, Tier, unix_time
 from unbroken.core.restarts.board import Board
 from unbroken.health.job.alerts import Alert
-from unbroken.store.logs.board import RENEW_S, advanced, write_board
+from unbroken.store.logs.board import RENEW_S, advanced, withdraw_board, write_board
 from unbroken.store.tiers.choose import tier_at
 
 CLOSE_S = 2.0
@@ -42,12 +41,19 @@ class Bulletin:
         self._notify = notify
         self._clock = clock
         self._board: Board | None = None
+        self._announced = Board()
+        self._written: tuple[str, Board] | None = None
+        self._run_location = ""
         self._is_closed = False
         self._news = threading.Event()
         self._thread = threading.Thread(target=self._run, name="bulletin", daemon=True)
 
-    def post(self, board: Board | None) -> None:
-        """Show this board from now on. None leaves it to another launcher."""
+    def post(self, board: Board | None, run: str = "") -> None:
+        """Show this board from now on. None leaves it to another launcher.
+
+        `run` is the job's run, for a launcher whose own workers have not opened it.
+        """
+        self._run_location = run
         if board != self._board:
             self._board = board
             self._news.set()
@@ -58,30 +64,45 @@ class Bulletin:
         """End the wait. The parts that were left out stay listed until the next launch."""
         self._is_closed = True
         if self._board is not None:
-            self._board = replace(self._board, waiting=None)
+            self._board = self._board.lasting
         self._news.set()
         if self._thread.ident is not None:
             self._thread.join(CLOSE_S)
 
+    def deliver(self) -> None:
+        """Send the alerts that are due, and store the board. The thread calls this."""
+        board, location = self._board, self._location() or self._run_location
+        if board is not None:
+            self._alert(board, self._announced, location)
+            self._announced = board
+        # The next turn tries again.
+        with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
+            if board is None:
+                self._withdraw()
+            elif location:
+                self._store(location, board)
+
+    def _store(self, location: str, board: Board) -> None:
+        if board != board.lasting:  # it would expire
+            board = advanced(board, unix_time(self._clock))
+        if (location, board) != self._written:
+            write_board(_tier_at(location), board)
+            self._written = location, board
+
+    def _withdraw(self) -> None:
+        """The launcher that posts now may never have seen the wait, as after a freeze."""
+        if self._written is not None:
+            location, board = self._written
+            withdraw_board(_tier_at(location), board)
+            self._written = None
+
     def _run(self) -> None:
-        announced, written = Board(), None
         is_last = False
         while not is_last:
             self._news.wait(RENEW_S)
             self._news.clear()
             is_last = self._is_closed
-            board = self._board
-            location = self._location()
-            if board is None:
-                continue
-            self._alert(board, announced, location)
-            announced = board
-            if location and (board.waiting is not None or (location, board) != written):
-                # The next turn tries again.
-                with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
-                    tier = tier_at(location, retry_s=0, timeout_s=STORAGE_TIMEOUT_S)
-                    write_board(tier, advanced(board, unix_time(self._clock)))
-                    written = location, board
+            self.deliver()
 
     def _alert(self, board: Board, before: Board, location: str) -> None:
         if self._notify is None:
@@ -106,6 +127,10 @@ class Bulletin:
         }
         for alert in alerts:
             self._notify(msgspec.to_builtins(alert) | facts)
+
+
+def _tier_at(location: str) -> Tier:
+    return tier_at(location, retry_s=0, timeout_s=STORAGE_TIMEOUT_S)
 
 
 def _has_lasted(board: Board) -> bool:

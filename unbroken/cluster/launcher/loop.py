@@ -26,6 +26,7 @@ from unbroken.cluster.launcher.leader_contact import LeaderContact
 from unbroken.cluster.launcher.release import POLL_S, Release
 from unbroken.cluster.launcher.rounds import Rounds
 from unbroken.cluster.launcher.shortages import Shortages
+from unbroken.cluster.launcher.signals import Interrupted
 from unbroken.cluster.launcher.stop_request import StopRequest
 from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
 from unbroken.cluster.leader.job_state import JobState, action_for
@@ -175,7 +176,8 @@ class Launcher:
             wait_any([around.inbox.fd, *pool.leftovers.fds], POLL_S)
             return
         if not pool.is_started:
-            with around.inbox.interrupting():
+            # The signal stays in the inbox, for `_await_round`.
+            with contextlib.suppress(Interrupted), around.inbox.interrupting():
                 wait_any(
                     [*self.meeting.fds, *(self._idle.tester.fds if self._idle.tester else ())],
                     LOOK_INTERVAL_S,
@@ -224,6 +226,7 @@ class Launcher:
 
     def _await_round(self) -> JobState | None:
         job = self._leader.hear()
+        self._take_signal(job)
         self._stop.check_budget(self.meeting)
         node = self.meeting.node
         if job is None:
@@ -243,6 +246,22 @@ class Launcher:
         with self._around.inbox.interrupting():
             self._idle.get_ready(job, is_skipped=action == "skip")
         return self._idle.leave(job)
+
+    def _take_signal(self, job: JobState | None) -> None:
+        """Raise Interrupted after a stop signal, unless the other nodes must stop too."""
+        if self.end_signal is not None:
+            return
+        node = self.meeting.node
+        is_awaited = job is not None and bool(job.leader.job) and job.index_of(node.id) is not None
+        try:
+            with self._around.inbox.interrupting():
+                return
+        except Interrupted:
+            if not is_awaited or node.status != "waiting" or self.meeting.endpoint.leaves_on_signal:
+                raise
+        self._stop.take_late()
+        self._idle.begin()
+        self._leader.publish_progress(self.end_signal)
 
     def _name_launch(self, job: JobState) -> None:
         """Tell workers and standbys which launch they belong to.
@@ -346,7 +365,7 @@ class Launcher:
             self._say(self._replacer.why_not)
         # The survivors are still alive here. Exit codes that arrive from now on are not taken for
         # causes.
-        if pool.living and not self._is_pausing:
+        if pool.living:
             self._around.monitor.rescue(self._leader.gone_ranks())
         pool.stop()
         self._stop.take_late()
@@ -412,7 +431,10 @@ class Launcher:
         job = self._leader.hear()
         # The workers keep their grace period, unless they have no peer to finish their step with.
         if self.end_signal is not None:
-            return not pool.vacant and (notice is None or notice.is_started)
+            is_whole = not pool.vacant and (notice is None or notice.is_started)
+            # A script without a run may be saving its own checkpoint.
+            has_run = self._around.monitor.directory is not None
+            return is_whole and not (has_run and self._has_lost_peer(job))
         if job is not None:
             self.announcer.show(job, self.meeting.node, is_training=self._is_training(job))
         action = action_for(self.meeting.node, job, self._rounds.job)
@@ -431,6 +453,11 @@ class Launcher:
             pool.links.apply(Pausing(job.reason))
             pool.send(signal.SIGTERM)
         return action != "kill" and self._now() <= self._pause_until_s
+
+    def _has_lost_peer(self, job: JobState | None) -> bool:
+        if job is None:
+            return self._rounds.job.leader_has_ranks
+        return bool(job.gone) or job.silence is not None
 
     def _hear_all(self) -> None:
         """Give the other ranks time to report their errors before they are killed.

@@ -33,13 +33,16 @@ class StopRequest:
         self._now = around.clock.monotonic
         self.end_signal: signal.Signals | None = None
         self.kill_at_s = math.inf
+        self._has_killed = False
 
     def obey(self) -> None:
         """Forward the first signal and start the grace period.
 
-        A second Ctrl-C, or the end of that period, kills the workers.
+        A second Ctrl-C kills the workers. So does the end of that period, after a rescue.
         """
         now_s = self._now()
+        if now_s >= self.kill_at_s and not self._has_killed:
+            self._around.monitor.rescue()
         for sig in self._around.inbox.take():
             if self.end_signal is None:
                 self._begin(sig)
@@ -47,6 +50,7 @@ class StopRequest:
                 self.kill_at_s = now_s
         if now_s >= self.kill_at_s or (self.end_signal is not None and self._replacer.is_stuck):
             self.kill_at_s = now_s + LOOK_INTERVAL_S
+            self._has_killed = True
             self._pool.kill()
 
     def check_budget(self, meeting: Meeting) -> None:

@@ -11,7 +11,7 @@ which are pure. The manual (docs/failures.md#broken-hardware) has the rules.
    permission to skip a step, or the end.
 3. The moves are part of the `JobState`, so they outlive a leader. Each launcher derives its list of
    devices from them.
-4. The launcher of rank 0 posts the wait and the excluded parts in the run folder
+4. The job's `reporter` posts the wait and the excluded parts in the run folder
    (`reporting/board.py`), where all views read them.
 
 A node that is only silent has not failed yet. `silent_nodes.py` decides how long the job waits for

@@ -38,7 +38,8 @@ LAST_CALL_S = 30
 DEFAULT_PORT = 29400
 """These four are torchrun's defaults for the c10d backend."""
 
-LEASES = "leaders"
+LEASES = ".leaders"
+"""Hidden, so that a folder without a run still counts as empty."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,8 +48,7 @@ class Endpoint:
 
     Attributes:
         is_host: None if the first launcher to bind the port hosts.
-        lease: Holds the leader's lease. None means the run's storage, which is known once workers
-            have opened it.
+        lease: Holds the leader's lease, if the user has named a place. See `LeaseFinder`.
         leaves_on_signal: A signal ends only this node's part in the job.
         given_name: The setting `health_node`.
         has_ranks: False for an attached command, whose launcher serves no store.

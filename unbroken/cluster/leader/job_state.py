@@ -408,11 +408,14 @@ class JobState(Struct, frozen=True, kw_only=True):
             None if the job cannot.
         idle_start_s: The longest that all ranks were idle on their way to the training loop. None
             until they have reached it once.
-        absent: The nodes that the next round waits for.
+        absent: The nodes that the next round waits for. After the first round, `absence` is that
+            wait as the job's views show it.
+        missing: The names of the first members that are silent or have exited, by index.
+        reporter: The launcher that posts the board. It has rank 0, unless that node is missing.
         lacks_lease: The next round waits because the leader cannot read its lease. A launcher that
             can read it should take over.
         rejected: The launchers that must exit, with the reason.
-        run: The location of the first run that the job opened. The lease is there by default.
+        run: The location of the first run that the job opened.
         fits: The world sizes that keep the global batch.
         standby_groups: Those that prepare the next round. `last_standby_group` is the highest
             number so far.
@@ -421,6 +424,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         promotes: The number of the group that has become the workers of `round`, or 0.
         held_workers: Those that all launchers could run, spares included, if there is a budget.
         is_over_budget: All launchers must stop, as after a signal.
+        was_asked_to_end: The job has ended after a signal to one of its launchers.
     """
 
     leader: Leader = field(default_factory=Leader)
@@ -449,6 +453,9 @@ class JobState(Struct, frozen=True, kw_only=True):
     restart_s: float | None = None
     idle_start_s: float | None = None
     absent: str = ""
+    absence: Waiting | None = None
+    missing: dict[int, str] = field(default_factory=dict)
+    reporter: str = ""
     lacks_lease: bool = False
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""
@@ -459,6 +466,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     promotes: int = 0
     held_workers: int = 0
     is_over_budget: bool = False
+    was_asked_to_end: bool = False
 
     @property
     def world_size(self) -> int:

@@ -195,4 +195,5 @@ class ElasticRendezvous(JobOfOne):
             members, port = msgspec.json.decode(
                 store.get(_MEMBERS), type=tuple[tuple[Member, ...], int]
             )
-        return replace(job, members=members, store=(found.bootstrap_store_info.master_addr, port))
+        address = found.bootstrap_store_info.master_addr
+        return replace(job, members=members, store=(address, port), reporter=members[0].id)

@@ -26,7 +26,7 @@ from unbroken.cluster.leader.seating import (
     room_of,
     spares_for,
 )
-from unbroken.cluster.leader.silent_nodes import judge_silence
+from unbroken.cluster.leader.silent_nodes import judge_silence, rounded_s
 from unbroken.cluster.leader.standby_groups import group_for, in_order, plan_groups
 from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.errors import GaveUp
@@ -135,18 +135,32 @@ class Membership:
         if roster.job.phase == "stopping":
             roster.job = replace(roster.job, gone=roster.job.gone or self._gone_ranks())
             self._decide(waiting)
+        if roster.job.phase == "gathering" and (asked := roster.asked_to_end()):
+            name = signal.Signals(asked.signal).name
+            roster.end(128 + asked.signal, f"{name} came to {asked} while no worker was running")
         if roster.job.phase == "gathering":
             assign(roster, waiting)
             self._gather(waiting, may_start=may_start and not roster.own.state.is_leaving)
         if roster.job.silence is not None and roster.job.phase not in ("running", "resizing"):
             roster.job = replace(roster.job, silence=None)
-        gives_way = roster.job.silence is not None and roster.job.silence.gives_way
-        lacks_lease = not may_start and (
-            gives_way or roster.job.phase in ("gathering", "replacing")
-        )
-        if lacks_lease != roster.job.lacks_lease:
-            roster.job = replace(roster.job, lacks_lease=lacks_lease)
+        self._describe(may_start=may_start)
         return roster.job
+
+    def _describe(self, *, may_start: bool) -> None:
+        """Update the fields of the job's state that follow from the others."""
+        roster, job = self._roster, self._roster.job
+        gives_way = job.silence is not None and job.silence.gives_way
+        missing = roster.missing
+        first = job.members[0].id if job.members else ""
+        described = replace(
+            job,
+            lacks_lease=not may_start and (gives_way or job.phase in ("gathering", "replacing")),
+            absence=self._absence(may_start=may_start),
+            missing=missing,
+            reporter=roster.own.state.id if 0 in missing else first,
+        )
+        if described != job:
+            roster.job = described
 
     def _take_over(self, previous: JobState, silent_s: float | None) -> None:
         roster = self._roster
@@ -484,6 +498,18 @@ class Membership:
             )
             fix = "Start the job again, or allow more time with --rdzv-conf join_timeout=SECONDS"
             roster.end(GaveUp.exit_code, f"{what} within {limit_s:g} s. {fix}")
+
+    def _absence(self, *, may_start: bool) -> Waiting | None:
+        job = self._roster.job
+        if job.phase != "gathering" or not job.absent or not job.members:
+            return None
+        return Waiting(
+            subject=job.absent,
+            error=job.reason,
+            lasted_s=rounded_s(max(0, self._roster.now_s - self._since_s)),
+            limit_s=self._patience_s(may_start=may_start),
+            remedy="Start the same command on that node, or on a replacement.",
+        )
 
     def _is_ready(self, nodes: list[Node]) -> bool:
         roster = self._roster

@@ -6,34 +6,40 @@ It leads or follows as the election decides, starting at the rendezvous endpoint
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import threading
 from typing import Any
 
 from unbroken.cluster.leader.beacons import Beacons
 from unbroken.cluster.leader.election import Election
-from unbroken.cluster.leader.endpoint import Endpoint, lease_at
+from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader
+from unbroken.cluster.leader.lease_finder import LeaseFinder
 from unbroken.cluster.leader.mailbox import ERRORS, announce
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import FollowerRole, LeaderRole, Role, serve
 from unbroken.cluster.leader.rules import BEAT_S
-from unbroken.cluster.leader.silent_nodes import missed_leader, should_hold_lease, without_leader
+from unbroken.cluster.leader.silent_nodes import known_job, missed_leader, should_hold_lease
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.host.hosts import listen, own_addresses
 from unbroken.core.host.os import hostname
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.core.restarts.restart_policy import Options
+from unbroken.store.logs.register import Register
 from unbroken.worker.restarting import StoreThread
 
 
 class Rendezvous(Meeting):
-    """Exchanges this launcher's state for the job's, in background threads."""
+    """Exchanges this launcher's state for the job's, in background threads.
 
-    def __init__(self, endpoint: Endpoint, options: Options, clock: Clock) -> None:
+    `attached` is the folder of `--attach`, if the job has one.
+    """
+
+    def __init__(
+        self, endpoint: Endpoint, options: Options, clock: Clock, attached: str = ""
+    ) -> None:
         super().__init__(endpoint, options, clock)
         self._notified, self._notify = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self.fds.append(self._notified)
@@ -48,9 +54,7 @@ class Rendezvous(Meeting):
         self._beacons = Beacons(self.node.id, self._timeouts)
         self._last: JobState | None = None
         self._last_s = clock.monotonic()
-        self._lease = endpoint.lease
-        self._lease_job = ""
-        self._run_known_s = math.inf
+        self._lease_finder = LeaseFinder(endpoint, attached)
         self._has_warned = False
         self._store: Any = None
         self._news = threading.Event()
@@ -59,6 +63,10 @@ class Rendezvous(Meeting):
     @property
     def error(self) -> str:
         return self._role.error
+
+    @property
+    def _lease(self) -> Register | None:
+        return self._lease_finder.register
 
     def open(self) -> None:
         """Host the endpoint or connect to it.
@@ -95,11 +103,14 @@ class Rendezvous(Meeting):
             return role.job
         if job is None or role.is_closed:
             return None
-        if role.job and now_s - heard_s <= self._timeouts.suspect_s:
-            return job
-        alive = self._beacons.alive(now_s)
-        kept = without_leader(job, self.node, self.endpoint.rules, now_s - heard_s, alive)
-        return kept or (role.job if now_s - heard_s <= self._timeouts.node_s else None)
+        return known_job(
+            job,
+            self.node,
+            self.endpoint.rules,
+            now_s - heard_s,
+            self._beacons.alive(now_s),
+            has_answered=role.job is not None,
+        )
 
     def peek(self) -> JobState | None:
         return self._role.job
@@ -186,24 +197,6 @@ class Rendezvous(Meeting):
             with contextlib.suppress(UnbrokenError, ImportError, *ERRORS):
                 self._beacons.look(self.clock.monotonic(), self._lease, missed)
 
-    def _locate_lease(self, now_s: float) -> None:
-        """Use the run's storage once it is known.
-
-        The leader waits a moment, so that all launchers know of a lease that exists.
-        """
-        job = self._last
-        if (
-            self.endpoint.lease is not None
-            or job is None
-            or not job.run
-            or self._lease_job == job.leader.job
-        ):
-            return
-        self._run_known_s = min(self._run_known_s, now_s)
-        if not self._election.is_leader or now_s - self._run_known_s > 2 * BEAT_S:
-            self._lease = lease_at(job.run, job.leader.job, self._timeouts)
-            self._lease_job = job.leader.job
-
     def _missed(self, role: Role, now_s: float) -> list[str]:
         """A successor misses its predecessor until it has made its first decision."""
         if isinstance(role, LeaderRole) and role.job is not None:
@@ -217,7 +210,7 @@ class Rendezvous(Meeting):
         if role.job is not None:
             self._last, self._last_s = role.job, role.heard_s
         try:
-            self._locate_lease(now_s)
+            self._lease_finder.look(now_s, self._last, is_leader=election.is_leader)
             if election.is_leader and self._lease is not None:
                 has_nodes = role.job is None or should_hold_lease(role.job, self.endpoint.rules)
                 election.renew(now_s, self._lease, has_nodes=has_nodes)

@@ -6,11 +6,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import islice
 
 from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.cluster.leader.rules import Rules
+
+MAX_MISSING = 64
+"""Every launcher receives their names."""
 
 _CLOSED_BEATS = 3
 """A closed connection alone stops the workers only after this much silence, because a firewall may
@@ -113,6 +117,16 @@ class Roster:
             return []
         return [node.state.id for node in sorted(quiet, key=lambda node: node not in members)]
 
+    @property
+    def missing(self) -> dict[int, str]:
+        """See `JobState.missing`."""
+        suspects = (
+            (index, member.host)
+            for index, member in enumerate(self.job.members)
+            if self.is_suspect(self.nodes[member.id])
+        )
+        return dict(islice(suspects, MAX_MISSING))
+
     def status(self, node: Node) -> str:
         """Return what the node does in the current round."""
         # A round of another leader.
@@ -174,5 +188,11 @@ class Roster:
     def end(self, code: int, reason: str) -> None:
         """Tell all launchers to exit."""
         self.job = replace(
-            self.job, phase="ended", exit_code=code, reason=reason, test=None, waiting=None
+            self.job,
+            phase="ended",
+            exit_code=code,
+            reason=reason,
+            test=None,
+            waiting=None,
+            was_asked_to_end=self.asked_to_end() is not None,
         )

@@ -14,13 +14,18 @@ from msgspec.structs import replace
 from unbroken.cluster.leader.job_state import JobState, NodeState, Silence
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.rules import Rules
-from unbroken.cluster.leader.seating import usable_spares
+from unbroken.cluster.leader.seating import not_evicted, usable_spares
 from unbroken.core.restarts.silence import patience_s
 
 MAX_NAMED = 8
 
 SHOWN_IN_STEPS_OF_S = 5
 """Each change of the job's state is a message to every node."""
+
+
+def rounded_s(lasted_s: float) -> float:
+    """Return the length of a wait as the job's state shows it."""
+    return lasted_s - lasted_s % SHOWN_IN_STEPS_OF_S
 
 
 def longest_wait_s(rules: Rules, transport_s: float, restart_s: float | None = None) -> float:
@@ -35,14 +40,21 @@ def longest_wait_s(rules: Rules, transport_s: float, restart_s: float | None = N
     return patience_s(timeouts.node_s, min(transport_s, gives_up_s), restart_s)
 
 
+def _wait_s(rules: Rules, transport_s: float, restart_s: float | None, *, is_alive: bool) -> float:
+    """Apply the table above. A dead node cannot return, so nothing is gained by waiting for it."""
+    return longest_wait_s(rules, transport_s, restart_s if is_alive or restart_s is None else 0)
+
+
 def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bool:
     """Update the job's `silence` and `restart_s`, and return True if the wait is over."""
     members = list(roster.members.values())
     start_s = max(roster.job.start_s, *(round(node.state.start_s) for node in members))
     roster.job = replace(roster.job, start_s=start_s)
-    spares = len(usable_spares(roster, waiting))
     silent = [one for one in members if roster.is_silent(one) and roster.status(one) != "finished"]
     heard = len(members) - max(1, len(silent))
+    # As in `assign`, a node that is drained or set aside serves to reach the minimum.
+    reserves = min(len(not_evicted(roster, waiting)), roster.min_nodes - heard)
+    spares = max(len(usable_spares(roster, waiting)), reserves)
     ours_s = _restart_s(roster, heard, spares)
     restart_s = ours_s if may_start else None
     if not silent:
@@ -52,11 +64,8 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
 
     transport_s = min(node.state.transport.timeout_s for node in members)
     lasted_s = roster.now_s - min(node.heard_s for node in silent)
-    # Without a dead node, the transport cannot recover.
     is_alive = all(node.state.id in roster.cut_off for node in silent)
-    limit_s = longest_wait_s(
-        roster.rules, transport_s, restart_s if is_alive or restart_s is None else 0
-    )
+    limit_s = _wait_s(roster.rules, transport_s, restart_s, is_alive=is_alive)
     # The other side may be the one that can go on. Its launchers then need the lease.
     beyond = len(roster.cut_off)
     theirs_s = _restart_s(roster, min(beyond, len(silent)), max(0, beyond - len(silent)))
@@ -72,7 +81,7 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
         here=roster.own.state.host,
         nodes=tuple(node.state.host for node in silent[:MAX_NAMED]),
         is_alive=is_alive,
-        lasted_s=lasted_s - lasted_s % SHOWN_IN_STEPS_OF_S,
+        lasted_s=rounded_s(lasted_s),
         limit_s=limit_s,
         gives_way=gives_way,
     )
@@ -80,32 +89,61 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
     return lasted_s > limit_s
 
 
-def without_leader(
-    job: JobState, node: NodeState, rules: Rules, silent_s: float, alive: frozenset[str]
+def known_job(
+    last: JobState,
+    node: NodeState,
+    rules: Rules,
+    silent_s: float,
+    alive: frozenset[str],
+    *,
+    has_answered: bool,
 ) -> JobState | None:
-    """Return the state under which a follower keeps its workers while its leader is silent, or None
-    if it has none to keep. `job` is the last state that it has heard.
+    """Return the state that a follower goes by, or None if it has lost its leader.
 
-    If the job has gone on without this node, those workers have no peers, and train nothing.
+    Args:
+        last: The last state that it has heard, `silent_s` ago.
+        alive: See `Beacons.alive`.
+        has_answered: That state is from the leader that it follows now.
     """
-    limit_s = longest_wait_s(rules, node.transport.timeout_s)
-    is_training = node.status == job.phase == "running" and node.round == job.round
-    if not is_training or silent_s > limit_s:
+    timeouts = rules.timeouts
+    if has_answered and silent_s <= timeouts.suspect_s:
+        return last
+    # If the job has gone on without this node, its workers have no peers, and train nothing.
+    is_training = node.status == last.phase == "running" and node.round == last.round
+    keeps_workers = is_training and silent_s <= longest_wait_s(rules, node.transport.timeout_s)
+    # A launcher that was asked to end does not wait for a silent leader's word.
+    may_return = has_answered and silent_s <= timeouts.node_s and not node.signal
+    if not (keeps_workers or may_return):
         return None
-    if silent_s <= rules.timeouts.suspect_s:
-        return job
-    index = job.index_of(job.leader.id)
+    # The workers do not need a leader without ranks.
+    is_needed = last.leader_has_ranks or last.is_abridged
+    if silent_s <= timeouts.suspect_s or not is_needed:
+        return last
+    return _with_silent_leader(last, node, rules, silent_s, alive)
+
+
+def _with_silent_leader(
+    job: JobState, node: NodeState, rules: Rules, silent_s: float, alive: frozenset[str]
+) -> JobState:
+    limit_s = longest_wait_s(rules, node.transport.timeout_s)
+    index, is_own = job.index_of(job.leader.id), job.leader.id == node.id
     other = job.leader.host if index is None else job.members[index].host
-    lasted_s = silent_s - silent_s % SHOWN_IN_STEPS_OF_S
+    # The leader's successor ends the wait, unless none can take over.
+    expected_s = _wait_s(rules, node.transport.timeout_s, job.restart_s, is_alive=bool(alive))
     silence = Silence(
         here=node.host,
         # A leader that was replaced still misses the same nodes.
-        nodes=job.silence.nodes if job.leader.id == node.id and job.silence else (other,),
+        nodes=job.silence.nodes if is_own and job.silence else (other,),
         is_alive=bool(alive),
-        lasted_s=lasted_s,
-        limit_s=limit_s,
+        lasted_s=rounded_s(silent_s),
+        limit_s=expected_s if rounded_s(silent_s) <= expected_s else limit_s,
     )
-    return replace(job, silence=silence)
+    missing = job.missing if index is None or is_own else job.missing | {index: other}
+    # A leader that lives or has a successor may go on without this node, and would not tell it.
+    is_leaderless = not (alive or is_own) and rounded_s(silent_s) <= rules.timeouts.node_s
+    others = (member.id for place, member in enumerate(job.members) if place not in missing)
+    reporter = next(others, "") if is_leaderless else ""
+    return replace(job, silence=silence, missing=missing, reporter=reporter)
 
 
 def missed_leader(last: JobState | None, own_id: str, silent_s: float, rules: Rules) -> list[str]:

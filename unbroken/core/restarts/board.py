@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from unbroken.core.restarts.failures import CauseKind, Move
 from unbroken.core.restarts.step_down import StepDown
@@ -42,13 +43,22 @@ class Board(Struct, frozen=True, kw_only=True):
     """What a job waits for, and which parts it has left out.
 
     It is the state at the Unix time `time_s`. `excluded` has the moves whose parts are out of the
-    job, and `step_downs` the parts of unbroken that it does without.
+    job, and `step_downs` the parts of unbroken that it does without. `missing` names the
+    nodes with ranks that are silent or have exited, by index. A job `is_restarting` from the end of
+    a round until the next one's training loop.
     """
 
     time_s: float = 0.0
     waiting: Waiting | None = None
     excluded: tuple[Move, ...] = ()
     step_downs: tuple[StepDown, ...] = ()
+    missing: dict[int, str] = {}
+    is_restarting: bool = False
+
+    @property
+    def lasting(self) -> Board:
+        """What stays true when its launcher has gone."""
+        return replace(self, waiting=None, missing={}, is_restarting=False)
 
 
 def subject_of(kind: CauseKind) -> str:

@@ -20,6 +20,8 @@ from unbroken.health.network.links import Link
 from unbroken.health.network.prober import Contact
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import NodeVerdict
+from unbroken.store.logs.board import read_board
+from unbroken.store.tiers.choose import tier_at
 
 BASELINE_FILE = "baseline.json"
 SUMMARY_FILE = "summary.json"
@@ -122,10 +124,27 @@ def read_health(run: str, lineage: str, now_s: float) -> JobHealth | None:
     health = read_json(job_directory(run, lineage) / SUMMARY_FILE, JobHealth)
     if health is None:
         return None
-    return replace(
+    health = replace(
         health,
         nodes=[verdict.at(now_s) for verdict in health.nodes],
         drains=list(read_drains(Path(run)).values()),
+    )
+    return _with_silent(health, read_board(tier_at(run), now_s).missing)
+
+
+def _with_silent(health: JobHealth, missing: dict[int, str]) -> JobHealth:
+    """Add the nodes that the launchers miss.
+
+    Node 0 notices that only after several intervals, and may itself be one of them.
+    """
+    unnoticed = {index: name for index, name in missing.items() if name in health.ranks}
+    names = set(unnoticed.values())
+    return replace(
+        health,
+        nodes=[one for one in health.nodes if one.node not in names or one.state != "healthy"],
+        silent=sorted({*health.silent, *unnoticed}),
+        silent_names=health.silent_names | unnoticed,
+        links={name: links for name, links in health.links.items() if name not in names},
     )
 
 

@@ -25,13 +25,20 @@ MAX_EXCLUDED = 64
 def write_board(tier: Tier, board: Board) -> None:
     """Replace the board, or remove it if it has nothing to say. Raises StoreError or OSError."""
     register = TierRegister(tier, BOARD)
-    if board.waiting is None and not board.excluded and not board.step_downs:
+    if board == Board(time_s=board.time_s):
         register.clear()
     else:
-        register.swap(
-            register.read().version,
-            msgspec.json.encode(replace(board, excluded=board.excluded[-MAX_EXCLUDED:])),
-        )
+        register.swap(register.read().version, _encoded(board))
+
+
+def withdraw_board(tier: Tier, board: Board) -> None:
+    """End the wait of a board that was written, unless it has been replaced. Raises likewise."""
+    if TierRegister(tier, BOARD).read().value == _encoded(board):
+        write_board(tier, board.lasting)
+
+
+def _encoded(board: Board) -> bytes:
+    return msgspec.json.encode(replace(board, excluded=board.excluded[-MAX_EXCLUDED:]))
 
 
 def read_board(tier: Tier, now_s: float) -> Board:
@@ -52,9 +59,7 @@ def current(board: Board, now_s: float) -> Board:
 
     A launcher that no longer renews it has gone, and waits for nothing.
     """
-    return (
-        replace(board, waiting=None) if now_s - board.time_s > EXPIRY_S else advanced(board, now_s)
-    )
+    return board.lasting if now_s - board.time_s > EXPIRY_S else advanced(board, now_s)
 
 
 def advanced(board: Board, now_s: float) -> Board:

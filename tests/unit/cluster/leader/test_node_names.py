@@ -10,9 +10,12 @@ from tests.rigs.virtual_job import VirtualJob
 from unbroken.cluster.flags.command import parse
 from unbroken.core.host.hosts import NODE_TIMEOUT_S
 from unbroken.core.host.os import hostname
+from unbroken.core.restarts.board import Board
 from unbroken.health.job.reports import read_health
 from unbroken.reporting.ledger import read_ledger
 from unbroken.reporting.summaries import incident_rows
+from unbroken.store.logs.board import write_board
+from unbroken.store.tiers.disk import DiskTier
 
 
 @pytest.mark.parametrize(
@@ -71,3 +74,15 @@ def test_a_node_keeps_its_name_when_its_monitor_falls_silent(tmp_path):
     job.close()
     health = read_health(str(job.run), "main", 0)
     assert [health.silent_name(index) for index in health.silent] == ["n1"]
+
+
+def test_a_node_that_the_launchers_miss_does_not_show_as_healthy(tmp_path):
+    job = MonitoredJob(tmp_path)
+    job.sample()
+    job.sample()
+    job.close()
+    assert "n0" in [verdict.node for verdict in read_health(str(job.run), "main", 0).nodes]
+    write_board(DiskTier(str(job.run)), Board(missing={0: "n0"}))
+    health = read_health(str(job.run), "main", 0)
+    assert [health.silent_name(index) for index in health.silent] == ["n0"]
+    assert "n0" not in [*health.links, *(verdict.node for verdict in health.nodes)]
