@@ -5,6 +5,10 @@ tags, in a twentieth of the time that a comparison of the contents takes. Python
 that, so a self-test first shows that every kind of write is seen.
 
 Whatever cannot be watched in this way counts as written each time, and its owner compares it.
+
+Later versions have no tags. Their `PyDict_Watch` needs a callback in C: it may be called while an
+exception is being raised, and a callback from ctypes then loses that exception and can crash the
+interpreter.
 """
 
 from __future__ import annotations

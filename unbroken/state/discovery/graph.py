@@ -81,7 +81,8 @@ class ObjectGraph:
 
         self._blocks: list[tuple[list[str], entries.Contents]] | None = None
         self._watch = WriteWatch([])
-        self._places: dict[str, int] = {}  # in the watch and in the blocks
+        self._num_watched = 0
+        self._places: dict[str, int] = {}  # in the blocks, and for the first ones in the watch
         self._written: set[str] = set()
         self._positions: dict[str, int] = {}
         self.register("torch.default_generator", torch.default_generator)
@@ -269,7 +270,8 @@ class ObjectGraph:
         # The others are compared each time, so they get blocks of their own.
         paths = [*watched, *(path for path in self.holders if path not in watched)]
         self._places = {path: place for place, path in enumerate(paths)}
-        self._watch = WriteWatch(list(map(watched.get, paths)))
+        self._watch = WriteWatch(list(watched.values()))
+        self._num_watched = len(watched)
         self._blocks = [
             self._block(paths[start : start + _BLOCK_HOLDERS])
             for start in range(0, len(paths), _BLOCK_HOLDERS)
@@ -281,6 +283,8 @@ class ObjectGraph:
         """
         assert self._blocks is not None
         suspects = {place // _BLOCK_HOLDERS for place in self._watch.written()}
+        if self._num_watched < len(self._places):
+            suspects.update(range(self._num_watched // _BLOCK_HOLDERS, len(self._blocks)))
         for number in suspects:
             paths, contents = self._blocks[number]
             if not contents.are_unchanged():
@@ -337,7 +341,8 @@ class ObjectGraph:
         del self._paths[id(self.objects.pop(path))]
         self.with_state.pop(path, None)
         if self.holders.pop(path, None) and self._blocks is not None:
-            self._watch.forget(self._places[path])
+            if self._places[path] < self._num_watched:
+                self._watch.forget(self._places[path])
             self._blocks[self._places[path] // _BLOCK_HOLDERS][1].clear()
         self._unlink(path, list(self._children[path]))
 

@@ -9,6 +9,7 @@ rescue.
 from __future__ import annotations
 
 import contextlib
+import gc
 from collections.abc import Iterable
 from itertools import chain, filterfalse
 from operator import attrgetter
@@ -24,7 +25,7 @@ from unbroken.state.flatten import Item
 from unbroken.state.optimizer_pieces import OptimizerPieces
 from unbroken.state.optimizer_state import NAME_LISTS
 from unbroken.state.training_state import group_items
-from unbroken.state.write_watch import WriteWatch
+from unbroken.state.write_watch import WriteWatch, can_watch
 from unbroken.training.differences.groups import Member
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
@@ -100,6 +101,9 @@ class Outline:
         ]
         # Kept alive, so that no other object gets one of their ids.
         self._entries = [list(registry.values()) for registry in self._registries]
+        self._dict_registries = tuple(one for one in self._registries if type(one) is dict)
+        self._other_registries = [one for one in self._registries if type(one) is not dict]
+        self._all_entries = self._read_all_entries()
         self._modes = list(map(_TRAINING, self._modules))
         self._watch: WriteWatch | None = None
         self._have_modules_changed = False
@@ -210,24 +214,37 @@ class Outline:
 
     def _are_modules_unchanged(self) -> bool:
         """Compare the modes and members of those modules that have been written."""
-        first_module = len(self._registries)
-        num_holders = first_module + len(self._modules)
-        written = range(num_holders) if self._watch is None else self._watch.written()
+        if self._watch is None:
+            return self._are_all_modules_unchanged()
+        written = self._watch.written()
         if not written:
             return True
+        first_module = len(self._registries)
         registries = [number for number in written if number < first_module]
         modules = [number - first_module for number in written[len(registries) :]]
         if [one for one in modules if self._modules[one].training != self._modes[one]]:
             return False
         filled = [one for one in map(self._registries.__getitem__, registries) if one]
         before = chain.from_iterable(map(self._entries.__getitem__, registries))
-        if not are_identical([member for one in filled for member in one.values()], list(before)):
+        return are_identical([member for one in filled for member in one.values()], list(before))
+
+    def _are_all_modules_unchanged(self) -> bool:
+        """Compare every module, and then watch them if this Python can. From 3.13 it cannot."""
+        if list(map(_TRAINING, self._modules)) != self._modes:
             return False
-        if self._watch is None:  # only now, because some outlines last for one step
+        if not are_identical(self._read_all_entries(), self._all_entries):
+            return False
+        if can_watch({}):  # only now, because some outlines last for one step
             # A scripted or compiled module keeps its mode elsewhere, and is compared each time.
             with_mode = [one if "training" in vars(one) else None for one in self._modules]
             self._watch = WriteWatch([*self._registries, *with_mode])
         return True
+
+    def _read_all_entries(self) -> list[Any]:
+        # One call lists the values of thousands of dicts, in half the time of their views. A
+        # scripted module's registries are no dicts.
+        others = (member for one in self._other_registries for member in one.values())
+        return [*gc.get_referents(*self._dict_registries), *others]
 
     def _read_marker(self, values: Values) -> list[Any]:
         state = self._live.state

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import unbroken
-from unbroken.state import optimizer_pieces
+from unbroken.state import optimizer_pieces, write_watch
 from unbroken.state.flatten import view
 from unbroken.state.training_state import TrainingState
 from unbroken.training.session.checkpointer import Checkpointer
@@ -104,6 +104,26 @@ def test_the_outline_gives_the_pieces_of_a_walk(directory, pairs, change):
     assert len(pairs) == (2 if change == "the first rank's buffers" else STEPS), (
         "with those, every boundary walks the state"
     )
+    for outlined, walked in pairs:
+        assert outlined == walked
+
+
+MODULE_CHANGES = {
+    "a mode": lambda model: model[2].eval(),
+    "a replaced buffer": lambda model: setattr(model[1], "running_mean", torch.rand(4)),
+    "a new buffer in an empty registry": lambda model: model[2].register_buffer(
+        "added", torch.rand(2)
+    ),
+    "a replaced module": lambda model: model.__setitem__(2, nn.Dropout().eval()),
+}
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("change", MODULE_CHANGES)
+def test_a_changed_module_is_noticed_without_version_tags(directory, pairs, monkeypatch, change):
+    monkeypatch.setattr(write_watch, "_are_tags_sound", lambda: False)
+    train(directory, lambda job, step: step == 3 and MODULE_CHANGES[change](job.model))
+    assert len(pairs) == STEPS
     for outlined, walked in pairs:
         assert outlined == walked
 
