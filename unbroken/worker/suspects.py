@@ -14,6 +14,7 @@ two restarts, and nothing else.
 
 from __future__ import annotations
 
+import dis
 import re
 import signal
 import sys
@@ -34,7 +35,7 @@ from unbroken.patching.patch import Declaration, is_replaced, row_of
 from unbroken.patching.table import ROWS
 from unbroken.store.tiers.choose import absolute
 from unbroken.worker import exits
-from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.attach.trainings import has_trained, nearest_training
 from unbroken.worker.error_report import STARTERS
 from unbroken.worker.link import Suspected, tell
 from unbroken.worker.plain_command import fallback_advice, has_trained_steps, newest_own_checkpoint
@@ -45,6 +46,8 @@ MAX_TEXT_CHARS = 80
 
 _CYCLE = slice(-120, -20)
 """The frames of an endless recursion that are surely part of its cycle."""
+
+_STATE_METHODS = ("state_dict", "get_extra_state", "__getstate__")
 
 _QUOTED_NAME = re.compile(r"'(\w+)'")
 
@@ -95,6 +98,27 @@ def is_from_outside(error: BaseException) -> bool:
     return not codes.isdisjoint(_codes(error))
 
 
+def is_callers_mistake(error: BaseException) -> bool:
+    """Return True if a script has called unbroken with a bad argument, or with unreadable state."""
+    # An attached script has passed us no arguments, and would not have been asked for its state.
+    if has_trained() or error.__traceback__ is None:
+        return False
+    if any(
+        code.co_name in _STATE_METHODS and not code.co_filename.startswith(PACKAGE)
+        for code in _codes(error)
+    ):
+        return True
+    last = error.__traceback__
+    while last.tb_next is not None:
+        last = last.tb_next
+    code = last.tb_frame.f_code
+    return (
+        type(error) in (ValueError, TypeError, RuntimeError)
+        and code.co_filename.startswith(PACKAGE)
+        and dis.opname[code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
+    )
+
+
 def report_suspect(
     error: BaseException,
     part: StepDown,
@@ -142,22 +166,15 @@ def suspect_by_traceback(
         directory, if_unprotected: See `report_suspect`. An attached job can do without them.
         at_work: The part of a restore that the hooks are carrying out, if any.
     """
-    training = nearest_training()
-    if not directory and training is not None:
-        directory = training.directory
-    if isinstance(error, Unsupported) and training is not None and training.is_in_numbered_folder:
-        report_suspect(error, whole_run(directory), directory, if_unprotected)
-    is_passed_on = isinstance(error, (*_PASSED_ON, UnbrokenError))
-    if not directory or is_reported(error) or is_passed_on or not may_be_ours(error):
+    is_unsupported = isinstance(error, Unsupported)
+    is_ours, row = (True, None) if is_unsupported else _origin(error)
+    if not is_ours or is_reported(error):
         return
-    codes = _codes(error)
-    if isinstance(error, RecursionError):  # the innermost frame is a matter of chance
-        codes = list(filter(_is_our_work, codes[_CYCLE]))
-    is_ours, row = _owner(codes)
-    if not is_ours and error.__cause__ is not None:  # Lightning wraps the errors of loggers
-        is_ours, row = _owner(_codes(error.__cause__))
-        is_ours &= not isinstance(error.__cause__, (*_PASSED_ON, UnbrokenError))
-    if not is_ours and not _is_about_our_object(error):
+    training = nearest_training()
+    directory = directory or ("" if training is None else training.directory)
+    # A script that has asked for a run by itself must not lose it for a feature that it can drop.
+    is_waived = has_trained() and training is not None and training.is_in_numbered_folder
+    if not directory or (is_unsupported and not is_waived):
         return
     # A hook that protection needs is still in place once the job trains without its run.
     if row is not None and (row.is_optional or is_plain(directory)):
@@ -166,6 +183,22 @@ def suspect_by_traceback(
     else:
         part = at_work or whole_run(directory)
     report_suspect(error, part, directory, if_unprotected)
+
+
+def _origin(error: BaseException) -> tuple[bool, Declaration | None]:
+    """Return whether an error was raised in our own work, and in that of which row."""
+    if isinstance(error, (*_PASSED_ON, UnbrokenError)) or not may_be_ours(error):
+        return False, None
+    if is_callers_mistake(error):
+        return False, None
+    codes = _codes(error)
+    if isinstance(error, RecursionError):  # the innermost frame is a matter of chance
+        codes = list(filter(_is_our_work, codes[_CYCLE]))
+    is_ours, row = _owner(codes)
+    # Lightning wraps the errors of its loggers.
+    if not is_ours and error.__cause__ is not None and error.__cause__.__cause__ is None:
+        return _origin(error.__cause__)
+    return is_ours or _is_about_our_iterator(error), row
 
 
 def _codes(error: BaseException) -> list[CodeType]:
@@ -200,14 +233,14 @@ def _is_programs(code: CodeType) -> bool:
     return is_entry or Frame(code.co_filename, 0, code.co_name).is_script
 
 
-def _is_about_our_object(error: BaseException) -> bool:
-    """Return True if the program has missed a method of an object that we have put in its hands."""
-    if isinstance(error, AttributeError):
-        return type(getattr(error, "obj", None)).__module__.startswith("unbroken.")
+def _is_about_our_iterator(error: BaseException) -> bool:
+    """Return True if the program has missed a method of an iterator that stands in for its own."""
     # As in "object of type 'Pass' has no len()".
     names = _QUOTED_NAME.findall(str(error)) if isinstance(error, TypeError) else []
     modules = [module for name, module in list(sys.modules.items()) if name.startswith("unbroken.")]
-    found = (vars(module).get(name) for module in modules for name in names)
+    kinds = [vars(module).get(name) for module in modules for name in names]
+    if isinstance(error, AttributeError):
+        kinds.append(type(error.obj))
     return any(
-        hasattr(kind, "__next__") and kind.__module__.startswith("unbroken.") for kind in found
+        hasattr(kind, "__next__") and kind.__module__.startswith("unbroken.") for kind in kinds
     )

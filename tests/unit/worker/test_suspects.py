@@ -6,6 +6,7 @@ import types
 import pytest
 import torch
 
+import unbroken
 from unbroken.core.interpreter.meter import unmetered
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.restarts.step_down import StepDown
@@ -13,6 +14,7 @@ from unbroken.patching import patch
 from unbroken.patching.patch import Patch
 from unbroken.patching.table import LOG_FILES, ROWS
 from unbroken.worker import link, stepped_down, suspects
+from unbroken.worker.attach import trainings
 
 PATCHES = {name: row for name, row in ROWS.items() if not row.registered_in}
 LIBRARY = "/lib/site-packages/library/work.py"
@@ -33,6 +35,7 @@ def suspect_of(tmp_path, monkeypatch):
         suspects.suspect_by_traceback(raised.value, str(tmp_path))
         return reports[0].suspect.part if reports else None
 
+    monkeypatch.setattr(trainings, "_last_number", None)
     for name in ("_left_out", "_replaced", "_rows", "_applied"):
         monkeypatch.setattr(patch, name, type(getattr(patch, name))())
     return call
@@ -113,3 +116,10 @@ def test_an_iterator_of_ours_that_lacks_a_method_is_at_fault(suspect_of):
     assert suspect_of(lambda: len(ours)).level == "snapshots"
     assert suspect_of(lambda: ours.reset()).level == "snapshots"
     assert suspect_of(lambda: len(iter([]))) is None
+
+
+def test_a_bad_argument_for_unbroken_is_the_scripts_mistake(suspect_of, tmp_path):
+    def follow():
+        unbroken.follow(tmp_path, model=torch.nn.Linear(1, 1), optimizer=[], scaler="none")
+
+    assert suspect_of(follow) is None
