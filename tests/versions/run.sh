@@ -2,10 +2,10 @@
 # Install unbroken in another environment and test it there: tests/versions/run.sh LEG [PYTEST ARGUMENTS]
 #   conda      conda-forge's Python 3.11, which lacks some system call wrappers, with the pinned packages
 #   lowest     Python 3.10 with the lowest version of each extra that pyproject.toml allows
-#   newest     conda-forge's newest Python with the newest packages
+#   newest     conda-forge's newest Python with the newest torch, Trainer, Lightning and DeepSpeed
 #   torch-2.6  a job's environment, from torch-2.6.txt, in which the README's install must change no package
 #   torch-2.8  the same from torch-2.8.txt
-# Needs uv, and micromamba (or CONDA=conda). Each environment takes up to 8 GB and is reused until its requirements change.
+# Needs uv, and micromamba (or CONDA=conda). Each environment takes up to 8 GB and is reused until its requirements change, and `newest` for a day.
 set -eu
 leg=$1
 shift
@@ -33,6 +33,7 @@ join_job() {
 }
 
 requirements() {
+    test "$leg" != newest || date +%F
     cat pyproject.toml
     test ! -f "$here/$leg.txt" || cat "$here/$leg.txt"
 }
@@ -52,8 +53,9 @@ if ! requirements | cmp -s - "$env/installed"; then
             --extra safetensors --extra object --extra hf --extra lightning --extra loggers
         ;;
     newest)
-        conda_python python-gil
-        uv pip install --quiet --python "$python" --upgrade -e '.[torch,safetensors,object]'
+        rm -rf "$env"
+        conda_python python # python-gil lags a release behind
+        uv pip install --quiet --python "$python" -e '.[safetensors,object,hf,lightning,deepspeed]' torchdata
         ;;
     torch-2.6) join_job 3.10 ;;
     torch-2.8) join_job 3.12 ;;
@@ -70,6 +72,10 @@ fi
 case $leg in
 lowest) set -- "$here/smoke.py" "$@" ;;
 torch-*) set -- "$here/smoke.py" "$here/trainer.py" "$here/jobs.py" -k "not extra" "$@" ;;
+newest)
+    set -- "$here/smoke.py" "$here/jobs.py" "$here/newest.py" tests/unit/integrations/test_library_changes.py \
+        tests/unit/integrations/test_weight_sync.py tests/e2e/trainers/test_restart_broadcasts.py -k "not trackers and not torchtitan" "$@"
+    ;;
 *) set -- "$here/smoke.py" -k "not extra" "$@" ;;
 esac
 exec "$python" -m pytest -W default --disable-warnings "$@"

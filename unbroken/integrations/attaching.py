@@ -17,7 +17,7 @@ from typing import Any
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
 from unbroken.integrations.library_changes import fits_libraries
-from unbroken.integrations.versions import SHORTCUTS_BELOW, untested_for_shortcuts
+from unbroken.integrations.versions import allows_shortcuts
 from unbroken.integrations.without_trainer import skip_training
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
@@ -78,11 +78,7 @@ def patch_pretrained(module: ModuleType) -> None:
 
     @functools.wraps(load)
     def from_pretrained(*args: Any, **kwargs: Any) -> Any:
-        if (
-            attachment_in_force() is None
-            or not uses_zero3()
-            or untested_for_shortcuts(*SHORTCUTS_BELOW)
-        ):
+        if attachment_in_force() is None or not uses_zero3() or not allows_shortcuts():
             return load(*args, **kwargs)
         from unbroken.integrations.fast_start.zero3_pretrained import skipping_empty_transfers
 

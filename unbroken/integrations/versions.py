@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import warnings
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 from unbroken.core.errors import MissingExtra, MissingNames, Refused
 from unbroken.core.interpreter.floors import FLOORS, installed, numbers, require_floor
+from unbroken.core.log import logger
+from unbroken.core.ports import environment
 
 Version = tuple[int, ...]
 
-SHORTCUTS_BELOW: dict[str, Version] = {
-    "torch": (2, 14),
-    "transformers": (5, 25),
-    "deepspeed": (0, 21),
-}
-"""The first versions on which the skipped transfers of weights are not tested.
+SHORTCUTS_BELOW: dict[str, Version] = {"transformers": (5, 28), "deepspeed": (0, 21)}
+"""The first versions on which the patches of `fast_start` are not tested.
 
-They rely on private code, so each minor version counts.
+They rely on what private methods do between two collectives. No check of names shows a change
+there, and it could leave a weight unset, so each minor version counts.
 """
 
 _warned: set[tuple[str, str]] = set()
@@ -72,6 +72,22 @@ def untested_for_shortcuts(*packages: str) -> list[str]:
         for package, version in versions.items()
         if version and numbers(version) >= SHORTCUTS_BELOW[package]
     ]
+
+
+def allows_shortcuts() -> bool:
+    """Return True if the patches of `fast_start` may be applied. Otherwise, log once why not."""
+    untested = untested_for_shortcuts(*SHORTCUTS_BELOW)
+    if untested and environment("RANK", "0") == "0":
+        _log_shortcuts_off(" and ".join(untested))
+    return not untested
+
+
+@functools.cache
+def _log_shortcuts_off(untested: str) -> None:
+    logger.info(
+        f"Each start reads and broadcasts all initial weights, because unbroken's quicker start "
+        f"under ZeRO 3 is not tested with {untested}."
+    )
 
 
 def require_hooks(

@@ -439,14 +439,15 @@ ZERO3_LOADING = Declaration(
 WEIGHT_SYNC_ENTRY = Declaration(
     Feature.ATTACH,
     "<accelerator>.prepare",
-    "Apply the next row if all ranks are certain to be restored, on tested versions only.",
+    "Under ZeRO 3, apply the next row if all ranks are certain to be restored, on tested versions "
+    "only.",
     ALWAYS,
     is_optional=True,
 )
 
 WEIGHT_SYNC = Declaration(
     Feature.ATTACH,
-    "torch.nn.{parallel.distributed._sync_module_states,Parameter.__repr__} "
+    "torch.nn.Parameter.__repr__ "
     "deepspeed.{DeepSpeedEngine._broadcast_model,zero.Init._zero_init_param} "
     "deepspeed.runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3.create_reduce_and_remove_grad_hooks",
     "While a restarted Trainer wraps its model, skip the broadcasts of weights that the restore "

@@ -1,4 +1,4 @@
-"""A restart that leaves out the broadcast of the initial weights ends in the plain
+"""A restart under ZeRO 3 that leaves out the broadcast of the initial weights ends in the plain
 script's bits.
 """
 
@@ -21,7 +21,7 @@ def results(job, rank):
     }
 
 
-@pytest.mark.parametrize("cases", ["ddp ddp+reader", "zero2 zero3", "zero3+pretrained"])
+@pytest.mark.parametrize("cases", ["zero2 zero3 zero3+reader", "zero3+pretrained"])
 def test_I13_a_restart_broadcasts_only_weights_that_the_script_may_read(tmp_path, cases):
     command = [
         "torchrun",
@@ -30,11 +30,10 @@ def test_I13_a_restart_broadcasts_only_weights_that_the_script_may_read(tmp_path
         UNMODIFIED / "unequal_weights.py",
         *cases.split(),
     ]
-    path = [ENGINES] if "zero" in cases else []
     env = {"DS_ACCELERATOR": "cpu"}
-    plain = Job(tmp_path / "plain", command, env=env, path=path).finish()
+    plain = Job(tmp_path / "plain", command, env=env, path=[ENGINES]).finish()
     killed = Job(
-        tmp_path / "killed", command, attach=[], env=env | {"DIES": "1"}, path=path
+        tmp_path / "killed", command, attach=[], env=env | {"DIES": "1"}, path=[ENGINES]
     ).finish()
     assert len(list(killed.folder.glob("*.died"))) == len(cases.split())
     for rank in range(RANKS):
@@ -42,7 +41,7 @@ def test_I13_a_restart_broadcasts_only_weights_that_the_script_may_read(tmp_path
         # zero.Init has partitioned that one.
         assert all(has_broadcast or "pretrained" in case for case, _, has_broadcast in expected)
         assert results(killed, rank) == {
-            (case, digest, "reader" in case) for case, digest, _ in expected
+            (case, digest, case in ("zero2", "zero3+reader")) for case, digest, _ in expected
         }
         if "pretrained" in cases:
             assert [(job.folder / f"transfers-{rank}").read_text() for job in (plain, killed)] == [

@@ -1,7 +1,7 @@
 """A Trainer script whose result depends on each broadcast of its start-up, because every rank has
 another seed.
 
-It trains once for each argument, which is "ddp", "zero2" or "zero3", optionally with "+reader" or
+It trains once for each argument, which is "zero2" or "zero3", optionally with "+reader" or
 "+pretrained". Rank 1 dies once in each training if DIES is set. Each rank appends its results to a
 file.
 """
@@ -51,7 +51,7 @@ class Distiller(transformers.Trainer):
 
 class Reader(transformers.TrainerCallback):
     def on_train_begin(self, args, state, control, model, **_):
-        seen["sum"] = model.lm_head.weight.sum().item()
+        seen["sum"] = sum_of(model.lm_head.weight)
 
 
 class Death(transformers.TrainerCallback):
@@ -73,27 +73,21 @@ class Death(transformers.TrainerCallback):
 
 
 def watch_broadcasts():
-    one, many = dist.broadcast, dist._broadcast_coalesced
+    one = dist.broadcast
 
     def broadcast(tensor, *args, **options):
         broadcasts.append(tensor.nbytes)
         return one(tensor, *args, **options)
-
-    def broadcast_coalesced(group, tensors, *args):
-        broadcasts.extend(tensor.nbytes for tensor in tensors)
-        return many(group, tensors, *args)
 
     def all_gather_into_tensor(output_tensor, *args, **options):
         gathers.append(output_tensor.nbytes)
         return gather(output_tensor, *args, **options)
 
     gather, dist.all_gather_into_tensor = dist.all_gather_into_tensor, all_gather_into_tensor
-    dist.broadcast, dist._broadcast_coalesced = broadcast, broadcast_coalesced
+    dist.broadcast = broadcast
 
 
 def zero_config(layout):
-    if layout == "ddp":
-        return None
     import deepspeed
 
     deepspeed.init_distributed("gloo")
@@ -142,7 +136,7 @@ def train(case):
         "disable_tqdm": True,
     }
     arguments = transformers.TrainingArguments(
-        case, max_steps=STEPS, ddp_broadcast_buffers=True, deepspeed=zero_config(layout), **options
+        case, max_steps=STEPS, deepspeed=zero_config(layout), **options
     )
     if variant == "pretrained":
         broadcasts.clear()

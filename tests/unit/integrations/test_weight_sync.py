@@ -44,7 +44,6 @@ HAZARDS = {
     "Quantised": lambda trainer: trainer.model.register_parameter(
         "packed", Quantised(torch.zeros(1))
     ),
-    "FSDP": lambda trainer: setattr(trainer, "is_fsdp_enabled", True),
 }
 
 

@@ -145,7 +145,7 @@ def test_the_list_has_the_real_targets_of_installed_libraries_and_the_patches_th
     assert torch.serialization._open_zipfile_writer is before
 
 
-def test_a_patch_that_only_saves_time_is_off_on_an_untested_version(monkeypatch):
+def test_a_patch_that_only_saves_time_is_off_on_an_untested_version(monkeypatch, capsys):
     from unbroken.integrations.fast_start import zero3_pretrained
 
     class Model:
@@ -156,7 +156,10 @@ def test_a_patch_that_only_saves_time_is_off_on_an_untested_version(monkeypatch)
     attaching.patch_pretrained(
         SimpleNamespace(PreTrainedModel=Model, is_deepspeed_zero3_enabled=lambda: True)
     )
+    installed = {"torch": "2.99.0", "transformers": "5.27.1", "deepspeed": "0.20.4"}
+    monkeypatch.setattr(versions, "installed", installed.get)
     with pytest.raises(ZeroDivisionError):
         Model.from_pretrained()
-    monkeypatch.setattr(versions, "installed", lambda package: "99.0")
-    assert Model.from_pretrained() == "loaded"
+    installed["deepspeed"] = "99.0"
+    assert [Model.from_pretrained(), Model.from_pretrained()] == ["loaded"] * 2
+    assert capsys.readouterr().err.count("not tested with deepspeed 99.0.") == 1

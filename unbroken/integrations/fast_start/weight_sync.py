@@ -1,10 +1,13 @@
-"""At the restart of an attached Trainer job, do not send weights between the ranks that the restore
-is about to overwrite.
+"""At the restart of an attached Trainer job under ZeRO 3, do not send weights between the ranks
+that the restore is about to overwrite.
 
-DDP and DeepSpeed broadcast rank 0's parameters when they wrap a model. ZeRO 3 does so twice, and
-gathers them once more. Without that, each rank keeps the values that its script has given it until
-the restore. So the ranks first agree that the restore is certain, and that only library code runs
-before it. Buffers are still sent, because a snapshot need not hold them.
+ZeRO 3 broadcasts rank 0's parameters when it wraps a model, and gathers them once more. Without
+that, each rank keeps the values that its script has given it until the restore. So the ranks first
+agree that the restore is certain, and that only library code runs before it. Buffers are still
+sent, because a snapshot need not hold them.
+
+Each of those transfers moves the whole model, of which a rank restores only its shard. DDP and the
+other stages are left alone: their ranks load the whole model anyway, and one broadcast adds little.
 
 The initialisation is not skipped, because the script can read a weight in ways that no hook sees,
 such as `torch.tensor(weight)`.
@@ -25,7 +28,7 @@ import torch.distributed as dist
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.integrations.fast_start.zero3_unread import read_all_but
-from unbroken.integrations.versions import untested_for_shortcuts
+from unbroken.integrations.versions import allows_shortcuts
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.store.heads import locate
@@ -82,12 +85,8 @@ def skipping_weight_sync(
 
     After a call of `require_restore`, the run must not start afresh.
     """
-    if not dist.is_initialized() or dist.get_world_size() == 1:
-        yield
-        return
-    if untested_for_shortcuts("torch", "transformers") or (
-        trainer.is_deepspeed_enabled and untested_for_shortcuts("deepspeed")
-    ):
+    has_peers = dist.is_initialized() and dist.get_world_size() > 1
+    if not (has_peers and _uses_zero3(trainer) and allows_shortcuts()):
         yield
         return
     prepare = trainer.accelerator.prepare
@@ -101,10 +100,7 @@ def skipping_weight_sync(
         if not skips:
             return prepare(*objects, **options)
         require_restore()
-        without_sync = (
-            _without_deepspeed_sync if trainer.is_deepspeed_enabled else _without_ddp_sync
-        )
-        with without_sync():
+        with _without_deepspeed_sync():
             return prepare(*objects, **options)
 
     with contextlib.ExitStack() as patch:
@@ -112,6 +108,11 @@ def skipping_weight_sync(
             Patch(declared.WEIGHT_SYNC_ENTRY, trainer.accelerator, prepare=prepare_for_restore)
         )
         yield
+
+
+def _uses_zero3(trainer: Any) -> bool:
+    plugin = trainer.accelerator.state.deepspeed_plugin if trainer.is_deepspeed_enabled else None
+    return getattr(plugin, "zero_stage", None) == 3
 
 
 def all_agree(agrees: bool, device: torch.device) -> bool:
@@ -154,8 +155,6 @@ def reason_to_sync(trainer: Any) -> str:
     """Name what might read the wrapped model's weights before the restore, or keep some from being
     restored. Otherwise return "".
     """
-    if trainer.is_fsdp_enabled:
-        return "FSDP"
     for name in _TRAINER_METHODS:
         if not is_from(getattr(trainer, name, None), _LIBRARIES):
             return f"{type(trainer).__name__}.{name}"
@@ -197,21 +196,6 @@ def is_from(method: Any, packages: tuple[str, ...]) -> bool:
             return False
         method = getattr(method, "__wrapped__", None)
     return True
-
-
-@contextlib.contextmanager
-def _without_ddp_sync() -> Iterator[None]:
-    ddp = sys.modules["torch.nn.parallel.distributed"]
-    sync: Any = getattr(ddp, "_sync_module_states", None)
-
-    def sync_buffers(*args: Any, **given: Any) -> Any:
-        if {"module", "params_and_buffers_to_ignore"} <= given.keys():
-            names = (name for name, _ in given["module"].named_parameters())
-            given["params_and_buffers_to_ignore"] = {*given["params_and_buffers_to_ignore"], *names}
-        return sync(*args, **given)
-
-    with Patch(declared.WEIGHT_SYNC, ddp, may_add=True, _sync_module_states=sync_buffers):
-        yield
 
 
 @contextlib.contextmanager
