@@ -1,10 +1,11 @@
 """MODELLED: the capture time, the overhead and the steps lost to a kill of the reference jobs.
 
-    python -m bench.overhead.reference_jobs [--rates SELFTEST.json]
+    python -m bench.overhead.reference_jobs [--rates SELFTEST.json] [--host RESULTS.json]
 
 The bytes and kernels are counted, the host's rates are measured here, and those of the device are
 the assumptions in model.py. `--rates` takes the output of `unbroken selftest --json` in their
-place. The two narrow jobs need peft.
+place. `--host` takes the host's measurements from an earlier result. Otherwise the two narrow jobs
+need peft.
 """
 
 from __future__ import annotations
@@ -26,10 +27,16 @@ FASTER_HOST = 2
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rates", type=Path)
+    parser.add_argument("--host", type=Path)
     options = parser.parse_args()
 
-    ring = {threads: host.ring_rates(threads, trials=9) for threads in (1, 2)}
-    python = {layout: host.python_times(layout) for layout in ("lora", "fsdp2")}
+    if options.host:
+        earlier = json.loads(options.host.read_text())
+        ring = {int(key): host.RingRates(**one) for key, one in earlier["measured_ring"].items()}
+        python = {key: host.PythonTimes(**one) for key, one in earlier["measured_python"].items()}
+    else:
+        ring = {threads: host.ring_rates(threads, trials=9) for threads in (1, 2)}
+        python = {layout: host.python_times(layout) for layout in ("lora", "fsdp2")}
     threads = model.CORES_PER_RANK - 1
     rates = Rates(
         threads=threads,
@@ -52,6 +59,11 @@ def main() -> None:
             "modelled": model.simulate(job, rates, times),
             "modelled_on_a_faster_host": model.simulate(job, rates, faster),
         }
+        if job.nodes > 1:
+            jobs[name]["modelled_lost_node"] = {
+                f"{gbit} Gb/s": model.lose_node(job, rates, times, gbit)
+                for gbit in model.NETWORKS_GBIT
+            }
     result = {
         "measured_ring": {threads: found._asdict() for threads, found in ring.items()},
         "measured_python": {layout: found._asdict() for layout, found in python.items()},

@@ -1,17 +1,21 @@
 """Drive the real budget and schedule through a job's steps, on a virtual clock.
 
-A kill takes one worker, at a moment drawn uniformly from the whole time. Checkpoints and audits are
-left out.
+A kill takes one worker or one node, at a moment drawn uniformly from the whole time. Checkpoints
+and audits are left out.
 """
 
 from __future__ import annotations
 
+import json
 import math
+from itertools import pairwise
+from pathlib import Path
 from typing import NamedTuple
 
 from bench.overhead.reference_jobs.counts import PER_NODE, Job, count
 from bench.overhead.reference_jobs.host import PythonTimes
 from unbroken.cli.selftest.rates import Rates
+from unbroken.snapshot.download import NUM_STREAMS
 from unbroken.training.rescue.budget import REPORT_S, Budget
 from unbroken.training.snapshots.memory_policy import GIL_SHARE
 from unbroken.training.snapshots.memory_schedule import MemorySchedule
@@ -36,8 +40,16 @@ UPDATE_SHARE = 0.05
 START_S = 0.002
 """The training thread's time to start a trailing snapshot."""
 
-PEER_BYTES_PER_S = 1.08e9
-"""One agent's signed transfer, from results/transfer.json."""
+NETWORKS_GBIT = (25, 100)
+"""The interface that carries peer copies. A worker's kill is modelled on the first."""
+
+PAYLOAD_SHARE = 0.95
+"""Of a link's rate, as for the bare socket of `bench.scale.replacement`."""
+
+SET_UP_S = 20.0
+"""From a node's loss until its replacement can restore."""
+
+TRANSFER_RESULTS = Path(__file__).parents[2] / "results/transfer.json"
 
 NUM_STEPS = 3000
 WARM_STEPS = 1000
@@ -75,7 +87,19 @@ def copy_s(size_bytes: float, rates: Rates) -> float:
     return size_bytes / min(rates.ring_bytes_per_s, rates.link_bytes_per_s, memory_share)
 
 
-def snapshot_of(job: Job, rates: Rates, python: PythonTimes, *, trails: bool) -> Snapshot:
+def transfer_s(rank_bytes: int, kind: str, network_gbit: int) -> float:
+    """Return how long a node's state needs for a "peer copy" or a "fetch".
+
+    Each connection is also limited by one core of the receiver.
+    """
+    cpu_s_per_gb = json.loads(TRANSFER_RESULTS.read_text())[kind]["receiver_cpu_s_per_gb"]
+    gb_per_s = min(PAYLOAD_SHARE * network_gbit / 8, NUM_STREAMS / cpu_s_per_gb)
+    return PER_NODE * rank_bytes / 1e9 / gb_per_s
+
+
+def snapshot_of(
+    job: Job, rates: Rates, python: PythonTimes, network_gbit: int, *, trails: bool
+) -> Snapshot:
     counts = count(job, trails=trails)
     per_piece_s = python.snapshot_s * counts.tensors / python.tensors
     device_s = counts.fingerprinted_bytes / rates.fingerprint_bytes_per_s
@@ -89,13 +113,18 @@ def snapshot_of(job: Job, rates: Rates, python: PythonTimes, *, trails: bool) ->
         python_s=python_s if trails else python_s - stall_s,
         device_s=device_s,
         capture_s=per_piece_s + kernels_s + copy_s(counts.copied_bytes, rates),
-        peer_s=has_peer * PER_NODE * counts.copied_bytes / PEER_BYTES_PER_S,
+        peer_s=transfer_s(counts.copied_bytes, "peer copy", network_gbit) if has_peer else 0.0,
     )
 
 
-def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
+def simulate(
+    job: Job, rates: Rates, python: PythonTimes, network_gbit: int = NETWORKS_GBIT[0]
+) -> dict[str, float]:
     """Return the capture time, the overhead and the mean number of finished steps that are lost."""
-    kinds = {trails: snapshot_of(job, rates, python, trails=trails) for trails in (False, True)}
+    kinds = {
+        trails: snapshot_of(job, rates, python, network_gbit, trails=trails)
+        for trails in (False, True)
+    }
     record_s = python.record_s * count(job, trails=True).tensors / python.tensors
     clock = Clock()
     budget = Budget(clock)
@@ -109,12 +138,14 @@ def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
         on_accelerator=True,
     )
     newest = copying = in_transit = 0
-    ready_s = copied_s = began_s = lost = 0.0
+    ready_s = copied_s = began_s = lost = step_seconds = 0.0
     is_due = False
     taken: list[Snapshot] = []
+    copies: list[tuple[float, int]] = []
 
     def pass_time(seconds: float, *, is_rescued: bool = False) -> None:
-        nonlocal lost
+        nonlocal lost, step_seconds
+        step_seconds += step * seconds
         before_s = min(seconds, max(0.0, ready_s - clock.now_s))
         if not is_rescued:
             lost += before_s * (step - newest) + (seconds - before_s) * (step - copying)
@@ -122,7 +153,7 @@ def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
 
     for step in range(1, NUM_STEPS + 1):
         if step == WARM_STEPS + 1:
-            began_s, lost, taken = clock.now_s, 0.0, []
+            began_s, lost, step_seconds, taken = clock.now_s, 0.0, 0.0, []
         budget.stepped()
         is_recorded = not budget.are_steps_short and budget.allows()
         if is_recorded:
@@ -138,6 +169,7 @@ def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
             taken.append(snapshot)
             if clock.now_s >= copied_s:  # the peers have gone on to the last snapshot
                 in_transit, copied_s = copying, max(copied_s, ready_s) + snapshot.peer_s
+                copies.append((copied_s, in_transit))
             newest, copying, ready_s = in_transit, step, clock.now_s + snapshot.capture_s
             pass_time(snapshot.stall_s)
             schedule.took(step, snapshot.stall_s, trails=is_recorded)
@@ -158,4 +190,32 @@ def simulate(job: Job, rates: Rates, python: PythonTimes) -> dict[str, float]:
         "steps_between_snapshots": num_steps / max(1, len(taken)),
         "overhead": total_s / (num_steps * job.step_s) - 1,
         "steps_lost": lost / total_s,
+        "steps_since_copy": step_seconds / total_s - mean_step(copies, began_s, clock.now_s),
+    }
+
+
+def mean_step(copies: list[tuple[float, int]], began_s: float, end_s: float) -> float:
+    """Return the time average of the newest copied step, given when each copy has ended."""
+    ends_s = [min(max(at_s, began_s), end_s) for at_s, _ in copies]
+    spans = zip(copies, pairwise([*ends_s, end_s]), strict=True)
+    return sum(step * (until_s - from_s) for (_, step), (from_s, until_s) in spans) / (
+        end_s - began_s
+    )
+
+
+def lose_node(job: Job, rates: Rates, python: PythonTimes, network_gbit: int) -> dict[str, float]:
+    """Return what the loss of a node costs a job without replicas, if a spare is waiting.
+
+    The seconds are those of the lost steps, half of the interrupted one, the set-up or the fetch
+    beside it, and the copy to the devices.
+    """
+    steps_lost = simulate(job, rates, python, network_gbit)["steps_since_copy"]
+    rank_bytes = count(job, trails=True).copied_bytes
+    fetch_s = transfer_s(rank_bytes, "fetch", network_gbit)
+    load_s = copy_s(rank_bytes, rates)
+    return {
+        "peer_copy_s": transfer_s(rank_bytes, "peer copy", network_gbit),
+        "fetch_s": fetch_s,
+        "steps_lost": steps_lost,
+        "seconds_lost": (steps_lost + 0.5) * job.step_s + max(SET_UP_S, fetch_s) + load_s,
     }
