@@ -3,6 +3,9 @@
 Each run must end in the bits of one unsharded process.
 """
 
+import contextlib
+from pathlib import Path
+
 import psutil
 import pytest
 
@@ -13,6 +16,8 @@ from tests.rigs.launch import fault
 from tests.rigs.nodes import Cluster, Node, start_in_order
 from tests.rigs.paths import ROOT
 from tests.rigs.ranks import run_ranks
+from unbroken.agent.holders import LEASE_KEY
+from unbroken.store.logs.lease import read_lease
 
 RIG = str(ROOT / "tests/scripts/sharded_run.py")
 STEPS = 15
@@ -98,6 +103,43 @@ def test_I15_a_spare_replaces_each_node_from_its_peer_and_a_lost_pair_from_stora
         whole,
         [("fresh", 0, 3), ("memory", 3, 3), ("memory", 6, 3), ("disk", 9, 3), ("disk", 12, 3)],
     )
+
+
+def fetched_bytes(node):
+    """Return the memory that a node's agents hold for a restore."""
+    total = 0
+    for agent in node.agents():
+        with contextlib.suppress(OSError):
+            files = Path(f"/proc/{agent.pid}/fd").iterdir()
+            found = [one for one in files if "unbroken-fetched" in str(one.readlink())]
+            total += 512 * found[0].stat().st_blocks if found else 0
+    return total
+
+
+@pytest.mark.checkpoints_only
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_spare_fetches_its_shards_during_the_set_up_and_frees_them_after_the_restore(
+    tmp_path, whole, lost
+):
+    folder, hold = tmp_path / "run", tmp_path / "hold"
+    script = [ROOT / "tests/scripts/held_set_up.py", hold, RIG, folder, STEPS, "fsdp"]
+    faults = [fault("stop", lost, 5, 0), fault("stop", 2, 8, 1)]
+    with Cluster(tmp_path, script, faults=faults, workers=1) as cluster:
+        *nodes, spare = start_in_order(cluster, 4, "3:3")
+        cluster.wait_for_faults(1)
+        cluster.until(lambda: is_saved_everywhere(folder, 3, 3), "step 3 is saved")
+        cluster.until(lambda: LEASE_KEY in read_lease(str(folder)).status, "the lease is renewed")
+        hold.touch()
+        nodes.pop(lost).kill()
+        cluster.until(lambda: fetched_bytes(spare), "the spare fetches")
+        hold.unlink()
+        worker = psutil.Process(cluster.wait_for_faults(2)["pid"])
+        assert not fetched_bytes(spare)
+        worker.resume()
+        assert [node.wait() for node in (*nodes, spare)] == [0, 0, 0]
+    assert origins(folder) == [MEMORY]
+    # A new coordinator names the checkpoint, which is then read from memory all the same.
+    assert_exact(folder, whole, [("fresh", 0, 3), ("memory" if lost else "disk", 3, 3)])
 
 
 @pytest.mark.checkpoints_only
