@@ -107,7 +107,7 @@ bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a rea
 bench-planned-moves: $(STAMP) ## Three drains each of four jobs with a set-up of 30 s. 15 minutes on an idle machine.
 	$(call record,planned_moves)
 
-bench-replacement: $(STAMP) hosts ## The restore of a replaced node with 1.5 GB of state, on links of 1 Gb/s. Needs root and 12 GB. 6 minutes.
+bench-replacement: $(STAMP) hosts ## The restore of a replaced node with 1.5 GB of state, on links of 1 Gb/s. Needs root and 12 GB. 2 minutes.
 	$(call record,replacement)
 
 bench-reference-jobs: $(ENGINES) ## MODELLED: capture time, overhead and steps lost to a kill of the reference jobs on H100s. 3 minutes on an idle machine.

@@ -6,6 +6,9 @@ An unchanged DDP loop has 1.5 GB of state, of which 0.9 GB are frozen. Node 0 ha
 node 1 and a spare have two. All processes of node 1 are killed. `--lose worker` kills one of its
 workers instead, which gives the restore without a transfer.
 
+`restore_s` is the journal's time from the ranks' meeting until their state is loaded and verified.
+The first batch comes later, because every restart of DDP repeats one all-reduce of the gradients.
+
 The nodes are network namespaces on a bridge with no route out. It needs root, iproute2 and 12 GB
 of memory.
 """
@@ -26,6 +29,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import psutil
+
+from tests.rigs.journals import journal
 
 STATE_BYTES = 1_500_000_000
 LIMIT = "root tbf rate 1gbit burst 1mb latency 20ms"
@@ -135,6 +140,9 @@ def measure(folder: Path, lose: str) -> dict[str, object]:
         rows = [(float(at_s), node, int(size), int(pid)) for at_s, node, size, pid in found]
         return sorted(row for row in rows if row[0] > after_s)
 
+    def starts() -> list[dict]:
+        return [one for one in journal(folder / "run") if one.get("name") == "start"]
+
     def wait(condition: Callable[[], bool]) -> None:
         deadline_s = time.monotonic() + 150
         while not condition():
@@ -167,15 +175,24 @@ def measure(folder: Path, lose: str) -> dict[str, object]:
     spare = ["ip", "netns", "exec", "node2", "cat", "/sys/class/net/eth0/statistics/rx_bytes"]
     before_bytes = int(subprocess.check_output(spare))
     wait(lambda: len(events("BATCH", lost_s)) >= 3)
+    batches = events("BATCH", lost_s)[:3]
+    set_ups = events("SET_UP", lost_s)
+
+    def received_gb(rows: list[tuple[float, str, int, int]]) -> float:
+        sizes = [size - before_bytes for _, node, size, _ in rows if node == "node2"]
+        return round(max(sizes, default=0) / 1e9, 3)
+
+    wait(lambda: len(starts()) == 2)
+    at = starts()[-1]["at"]
     for node in nodes:
         node.kill()
-    batches = events("BATCH", lost_s)[:3]
-    received = [size - before_bytes for _, node, size, _ in batches if node == "node2"]
     print(*re.findall(r"unbroken: .*", output()), sep="\n", file=sys.stderr)
     return {
-        "restore_s": round(batches[-1][0] - events("SET_UP", lost_s)[0][0], 2),
+        "restore_s": round(at["rollback"] - at["rendezvous"], 2),
+        "set_up_to_batch_s": round(batches[-1][0] - set_ups[0][0], 2),
         "stop_s": round(batches[-1][0] - lost_s, 1),
-        "received_gb": round(max(received, default=0) / 1e9, 3),
+        "received_in_set_up_gb": received_gb(set_ups),
+        "received_until_batch_gb": received_gb(batches),
         "load": round(os.getloadavg()[0], 1),
     }
 
@@ -187,7 +204,7 @@ def main() -> None:
     lose = parser.parse_args().lose
     if os.getpid() != 1:
         private = ["unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"]
-        os.execvp("unshare", [*private, sys.executable, __file__, *sys.argv[1:]])
+        os.execvp("unshare", [*private, sys.executable, "-m", __spec__.name, *sys.argv[1:]])
     os.environ["OMP_NUM_THREADS"] = "1"
     make_network()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:

@@ -26,6 +26,10 @@ Agents read each other's slots through `snapshot/transfer.py`: to hash the leave
 nodes, to keep peer copies (docs/clusters.md#peer-copies) and to restore. If a node is lost before
 its share is durable, the node with its copy writes that share.
 
+In a restore, the ranks ask their agent for the pieces of other nodes (`fetch_service.py`), and map
+the memory into which it has fetched each one once (`fetched.py`). A new node's agent begins during
+the workers' set-up (`early_fetch.py`), with the holders that `holders.py` names.
+
 Some things change with the size of the job, so that the load on the leader, the coordinator and the
 shared folder stays bounded. docs/clusters.md#large-jobs lists them.
 
