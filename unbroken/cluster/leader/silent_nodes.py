@@ -62,7 +62,9 @@ def judge_silence(roster: Roster, waiting: list[Node], *, may_start: bool) -> bo
             roster.job = replace(roster.job, silence=None, restart_s=restart_s)
         return False
 
-    transport_s = min(node.state.transport.timeout_s for node in members)
+    # A new leader has never heard the silent ones, and knows only the default for them.
+    known = [node for node in members if node.state.beat] or members
+    transport_s = min(node.state.transport.timeout_s for node in known)
     lasted_s = roster.now_s - min(node.heard_s for node in silent)
     is_alive = all(node.state.id in roster.cut_off for node in silent)
     limit_s = _wait_s(roster.rules, transport_s, restart_s, is_alive=is_alive)

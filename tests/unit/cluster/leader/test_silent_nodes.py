@@ -139,6 +139,15 @@ def test_the_wait_ends_with_the_timeout_of_the_process_group():
     assert not any(one.node.status == "running" for one in job.active)
 
 
+def test_a_successor_keeps_the_longer_timeout_of_the_process_group():
+    job = training(outage_timeout_s=3600)
+    for name in "abc":
+        job.set(name, transport=Transport(timeout_s=1800))
+    job.frozen = {"a"}
+    state = job.run(NODE_TIMEOUT_S + 10)
+    assert state.leader.id != "a" and state.silence.limit_s == 1800
+
+
 @pytest.mark.parametrize("victim", "ab")
 def test_a_given_node_timeout_is_the_limit(victim):
     job = training(timeouts=Timeouts(40, is_given=True))
