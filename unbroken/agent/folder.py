@@ -294,6 +294,15 @@ class RunFolder:
         )
         return start.plan
 
+    def take_over(self) -> bool:
+        """Open the run only to commit. Returns False unless its last writer was lost.
+
+        Nothing is withdrawn afterwards, because the job's retention rules are not known here.
+        """
+        with self._turn:
+            self._is_starting = True
+        return self._open() and self._lease is not None and bool(self._lease.took_over)
+
     def take_over_journal(self) -> LiveJournal:
         """Continue the newest generation's journal, which another agent has written.
 

@@ -14,6 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from msgspec import structs
 
 from unbroken.agent.folder import RunFolder
+from unbroken.agent.last_commit import commit_without_coordinator
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.network import FollowerSocket
 from unbroken.agent.node_memory import NodeMemory
@@ -35,6 +36,7 @@ from unbroken.agent.service import NodeAgent, only_workers, say
 from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
+from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.host.hosts import own_node_name
 from unbroken.core.host.os import hostname, yield_to_others
 from unbroken.core.journal.events import NOT_RESCUED, UNPROTECTED
@@ -53,7 +55,7 @@ class Follower(NodeAgent):
 
     If its connection to the coordinator breaks, it keeps its workers and snapshots, and connects
     again. If the coordinator has exited, it disconnects its workers, which then attach again as
-    after any agent failure.
+    after any agent failure. If the job is stopped then, see `last_commit.py`.
 
     If its node is given other ranks, as when a job shrinks, it is retired: it has no workers, but
     offers its snapshots until the job has resumed and no longer needs them.
@@ -245,11 +247,22 @@ class Follower(NodeAgent):
 
     def _close(self) -> int:
         self._disconnect()
+        if self._is_awaited:  # the launcher exits, so no successor will ask for the snapshots
+            self._commit_alone()
         self._local.close(self._last_committed)
         self._memory.close()
         self._server.close()
         say("ended")
         return 0
+
+    def _commit_alone(self) -> None:
+        try:
+            step = commit_without_coordinator(self._folder, self._table, self._memory)
+        except (OSError, UnbrokenError) as error:
+            say(f"cannot commit without the coordinator: {describe(error)}")
+            return
+        if step is not None:
+            say(f"committed step {step} without the coordinator")
 
     # Answers
 

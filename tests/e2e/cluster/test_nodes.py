@@ -63,6 +63,26 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):  # noqa: F8
     return alone.stderr
 
 
+@pytest.mark.parametrize("lost", [0, 1])
+def test_I13_a_stop_after_the_loss_of_a_node_commits_the_last_step(tmp_path, whole, lost):  # noqa: F811
+    with torture_cluster(tmp_path, fault("stop", 2 * lost, 8, 0), loopback=True) as cluster:
+        nodes = [cluster.start(0), cluster.start(1)]
+        wait_for_halt(cluster, tmp_path, 1)
+        cluster.until(lambda: last_journalled(tmp_path) == 7, "the journal has the last step")
+        nodes[lost].kill()
+        survivor = nodes[1 - lost]
+        cluster.until(lambda: "restarting" in survivor.stderr, "the loss is noticed")
+        survivor.process.send_signal(signal.SIGTERM)
+        assert survivor.wait() == 128 + signal.SIGTERM
+        assert unbroken.open(tmp_path / "run").steps()[-1].step == 7
+        assert cluster.start(0, nodes=1).wait() == 0
+    assert_exact(tmp_path, whole)
+
+
+def last_journalled(tmp_path):
+    return max(record["step"] for record in journal(tmp_path / "run") if "loss" in record)
+
+
 @pytest.mark.checkpoints_only
 def test_I13_two_launchers_survive_a_worker_each_node_and_a_move_to_one_node(tmp_path, whole):  # noqa: F811
     lose_worker_then_each_node_then_all(tmp_path, whole, loopback=True)
