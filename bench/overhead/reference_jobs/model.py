@@ -184,14 +184,18 @@ def simulate(
         is_due = clock.now_s >= ready_s and schedule.can_afford(trails=is_recorded)
 
     total_s, num_steps = clock.now_s - began_s, NUM_STEPS - WARM_STEPS
-    return {
+    result = {
         "record_s": record_s * is_recorded,
         "capture_s": max((one.capture_s for one in taken), default=math.nan),
         "steps_between_snapshots": num_steps / max(1, len(taken)),
         "overhead": total_s / (num_steps * job.step_s) - 1,
         "steps_lost": lost / total_s,
-        "steps_since_copy": step_seconds / total_s - mean_step(copies, began_s, clock.now_s),
     }
+    if job.nodes > 1:
+        result["steps_since_copy"] = step_seconds / total_s - mean_step(
+            copies, began_s, clock.now_s
+        )
+    return result
 
 
 def mean_step(copies: list[tuple[float, int]], began_s: float, end_s: float) -> float:
