@@ -209,7 +209,11 @@ def main() -> None:
     make_network()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
         bare_s = bare_socket_s(Path(name))
-        print(json.dumps({"bare_socket_s": round(bare_s, 1)} | measure(Path(name), lose)))
+        print(
+            json.dumps(
+                {"lose": lose, "bare_socket_s": round(bare_s, 1)} | measure(Path(name), lose)
+            )
+        )
 
 
 if __name__ == "__main__":
