@@ -48,7 +48,7 @@ from unbroken.store.copies.ownership import (
     complete_takeover,
     read_pending_takeover,
 )
-from unbroken.store.logs.lease import BucketLease, WriterLease, own_writer
+from unbroken.store.logs.lease import BucketLease, LeaseRecord, WriterLease, own_writer, read_lease
 from unbroken.store.logs.log import is_exact, key_of, visible
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import is_object, tier_at
@@ -294,14 +294,18 @@ class RunFolder:
         )
         return start.plan
 
-    def take_over(self) -> bool:
-        """Open the run only to commit. Returns False unless its last writer was lost.
+    def take_over(self, expired: LeaseRecord) -> None:
+        """Open the run only to commit. Raises Fenced unless its lease is still the `expired` one.
 
         Nothing is withdrawn afterwards, because the job's retention rules are not known here.
         """
         with self._turn:
             self._is_starting = True
-        return self._open() and self._lease is not None and bool(self._lease.took_over)
+        if read_lease(self.directory, self.lineage) != expired:
+            raise Fenced(f"{self.directory} has had another writer meanwhile")
+        self.take_lease(expired)
+        if not self._open():
+            raise NoCheckpoint(f"{self.directory}: the run has been removed")
 
     def take_over_journal(self) -> LiveJournal:
         """Continue the newest generation's journal, which another agent has written.
@@ -502,15 +506,19 @@ class RunFolder:
             self._repository.refresh()
         return True
 
-    def take_lease(self) -> None:
+    def take_lease(self, expired: LeaseRecord | None = None) -> None:
         """Take the lease, if it is not held. Fenced names the holder."""
         if self._lease is None:
             if is_object(self.directory):
                 self._tier, warning = settled(self._tier)
                 self._notes += [warning] if warning else []
-                self._lease = BucketLease.acquire(self._tier, self.writer, self.lineage)
+                self._lease = BucketLease.acquire(
+                    self._tier, self.writer, self.lineage, expired=expired
+                )
             else:
-                self._lease = WriterLease.acquire(self.directory, self.writer, self.lineage)
+                self._lease = WriterLease.acquire(
+                    self.directory, self.writer, self.lineage, expired=expired
+                )
             if self._lease.took_over:
                 self._notes.append(f"This node took the run over from {self._lease.took_over}.")
 

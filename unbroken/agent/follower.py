@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from msgspec import structs
 
 from unbroken.agent.folder import RunFolder
-from unbroken.agent.last_commit import commit_without_coordinator
+from unbroken.agent.last_commit import LastCommit
 from unbroken.agent.lock import AgentLock
 from unbroken.agent.network import FollowerSocket
 from unbroken.agent.node_memory import NodeMemory
@@ -36,18 +36,20 @@ from unbroken.agent.service import NodeAgent, only_workers, say
 from unbroken.agent.watchdog import Watchdog
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
-from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.host.hosts import own_node_name
 from unbroken.core.host.os import hostname, yield_to_others
 from unbroken.core.journal.events import NOT_RESCUED, UNPROTECTED
 from unbroken.core.journal.inexact import FINDINGS
 from unbroken.core.journal.records import EventRecord
-from unbroken.core.limits import EXIT_TIMEOUT_S
+from unbroken.core.limits import EXIT_TIMEOUT_S, HEARTBEAT_S
 from unbroken.core.protocol import messages as m
 from unbroken.core.protocol.lag import LAG
 from unbroken.health.network.routes import RecentRoutes
 from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.store.tiers.choose import tier_at
+
+MISSED_HEARTBEATS = 3
+"""After so many, the follower begins to watch the coordinator's lease."""
 
 
 class Follower(NodeAgent):
@@ -71,6 +73,11 @@ class Follower(NodeAgent):
         self._watchdog = Watchdog(self, folder, self._clock)
         self._socket: FollowerSocket | None = None
         self._reconnection: Reconnection | None = None
+        self._last_socket: FollowerSocket | None = None
+        self._heard_s = 0.0
+        self._heartbeat_s = HEARTBEAT_S
+        self._last_commit: LastCommit | None = None
+        self._has_stand_in = False
         self._num_heard = 0
         self._is_reopened = False
         self._directive = Directive()
@@ -110,11 +117,21 @@ class Follower(NodeAgent):
             self._end()
         if self._reconnection is not None:
             self._take_reconnection(self._reconnection)
-        if self._socket is None:
-            return
+        if self._last_commit is not None and (stand_in := self._last_commit.take()) is not None:
+            self._disconnect()
+            self._has_stand_in = True
+            self._use(stand_in, is_reopened=False)
+        if self._socket is not None:
+            self._hear_coordinator()
+        self._watch_if_silent()
+
+    def _hear_coordinator(self) -> None:
+        assert self._socket is not None
         for message in self._socket.receive():
             if isinstance(message, Directive):
                 self._directive = message
+                self._heartbeat_s = message.heartbeat_s
+                self._end_silence()
                 self._last_committed = message.facts.get("last_committed")
                 self._memory.gate.cancelled = message.cancelled
                 self._watchdog.obey(message.alarm)
@@ -142,6 +159,21 @@ class Follower(NodeAgent):
             self._disconnect()
             self._reconnection = Reconnection(broken, self._server.wake)
 
+    def _watch_if_silent(self) -> None:
+        if self._last_commit is not None or self._last_socket is None:
+            return
+        silent_s = self._clock.monotonic() - self._heard_s
+        if self._socket is None or silent_s > MISSED_HEARTBEATS * self._heartbeat_s:
+            self._last_commit = LastCommit(
+                self._folder, self._last_socket, self._memory, self._heartbeat_s, self._server.wake
+            )
+
+    def _end_silence(self) -> None:
+        self._heard_s = self._clock.monotonic()
+        if self._last_commit is not None and not self._has_stand_in:
+            self._last_commit.cancel()
+            self._last_commit = None
+
     def _take_reconnection(self, reconnection: Reconnection) -> None:
         if not reconnection.is_over:
             return
@@ -156,7 +188,7 @@ class Follower(NodeAgent):
             self._rescue.dismiss(client)
 
     def _use(self, connection: FollowerSocket, *, is_reopened: bool) -> None:
-        self._socket = connection
+        self._socket = self._last_socket = connection
         self._is_reopened = is_reopened
         self._reported = None
         self._server.wake_on(connection.fd)
@@ -230,6 +262,10 @@ class Follower(NodeAgent):
         return min(super()._patience_s(), max(0.0, self._outbox.due_s - self._clock.monotonic()))
 
     def _is_persisting(self) -> bool:
+        if self._last_commit is not None and self._is_leaving:
+            self._last_commit.request(self._memory.update(self._table))
+            if self._last_commit.is_pending or (self._has_stand_in and self._socket is not None):
+                return True
         # The write may begin only when the workers of the other nodes have ended too.
         may_begin = self._directive.has_unstored and self._clock.monotonic() < self._others_end_s
         return (self._directive.phase != "idle" or may_begin) and bool(self._held)
@@ -247,22 +283,13 @@ class Follower(NodeAgent):
 
     def _close(self) -> int:
         self._disconnect()
-        if self._is_awaited:  # the launcher exits, so no successor will ask for the snapshots
-            self._commit_alone()
+        if self._last_commit is not None:
+            self._last_commit.cancel()
         self._local.close(self._last_committed)
         self._memory.close()
         self._server.close()
         say("ended")
         return 0
-
-    def _commit_alone(self) -> None:
-        try:
-            step = commit_without_coordinator(self._folder, self._table, self._memory)
-        except (OSError, UnbrokenError) as error:
-            say(f"cannot commit without the coordinator: {describe(error)}")
-            return
-        if step is not None:
-            say(f"committed step {step} without the coordinator")
 
     # Answers
 
@@ -285,7 +312,8 @@ class Follower(NodeAgent):
             connection = FollowerSocket(self._directory, invitation, self._id, self._clock)
             self._use(connection, is_reopened=False)
             self._memory.serve(message, connection.secret)
-        self._is_reopened = False
+        self._is_reopened = self._has_stand_in = False
+        self._end_silence()
         if message.search is not None:
             self._local.offer(message.search)
         # The folder may have been replaced.

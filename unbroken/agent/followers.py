@@ -244,6 +244,7 @@ class Followers:
             alarm=judge.alarm,
             phase=registry.phase,
             has_unstored=registry.has_unstored,
+            heartbeat_s=self.heartbeat_s,
         )
         state = (directive, registry.generation)
         receivers: Iterable[str] = self._newcomers

@@ -127,21 +127,17 @@ class _Endpoint:
             yield route, message
 
 
-class CoordinatorSocket(_Endpoint):
-    """Creates the secret and listens on a free port. Requires the writer's lease."""
+class ListeningSocket(_Endpoint):
+    """Listens on a free port for the followers that know the secret."""
 
-    def __init__(self, directory: str, lineage: str, host: str) -> None:
+    def __init__(self, host: str, secret: bytes) -> None:
         raise_open_files_limit()
-        self.secret = secret = secrets.token_bytes(SECRET_BYTES)
-        self.secret_path = write_secret(directory, lineage, secret)
         super().__init__(zmq.ROUTER)
         self._socket.router_mandatory = True
         self._routes: dict[str, bytes] = {}
         self._sent: defaultdict[bytes, Repeats] = defaultdict(Repeats)
         self._received: defaultdict[bytes, Repeats] = defaultdict(Repeats)
-        self.host = host
-        host, port = listen(self._socket, host, secret)
-        self.invitation = Join(host=host, port=port, secret_file=self.secret_path.name)
+        self.address = listen(self._socket, host, secret)
 
     def send(self, agent_id: str, message: ToFollower) -> bool:
         """Queue a message.
@@ -174,6 +170,18 @@ class CoordinatorSocket(_Endpoint):
                 self._received.pop(newest, None)
             yield agent_id, self._received[route].complete(message)
 
+
+class CoordinatorSocket(ListeningSocket):
+    """Creates the secret and listens. Requires the writer's lease."""
+
+    def __init__(self, directory: str, lineage: str, host: str) -> None:
+        self.secret = secrets.token_bytes(SECRET_BYTES)
+        self.secret_path = write_secret(directory, lineage, self.secret)
+        super().__init__(host, self.secret)
+        self.host = host
+        host, port = self.address
+        self.invitation = Join(host=host, port=port, secret_file=self.secret_path.name)
+
     def close(self) -> None:
         super().close()
         with contextlib.suppress(OSError, StoreError):
@@ -194,14 +202,16 @@ class FollowerSocket(_Endpoint):
         self._agent_id = agent_id
         self._open()
 
-    def reopened(self) -> FollowerSocket:
-        """Return another connection to the same coordinator. It needs no storage, and may block.
+    def reopened(self, stand_in: Join | None = None) -> FollowerSocket:
+        """Return another connection to the same coordinator, or to its stand-in. It needs no
+        storage, and may block.
 
         Raises ConnectionRefusedError if the coordinator has exited, and otherwise OSError.
         """
-        # ZeroMQ does not say why a connection has failed.
-        create_connection((self.invitation.host, self.invitation.port), PROBE_S).close()
         other = copy.copy(self)
+        other.invitation = stand_in or self.invitation
+        # ZeroMQ does not say why a connection has failed.
+        create_connection((other.invitation.host, other.invitation.port), PROBE_S).close()
         other._open()
         return other
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 from unbroken.agent.hang import Alarm, Stall
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
 from unbroken.core.journal.step_point import StepPoint
+from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.protocol.messages import (
     Committed,
     DamageFound,
@@ -91,6 +92,7 @@ class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
     `in_transit` is the one that is held only for its peer copies. `alarm` is for the watchdogs.
     `phase` and `facts` answer the workers' `Status`.
     `has_unstored` is set while the newest snapshot would be lost without the nodes' memory.
+    The next directive is due within `heartbeat_s`.
     """
 
     hold: frozenset[SnapshotId] = frozenset()
@@ -100,6 +102,7 @@ class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
     alarm: Alarm | None = None
     phase: str = "idle"
     has_unstored: bool = False
+    heartbeat_s: float = HEARTBEAT_S
     facts: dict[str, Any] = msgspec.field(default_factory=dict)
 
 

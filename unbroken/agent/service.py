@@ -317,7 +317,8 @@ class NodeAgent(ABC):
             self._worker_left(client.rank, "")
 
     def _hello(self, client: Client, message: m.Hello) -> None:
-        if self._ending_since is not None:
+        # Slurm signals the agent too, and ends the step with a launcher that does not wait for it.
+        if self._ending_since is not None and message.role != "launcher":
             raise Refused(
                 f"the agent of {self._directory} (process {os.getpid()}) is exiting: try again in "
                 "a moment"

@@ -101,6 +101,11 @@ def writer_register(lineage: str) -> str:
     return f".writer/{check_lineage(lineage)}"
 
 
+def stand_in_register(lineage: str) -> str:
+    """Return the prefix of the address of the agent that commits for a lost coordinator."""
+    return f".stand-in/{check_lineage(lineage)}"
+
+
 def log_folder(lineage: str) -> str:
     return f"runs/{lineage}/log"
 

@@ -21,6 +21,7 @@ from tests.rigs.torture_nodes import (
     start_sources,
     torture_cluster,
     wait_for_halt,
+    wait_for_lease,
     whole,  # noqa: F401
 )
 from tests.rigs.torture_runs import SCRIPT
@@ -63,17 +64,20 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):  # noqa: F8
     return alone.stderr
 
 
-@pytest.mark.parametrize("lost", [0, 1])
-def test_I13_a_stop_after_the_loss_of_a_node_commits_the_last_step(tmp_path, whole, lost):  # noqa: F811
-    with torture_cluster(tmp_path, fault("stop", 2 * lost, 8, 0), loopback=True) as cluster:
-        nodes = [cluster.start(0), cluster.start(1)]
-        wait_for_halt(cluster, tmp_path, 1)
+@pytest.mark.parametrize(("size", "lost"), [(2, 0), (2, 1), (3, 0)])
+def test_I13_a_stop_after_the_loss_of_a_node_commits_the_last_step(tmp_path, whole, size, lost):  # noqa: F811
+    workers = 4 // size
+    halt = fault("stop", workers * lost, 8, 0)
+    with torture_cluster(tmp_path, halt, workers=workers, loopback=True) as cluster:
+        nodes = [cluster.start(index, nodes=size) for index in range(size)]
+        wait_for_lease(cluster, tmp_path, 1)
         cluster.until(lambda: last_journalled(tmp_path) == 7, "the journal has the last step")
-        nodes[lost].kill()
-        survivor = nodes[1 - lost]
-        cluster.until(lambda: "restarting" in survivor.stderr, "the loss is noticed")
-        survivor.process.send_signal(signal.SIGTERM)
-        assert survivor.wait() == 128 + signal.SIGTERM
+        nodes.pop(lost).kill()
+        cluster.until(lambda: all("restarting" in one.stderr for one in nodes), "all have noticed")
+        for node in nodes:  # as under Slurm, the agents get the signal too
+            signal_all(node.agents(), signal.SIGTERM)
+            node.process.send_signal(signal.SIGTERM)
+        assert {node.wait() for node in nodes} == {128 + signal.SIGTERM}
         assert unbroken.open(tmp_path / "run").steps()[-1].step == 7
         assert cluster.start(0, nodes=1).wait() == 0
     assert_exact(tmp_path, whole)

@@ -12,17 +12,27 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from tests.rigs.fake_trainer import FakeJob, FakeRank, open_run, run_folder, status
+from tests.rigs.fake_trainer import (
+    FakeJob,
+    FakeRank,
+    journal_of,
+    open_run,
+    run_folder,
+    status,
+    steps,
+)
 from tests.rigs.hosts import require
 from tests.rigs.waiting import kill, wait_until
 from unbroken.agent.network import MAX_PEER_MESSAGE_BYTES, connect, new_socket
 from unbroken.agent.secret import read_secret
 from unbroken.core.codec.digest import digest
+from unbroken.core.host.hosts import NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.host.os import is_alive
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import EXIT_TIMEOUT_S, LINGER_S
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol import messages as m
+from unbroken.store.logs.lease import read_lease
 from unbroken.store.packs.stored_state import StoredState
 
 pytestmark = pytest.mark.long
@@ -245,9 +255,17 @@ def test_I15_a_peer_copy_is_finished_and_followed_by_that_of_the_newest_snapshot
     assert is_copied(copying)
 
 
+def dismiss(job, node):
+    launcher = FakeRank(job.directory, -1, 3, first_rank=node)
+    launcher.dial()
+    launcher.ask(m.Hello(role="launcher", pid=os.getpid()), m.Welcome)
+    launcher.ask(m.Dismiss(keeper_pid=os.getpid(), is_final=True), m.Dismiss)
+    launcher.vanish()
+
+
 def end_node(job, node, ending):
     if ending == "dismissal":
-        job.ranks[node].ask(m.Dismiss(keeper_pid=os.getpid(), is_final=True), m.Dismiss)
+        dismiss(job, node)
     else:
         os.kill(job.agents[node].pid, signal.SIGTERM)
     job.ranks[node].vanish()
@@ -281,6 +299,78 @@ def test_the_newest_snapshot_is_stored_if_rank_0_is_the_last_to_end(
         end_node(job, 0, ending)
         wait_until(lambda: not any(is_alive(one.pid) for one in job.agents), "all have exited")
         assert open_run(directory).visible()[-1].point == StepPoint.of(2, early=early)
+
+
+@pytest.fixture
+def unstored(tmp_path, monkeypatch):
+    """A job whose step 2 is only in memory, with peer copies. Its lease lasts 3 s."""
+    monkeypatch.setenv(ROUND_VARIABLE, "job/0/0")
+    monkeypatch.setenv(NODE_TIMEOUT_VARIABLE, "6")
+    with run_folder(tmp_path, monkeypatch) as directory:
+        job = ThreeNodes(directory, 3)
+        job.start(rules=m.Rules(peer_bytes_per_s=1e9, persists_all=False))
+        for rank in job.ranks:
+            rank.need_slots(num=3)
+        job.train(1)
+        job.save()
+        remember(job)
+        wait_until(lambda: is_copied(job), "the copies")
+        wait_until(
+            lambda: any(getattr(one, "step", 0) == 2 for one in journal_of(directory, 0)),
+            "the journal has the step",
+        )
+        yield job
+        for agent in job.agents:
+            if is_alive(agent.pid):
+                kill(agent.pid)
+
+
+def end_followers(job, nodes, ending="dismissal"):
+    for node in nodes:
+        end_node(job, node, ending)
+    wait_until(lambda: not any(is_alive(job.agents[n].pid) for n in nodes), "they have exited")
+
+
+@pytest.mark.parametrize(
+    ("fault", "ending"), [(signal.SIGKILL, "dismissal"), (signal.SIGSTOP, "signal")]
+)
+def test_I5_followers_that_end_without_a_coordinator_commit_their_newest_cut(
+    unstored, fault, ending
+):
+    job = unstored
+    owns = [rank.own["/rng"] for rank in job.ranks]
+    job.train(1)
+    assert job.ranks[1].freeze(3) and job.ranks[2].freeze(3)  # rank 0's shard is missing
+    os.kill(job.agents[0].pid, fault)
+    end_followers(job, [1, 2], ending)
+    assert steps(job.directory) == [1, 2]
+    stored = newest(job)
+    assert stored.pieces[SHARD].digest == digest(b"".join(map(shard_of, range(3))))
+    assert [bytes(data) for rank in range(3) for _, data in stored.read_rank(rank)] == owns
+    assert read_lease(job.directory) is None
+
+
+def test_I16_followers_do_not_commit_beside_a_coordinator_that_renews_its_lease(unstored):
+    job, address = unstored, unstored.invitation
+    holder = read_lease(job.directory).pid
+    # The coordinator closes its port for another one, to which no follower is invited.
+    assert job.ranks[0].ask(m.Listen(host="127.0.0.1"), m.Join) != address
+    end_followers(job, [1, 2])
+    assert steps(job.directory) == [1] and read_lease(job.directory).pid == holder
+
+
+def test_a_follower_that_leaves_alone_does_not_take_the_lease(unstored):
+    kill(unstored.agents[0].pid)
+    lease = read_lease(unstored.directory)
+    end_followers(unstored, [1])
+    assert steps(unstored.directory) == [1] and read_lease(unstored.directory) == lease
+    assert is_alive(unstored.agents[2].pid)
+
+
+def test_a_launcher_can_wait_for_an_agent_that_has_got_the_signal_too(job):
+    os.kill(job.agents[1].pid, signal.SIGTERM)
+    job.ranks[1].ask(m.Status(), m.StatusReply)
+    dismiss(job, 1)
 
 
 def test_a_node_leaves_without_waiting_for_the_others_if_all_is_stored(job):

@@ -109,6 +109,16 @@ def test_a_writer_that_renews_at_the_last_moment_is_not_displaced(tmp_path, remo
     remote.check()
 
 
+def test_a_wait_that_the_caller_has_made_counts_only_for_the_same_record(tmp_path, remote):
+    outdated, clock = leases.read_lease(str(tmp_path)), VirtualClock(lambda _: remote._renew())
+    remote._renew()
+    with pytest.raises(Fenced):
+        WriterLease.acquire(str(tmp_path), this_writer(), clock=clock, expired=outdated)
+    expired, clock = leases.read_lease(str(tmp_path)), VirtualClock()
+    WriterLease.acquire(str(tmp_path), this_writer(), clock=clock, expired=expired).release()
+    assert clock.now_s == 0
+
+
 def test_a_lease_that_is_released_during_the_wait_is_taken_at_once(tmp_path, remote):
     clock = VirtualClock(lambda now_s: remote.release())
     WriterLease.acquire(str(tmp_path), this_writer(), clock=clock).release()

@@ -134,12 +134,19 @@ class WriterLease:
 
     @classmethod
     def acquire(
-        cls, root: str, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None
+        cls,
+        root: str,
+        writer: Writer,
+        lineage: str = paths.MAIN,
+        clock: Clock | None = None,
+        *,
+        expired: LeaseRecord | None = None,
     ) -> WriterLease:
         """Become the writer of a lineage, creating its folder if necessary.
 
         Waits for the lease to expire if the holder is on another host or is stopped by a signal. A
-        process takes over its own lease, as when a notebook cell is run again.
+        process takes over its own lease, as when a notebook cell is run again. There is no wait
+        for the record `expired`, which the caller has watched for its `expiry_s`.
 
         Raises:
             Fenced: A live process holds the lease.
@@ -170,7 +177,7 @@ class WriterLease:
                         os.unlink(path)
                 elif left is None or not (is_locked or _can_expire(left, writer)):
                     raise Fenced(_refusal(path, left, writer))
-                elif _has_expired(
+                elif left == expired or _has_expired(
                     path, left, writer, clock or SystemClock(), lambda: _read_path(path)
                 ):
                     took_over = f"{_who(left)}, whose lease expired"
@@ -275,11 +282,18 @@ class BucketLease:
 
     @classmethod
     def acquire(
-        cls, tier: Tier, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None
+        cls,
+        tier: Tier,
+        writer: Writer,
+        lineage: str = paths.MAIN,
+        clock: Clock | None = None,
+        *,
+        expired: LeaseRecord | None = None,
     ) -> Self:
         """Become the writer of a lineage.
 
-        Waits for the lease to expire, unless the holder is known to be dead or superseded.
+        Waits for the lease to expire, unless the holder is known to be dead or superseded, or its
+        record is `expired`.
 
         Raises:
             Fenced: A live process holds the lease.
@@ -287,7 +301,7 @@ class BucketLease:
         """
         lease = cls(tier, writer, lineage)
         while True:  # it may change hands meanwhile
-            version = lease.wait_until_free(clock or SystemClock())
+            version = lease.wait_until_free(clock or SystemClock(), expired)
             if lease._register.swap(version, lease._record(version)):
                 break
         threading.Thread(target=lease._keep_renewing, name="unbroken-lease", daemon=True).start()
@@ -312,7 +326,7 @@ class BucketLease:
             self._released.set()
             self._update()
 
-    def wait_until_free(self, clock: Clock) -> int:
+    def wait_until_free(self, clock: Clock, expired: LeaseRecord | None = None) -> int:
         """Return the register's version once nobody holds the lease. Raises as `acquire` does."""
         while True:
             version, left = self._read()
@@ -322,7 +336,9 @@ class BucketLease:
                 self.took_over = _who(left)
             elif _is_superseded(left):
                 self.took_over = f"{_who(left)}, whose node no longer has rank 0"
-            elif _has_expired(self.path, left, self._writer, clock, lambda: self._read()[1]):
+            elif left == expired or _has_expired(
+                self.path, left, self._writer, clock, lambda: self._read()[1]
+            ):
                 self.took_over = f"{_who(left)}, whose lease expired"
             else:
                 continue  # it has just been released
