@@ -9,11 +9,14 @@ from types import SimpleNamespace
 from unittest import mock
 
 from tests.rigs.simulated_job import Node, SimulatedJob
+from unbroken.agent.follower import MISSED_HEARTBEATS
+from unbroken.agent.stand_in import GATHER_S
 from unbroken.cluster.launcher import spare
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor
 from unbroken.cluster.leader.lease_finder import LeaseFinder
 from unbroken.core.host.mounts import mounts
+from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.ports import unix_time
 from unbroken.core.restarts.silence import Transport
 from unbroken.reporting.status import Status, with_board
@@ -82,6 +85,8 @@ class AttachedNode(Node):
         return self.finder.register
 
     def tick(self):
+        if self.end is None:
+            self.ended_s = self.world.now_s
         super().tick()
         if self.end is None:
             self.bulletin.tick()
@@ -100,12 +105,13 @@ class SimulatedCluster(SimulatedJob):
     Attributes:
         finished: The newest step that the workers have finished, at `stepped_s`.
         repeated: How many finished steps their restores have lost.
+        earlier: The state in which an earlier launch has left the run, if there was one.
     """
 
     def __init__(self, folder, flags, names):
         self.run_folder = str(folder / "run")
         self.finished = self.repeated = 0
-        self.stepped_s = self._renewed_s = self._coordinator = None
+        self.stepped_s = self._renewed_s = self._coordinator = self.earlier = None
         self._meetings = {}
         mounts._seen -= mounts.refresh()  # see `simulated`
         super().__init__(folder, self._train, f"{flags} --nproc-per-node 1", names)
@@ -125,13 +131,27 @@ class SimulatedCluster(SimulatedJob):
         """Return what `unbroken status` shows, and the board. The status is None without a run."""
         board = read_board(tier_at(self.run_folder), unix_time(self))
         if self._coordinator is None:
-            return None, board
+            return self.earlier and with_board(self.earlier, board), board
         worker = self._coordinator.monitor.worker
         if worker is None or self.now_s - self._renewed_s > EXPIRY_S:
             state = "dead"
         else:
             state = "running" if worker.code is None and worker.step > worker.base else "recovering"
         return with_board(Status(state=state, detail="", step=self.finished), board), board
+
+    def last_commit(self):
+        """Return the step that the agents commit once their launchers have ended, and when.
+
+        Without the coordinator, they wait for its lease, and must all meet within `GATHER_S`.
+        """
+        holders = [one for one in self.launchers.values() if one.end and one.monitor.held]
+        step = max((one.monitor.held for one in holders), default=0)
+        ends_s = [one.ended_s for one in holders] or [self.now_s]
+        if not holders or self._coordinator.end:
+            return step, max(ends_s)
+        expired_s = self._renewed_s + MISSED_HEARTBEATS * HEARTBEAT_S + EXPIRY_S
+        ready_s = [max(end_s, expired_s) for end_s in ends_s]
+        return step if max(ready_s) - min(ready_s) < GATHER_S else 0, max(ready_s)
 
     def advance(self):
         super().advance()

@@ -1,6 +1,6 @@
 """Every state of an attached job meets every event.
 
-In each, the job goes on if it can, a stop keeps the newest step, and `status` is true.
+In each, the job goes on if it can, a stop commits the newest step, and `status` is true.
 """
 
 import signal
@@ -17,6 +17,8 @@ from tests.rigs.simulated_cluster import (
 )
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.limits import GRACE_S
+from unbroken.core.restarts.board import Board
+from unbroken.reporting.status import Status
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -50,7 +52,8 @@ def check_status(job):
     assert status.state != "dead" or not is_settled
     if job.stepped_s is not None and job.now_s - job.stepped_s > SAVE_S + NOTICE_S:
         assert status.state != "running" or not is_settled
-    if job.stepped_s == job.now_s and job.doing() == {"step"} and is_settled:
+    is_exiting = any(one.code == 0 for one in job.started(job.state.round))
+    if job.stepped_s == job.now_s and job.doing() == {"step"} and is_settled and not is_exiting:
         assert status.state == "running", status.detail
 
 
@@ -186,15 +189,14 @@ def test_a_drained_node_gives_up_its_ranks_unless_the_job_needs_it(tmp_path, rea
 
 
 def check_stops(job, signalled):
-    """All launchers exit soon, and their agents hold the newest step."""
-    nodes = job.active
+    """All launchers exit soon, and their agents commit the newest step in the grace period."""
+    nodes, signalled_s = job.active, job.now_s
     for node in nodes:
         if node.name in signalled:
             node.signal(signal.SIGTERM)
-    # A leader without ranks exits at once, and then nobody reports a lost node.
-    within_s = RESTORE_S + SAVE_S + NOTICE_S if job.state.leader_has_ranks else GRACE_S + 1
-    run_until(job, lambda: all(node.end for node in nodes), within_s)
-    assert max(node.monitor.held for node in nodes) == job.finished
+    run_until(job, lambda: all(node.end for node in nodes), RESTORE_S + SAVE_S + NOTICE_S)
+    step, committed_s = job.last_commit()
+    assert step == job.finished and committed_s - signalled_s < GRACE_S
     job.run(1)
     board = job.status()[1]
     assert job.frozen | job.exited - {node.name for node in nodes} or board.waiting is None
@@ -205,7 +207,7 @@ def check_stops(job, signalled):
     ("lost", "how"),
     [("", ""), ("a", "killed"), ("a", "powered off"), ("b", "killed"), ("b", "powered off")],
 )
-def test_a_stop_of_all_nodes_keeps_the_newest_step(tmp_path, reach, lost, how):
+def test_a_stop_of_all_nodes_commits_the_newest_step(tmp_path, reach, lost, how):
     with simulated_cluster(tmp_path, *WITH_SPARE) as job:
         reach(job)
         if lost:
@@ -265,10 +267,29 @@ def test_a_node_that_is_cut_off_does_not_speak_for_a_job_that_has_replaced_it(tm
         training(job)
         job.isolate({cut}, job.launchers)
         job.started(0)["ab".index(cut)].tick = lambda: None
-        job.run(NODE_S + NOTICE_S + START_S)
+        run_for(job, NODE_S + NOTICE_S + START_S)
         check_goes_on(job, START_S)
         run_for(job, NODE_S)
         assert cut not in job.order
+
+
+def test_a_leader_without_ranks_leaves_a_job_that_goes_on_without_a_restart(tmp_path):
+    with simulated_cluster(tmp_path, *WITH_SPARE) as job:
+        after_a_move(job)
+        job.launchers["a"].signal(signal.SIGTERM)
+        run_until(job, lambda: job.launchers["a"].end, SUSPECT_S)
+        check_goes_on(job, NOTICE_S)
+        assert job.state.round == 1
+
+
+@pytest.mark.parametrize("state", ["stopped", "dead"])
+def test_the_status_of_a_relaunch_is_not_that_of_the_earlier_launch(tmp_path, state):
+    with simulated_cluster(tmp_path, *FIXED) as job:
+        job.earlier = Status(state=state, detail="earlier", step=0)
+        set_up(job)
+        assert job.status()[0].state == "recovering"
+        training(job)
+        assert job.status()[1] == Board()
 
 
 def test_the_status_is_true_again_when_node_0_is_back(tmp_path):

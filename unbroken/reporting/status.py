@@ -212,7 +212,8 @@ def with_board(status: Status, board: Board) -> Status:
     """Add what the launcher says. While it waits or restarts, the job is alive without an agent."""
     status = msgspec.structs.replace(status, excluded=board.excluded, step_downs=board.step_downs)
     has_no_writer = status.state in ("stopped", "dead") and not (status.finished or status.gave_up)
-    if board.waiting is None and not (board.is_restarting and has_no_writer):
+    is_outdated = board.lacks_coordinator and not status.finished
+    if board.waiting is None and not is_outdated and not (board.is_restarting and has_no_writer):
         return status
     return msgspec.structs.replace(
         status,

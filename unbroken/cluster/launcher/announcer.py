@@ -54,6 +54,7 @@ class Announcer:
         self._say = say
         self._said: set[str] = set()
         self._board = Board()
+        self._coordinated_round = -1
         self._posted = Posted(time_s=0.0, waiting=None)
         self._over: Waiting | None = None  # the leader does not learn when an outage has ended
 
@@ -94,6 +95,7 @@ class Announcer:
             step_downs=job.step_downs,
             missing=job.missing,
             is_restarting=_is_restarting(job, node),
+            lacks_coordinator=self._lacks_coordinator(job, node),
         )
         if board != replace(self._board, time_s=0.0):
             self._board = replace(board, time_s=unix_time(self._clock))
@@ -107,6 +109,19 @@ class Announcer:
         if self._bulletin is not None:
             is_due = job.reporter == node.id and has_news
             self._bulletin.post(self._board if is_due else None, job.run)
+
+    def _lacks_coordinator(self, job: JobState, node: NodeState) -> bool:
+        """Return True if node 0 is missing, or if its agent has not opened the run yet."""
+        if not _shows_restarts(job) or job.phase == "ended" or job.reporter != node.id:
+            return False
+        if 0 in job.missing:
+            return True
+        if job.phase != "running" or self._coordinated_round == job.round:
+            return False
+        has_looped = node.round == job.round and node.has_looped
+        if has_looped or self._monitor.progress().generation is not None:
+            self._coordinated_round = job.round
+        return self._coordinated_round != job.round
 
     def _post_to_agent(self) -> None:
         """The board is a new file each time, which a full or missing disk refuses."""
@@ -168,9 +183,13 @@ class Announcer:
             self._monitor.note_for_next_agent(RECOVERY, {"respawn": self._clock.monotonic()}, facts)
 
 
-def _is_restarting(job: JobState, node: NodeState) -> bool:
+def _shows_restarts(job: JobState) -> bool:
     """On several nodes, the run may have no writer until new workers open it."""
-    if not job.leader.job or any(part.level == "snapshots" for part in job.step_downs):
+    return bool(job.leader.job) and all(part.level != "snapshots" for part in job.step_downs)
+
+
+def _is_restarting(job: JobState, node: NodeState) -> bool:
+    if not _shows_restarts(job):
         return False
     if job.phase in ("resizing", "stopping", "gathering"):
         return bool(job.members)

@@ -103,6 +103,7 @@ class Launcher:
         self._release: Release | None = None
         self._detected_s: float | None = None
         self._pause_until_s = math.inf
+        self._leads_until_s = math.inf
 
         meeting.publish(
             stays=self._keeps_survivors,
@@ -227,6 +228,8 @@ class Launcher:
     def _await_round(self) -> JobState | None:
         job = self._leader.hear()
         self._take_signal(job)
+        if self._leads_until_s < math.inf and not self._must_lead_stop(job):
+            return None
         self._stop.check_budget(self.meeting)
         node = self.meeting.node
         if job is None:
@@ -257,11 +260,35 @@ class Launcher:
             with self._around.inbox.interrupting():
                 return
         except Interrupted:
+            if not is_awaited and self._is_leading_workers(job):
+                self._stop.take_late()
+                self._leads_until_s = self._now() + self.meeting.endpoint.rules.timeouts.missed_s
+                return
             if not is_awaited or node.status != "waiting" or self.meeting.endpoint.leaves_on_signal:
                 raise
         self._stop.take_late()
         self._idle.begin()
         self._leader.publish_progress(self.end_signal)
+
+    def _is_leading_workers(self, job: JobState | None) -> bool:
+        is_leader = job is not None and job.leader.id == self.meeting.node.id
+        return is_leader and job is not None and job.phase in ("running", "resizing")
+
+    def _must_lead_stop(self, job: JobState | None) -> bool:
+        """Decide for a signalled leader without ranks, and return False while that is open.
+
+        If the others stop too, it stays, because only a leader tells them of a lost node. Otherwise
+        this raises Interrupted, and the job goes on under another leader.
+        """
+        assert self.end_signal is not None
+        if job is not None and job.has_signalled_members:
+            self._leads_until_s = math.inf
+            self._idle.begin()
+            self._leader.publish_progress(self.end_signal)
+            return True
+        if self._now() >= self._leads_until_s or not self._is_leading_workers(job):
+            raise Interrupted(self.end_signal)
+        return False
 
     def _name_launch(self, job: JobState) -> None:
         """Tell workers and standbys which launch they belong to.

@@ -424,6 +424,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         promotes: The number of the group that has become the workers of `round`, or 0.
         held_workers: Those that all launchers could run, spares included, if there is a budget.
         is_over_budget: All launchers must stop, as after a signal.
+        has_signalled_members: A launcher with ranks has got a stop signal.
         was_asked_to_end: The job has ended after a signal to one of its launchers.
     """
 
@@ -466,6 +467,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     promotes: int = 0
     held_workers: int = 0
     is_over_budget: bool = False
+    has_signalled_members: bool = False
     was_asked_to_end: bool = False
 
     @property
@@ -496,9 +498,10 @@ class JobState(Struct, frozen=True, kw_only=True):
     def needs(self, node: NodeState) -> bool:
         """Return True if the workers must reach a step boundary before this launcher leaves.
 
-        A change of leader restarts them.
+        A change of leader restarts them, and launchers that are stopping elect no other.
         """
-        return self.index_of(node.id) is not None or (node.id == self.leader.id and not node.stays)
+        must_lead = self.has_signalled_members or not node.stays
+        return self.index_of(node.id) is not None or (node.id == self.leader.id and must_lead)
 
     def ranks_of(self, index: int) -> range:
         """Return the global ranks of a node."""

@@ -157,6 +157,7 @@ class Membership:
             lacks_lease=not may_start and (gives_way or job.phase in ("gathering", "replacing")),
             absence=self._absence(may_start=may_start),
             missing=missing,
+            has_signalled_members=any(node.state.signal for node in roster.members.values()),
             reporter=roster.own.state.id if 0 in missing else first,
         )
         if described != job:

@@ -131,7 +131,12 @@ class Rendezvous(Meeting):
         """Leave the job. The leader first gives the others time to read how it ended."""
         self.publish(status="left")
         self._news.set()
-        for thread in (self._elector, self._role.thread):
+        # A silent leader would not hear it, and the agents need the rest of the grace period.
+        role = self._role
+        heard_s = role.heard_s if role.job is not None or self._last is None else self._last_s
+        is_silent = self.clock.monotonic() - heard_s > self._timeouts.suspect_s
+        is_cut_off = is_silent and isinstance(role, FollowerRole)
+        for thread in (self._elector,) if is_cut_off else (self._elector, role.thread):
             if thread.is_alive():
                 thread.join(2 * self._timeouts.suspect_s)
         self._role.stop()

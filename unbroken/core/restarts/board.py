@@ -45,7 +45,8 @@ class Board(Struct, frozen=True, kw_only=True):
     It is the state at the Unix time `time_s`. `excluded` has the moves whose parts are out of the
     job, and `step_downs` the parts of unbroken that it does without. `missing` names the
     nodes with ranks that are silent or have exited, by index. A job `is_restarting` from the end of
-    a round until the next one's training loop.
+    a round until the next one's training loop. While it `lacks_coordinator`, the run's lease and
+    journal are those of an earlier launch, or of a node 0 that has lost its ranks.
     """
 
     time_s: float = 0.0
@@ -54,11 +55,12 @@ class Board(Struct, frozen=True, kw_only=True):
     step_downs: tuple[StepDown, ...] = ()
     missing: dict[int, str] = {}
     is_restarting: bool = False
+    lacks_coordinator: bool = False
 
     @property
     def lasting(self) -> Board:
         """What stays true when its launcher has gone."""
-        return replace(self, waiting=None, missing={}, is_restarting=False)
+        return replace(self, waiting=None, missing={}, is_restarting=False, lacks_coordinator=False)
 
 
 def subject_of(kind: CauseKind) -> str:
