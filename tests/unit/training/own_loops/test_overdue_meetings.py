@@ -12,6 +12,7 @@ from torch.distributed import HashStore
 import unbroken
 from tests.rigs.journals import events
 from tests.rigs.short_steps import meet_every
+from tests.rigs.tiny_run import end_agent
 from unbroken.core.ports import COST_CLOCK, SystemClock
 from unbroken.training.own_loops import step_queue
 from unbroken.training.own_loops.overdue_meeting import OverdueMeeting
@@ -123,4 +124,5 @@ def test_slow_steps_all_meet_and_a_single_pause_costs_one_meeting(train):
 @pytest.mark.parametrize("stop_in", [70, 73])
 def test_a_stop_waits_for_at_most_one_more_slow_step(train, directory, stop_in):
     train(lambda step: 3 if step >= 70 else 0.005, stop_in)
+    end_agent(directory)  # it may write the event after the commit
     assert [event.step for event in events(directory, "stopped")] == [max(71, stop_in)]
