@@ -38,9 +38,13 @@ class FirstAttempt:
         self._events = {one.name for one in records if isinstance(one, EventRecord)}
 
     @classmethod
-    def read(cls, repository: Repository, generation: int) -> FirstAttempt:
+    def read(
+        cls, repository: Repository, generation: int, unjournalled: Sequence[Record] = ()
+    ) -> FirstAttempt:
+        """`unjournalled` are the events that a lost coordinator could no longer write."""
         with suppress(UnbrokenError, OSError):  # the resume is then not verified
-            return cls(read_ends(repository.tier, repository.lineage, generation)[1])
+            _, records = read_ends(repository.tier, repository.lineage, generation)
+            return cls([*records, *unjournalled])
         return cls(())
 
     def interrupted_after(self, step: int) -> tuple[PartialStep, ...]:

@@ -25,6 +25,7 @@ from unbroken.core.host.hosts import is_first_round
 from unbroken.core.journal.events import LOADED
 from unbroken.core.journal.records import (
     CommitEntry,
+    EventRecord,
     Generation,
     JournalLine,
     Keep,
@@ -109,6 +110,7 @@ class RunFolder:
         self._news: list[str] = []
         self._lacking = ""
         self.rules = Rules()
+        self.events_of_followers: Callable[[int], list[EventRecord]] = lambda generation: []
         self.remover = Remover()
         self.removable_milestones = RemovableMilestones()
         self._pending_takeover: PendingTakeover | None = None
@@ -558,7 +560,8 @@ class RunFolder:
         if choice.source == "fresh" or request.at_most is not None:
             return choice, self._plan(request, choice, last_step)
 
-        first_attempt = FirstAttempt.read(self.repository, choice.generation)
+        unjournalled = self.events_of_followers(choice.generation)
+        first_attempt = FirstAttempt.read(self.repository, choice.generation, unjournalled)
         is_first_resume = len(self.repository.log.state.generations) == 1
         if request.repeats_from is not None and is_first_resume and not exclude:
             # A slow restart finds the newest snapshot stored already. Going back gives that

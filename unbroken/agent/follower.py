@@ -38,7 +38,7 @@ from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.host.hosts import own_node_name
 from unbroken.core.host.os import hostname, yield_to_others
-from unbroken.core.journal.events import NOT_RESCUED, UNPROTECTED
+from unbroken.core.journal.events import INTERRUPTED, NOT_RESCUED, UNPROTECTED
 from unbroken.core.journal.inexact import FINDINGS
 from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import EXIT_TIMEOUT_S, HEARTBEAT_S
@@ -92,6 +92,7 @@ class Follower(NodeAgent):
         self._writer = NodeWriter(tier_at(self._directory), folder.lineage)
         self._tasks: deque[Future[Done]] = deque()
         self._not_rescued = ""
+        self._interrupted: dict[int, EventRecord] = {}
         self._last_committed: int | None = None
         self._routes = RecentRoutes(self._directory, folder.lineage, first_rank, self._clock)
         self._answers |= {
@@ -110,6 +111,8 @@ class Follower(NodeAgent):
         for event in records:
             if event.name == NOT_RESCUED.name:
                 self._not_rescued = f"step {event.step} was not rescued: {event.facts['reason']}"
+            elif event.name == INTERRUPTED.name:
+                self._interrupted = {self.generation: event}
         self._send(m.Journal(generation=self.generation, records=records))
 
     def _turn(self) -> None:
@@ -224,6 +227,7 @@ class Follower(NodeAgent):
             snapshots=snapshots,
             stall=self._watchdog.stall,
             not_rescued=self._not_rescued,
+            interrupted=self._interrupted,
             local=self._local.state,
             heard=self._num_heard if self._is_reopened else None,
         )

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from unbroken.agent.hang import Alarm, Stall
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import HEARTBEAT_S
 from unbroken.core.protocol.messages import (
@@ -70,7 +71,8 @@ class LocalState(Struct, frozen=True, omit_defaults=True):
 class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
     """A follower's state, sent when it changes. `ranks` are its connected workers.
 
-    `not_rescued` is for the successor of a coordinator that could no longer journal that event.
+    `not_rescued` and `interrupted` are for the successor of a coordinator that could no longer
+    journal those events. The second has them by their generation.
     `heard` is set on a connection that the follower has opened again by itself, to the `number` of
     the last `Deliver` that it had received.
     """
@@ -81,6 +83,7 @@ class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
     snapshots: tuple[LocalSnapshot, ...] = ()
     stall: Stall | None = None
     not_rescued: str = ""
+    interrupted: dict[int, EventRecord] = {}
     local: LocalState = LocalState()
     heard: int | None = None
 

@@ -16,6 +16,7 @@ from unbroken.agent.server import Client
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import Key, MemoryCut
 from unbroken.core.errors import Refused, UnbrokenError, describe
+from unbroken.core.journal.records import EventRecord
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.protocol.messages import Bad, Begin, LocalSearch, Plan, Replan
 from unbroken.core.protocol.vector_clock import why_mixed
@@ -49,6 +50,7 @@ class StartHandler:
         say: Callable[[str], None],
     ) -> None:
         self._folder = folder
+        folder.events_of_followers = self._interrupted_on_followers
         self._registry = registry
         self._tasks = tasks
         self._local = local
@@ -239,6 +241,10 @@ class StartHandler:
         self._registry.settle()
         plan = self._located(self._folder.replan(self._cuts()))
         client.send(structs.replace(plan, notes=(*plan.notes, *self._why_no_later(plan, newest))))
+
+    def _interrupted_on_followers(self, generation: int) -> list[EventRecord]:
+        inventories = self._registry.table.inventories.by_agent.values()
+        return [one.interrupted[generation] for one in inventories if generation in one.interrupted]
 
     def _why_no_later(self, plan: Plan, newest: int) -> list[str]:
         """Explain the steps that were lost with the coordinator, whose journal cannot say why."""

@@ -163,12 +163,13 @@ class FirstResults:
 
     @metered
     def _begin_backward(self, step: _Step, outputs: Any) -> None:
-        # A compiler and `torch.func` differentiate tensors that have no readable value.
-        is_real = not is_tracing() and not torch._C._are_functorch_transforms_active()
-        if is_real and threading.get_ident() == step.thread:
+        if not is_tracing() and threading.get_ident() == step.thread:
             self._optional.call(lambda: self._keep_loss(step, outputs))
 
     def _keep_loss(self, step: _Step, outputs: Sequence[Any]) -> None:
+        # Like a compiler, `torch.func` differentiates tensors that have no readable value.
+        if torch._C._are_functorch_transforms_active():
+            return
         loss = outputs[0] if outputs else None
         if not isinstance(loss, torch.Tensor) or loss.is_nested or loss.numel() != 1:
             return
