@@ -67,9 +67,11 @@ class CopyNews:
                 self._untold.append(self.failure)
         client = listener or next((one for one in server if one.role == "launcher"), None)
         while client is not None and self._untold:
-            news = self._untold.popleft()
+            news = self._untold[0]
             text = str(news) if news.is_over else f"WARNING: {news}"
-            server.send(client, Note(name=NEWS_KEY, at={}, facts={"text": text}))
+            if not server.send(client, Note(name=NEWS_KEY, at={}, facts={"text": text})):
+                return  # it has just gone, so the next turn tells another process
+            self._untold.popleft()
 
     def take_for_alerts(self) -> list[CopyFailure]:
         """Return the failures and recoveries since the last call.

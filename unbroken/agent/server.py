@@ -165,13 +165,15 @@ class Server:
         """The connection of a rank."""
         return next((client for client in self._clients.values() if client.rank == rank), None)
 
-    def send(self, client: Client, message: Message, fds: Sequence[int] = ()) -> None:
-        """Send to a client that may be gone by now."""
+    def send(self, client: Client, message: Message, fds: Sequence[int] = ()) -> bool:
+        """Send to a client that may be gone by now. Return False if it is."""
         try:
             client.send(message, fds)
         except OSError:
             self.drop(client)
+            return False
         self._adjust(client)
+        return True
 
     def drop(self, client: Client) -> None:
         """Close a connection after processing its queued messages, which may announce the step or

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import socket
 import threading
 
 import pytest
@@ -11,8 +12,10 @@ from typer.testing import CliRunner
 from tests.rigs.monitors import SkippingClock, placement
 from tests.rigs.tiny_run import end_agent, loss_of, open_run
 from tests.rigs.waiting import wait_until
+from unbroken.agent.channel import Channel
 from unbroken.agent.client import AgentClient, ask_agent
 from unbroken.agent.copy_news import CopyNews
+from unbroken.agent.server import Server
 from unbroken.cli.app import app
 from unbroken.cluster.health.monitor import NodeMonitor
 from unbroken.cluster.health.options import HealthOptions
@@ -63,6 +66,35 @@ def test_a_copy_that_was_given_up_has_not_recovered():
     news.hear([FAILED], {"to": URL, "error": "no route"})
     news.hear([], {"to": "", "error": ""})
     assert news.failure is None and len(news.take_for_alerts()) == 1
+
+
+def test_news_for_a_rank_that_has_just_gone_reaches_the_launcher(tmp_path, monkeypatch):
+    """The agent may learn of the recovery before it has seen that rank 0 closed its connection."""
+    monkeypatch.chdir(tmp_path)  # a socket's path must be short
+    address = "agent"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(address)
+        listener.listen()
+        listener.setblocking(False)
+        server = Server(listener, lambda client, hello: setattr(client, "hello", hello), id)
+        ends = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(2)]
+        for end in ends:
+            end.connect(address)
+        rank_0, launcher = map(Channel, ends)
+        rank_0.send(Hello(role="observer", pid=os.getpid(), tells_user=True), ())
+        launcher.send(Hello(role="launcher", pid=os.getpid()), ())
+        wait_until(lambda: (server.turn(0.01), len(list(server)) == 2)[1], "both are connected")
+        launcher.receive(1.0)  # the welcome
+        rank_0.close()
+
+        news = CopyNews(SystemClock())
+        news.hear([FAILED, DONE], {"to": URL, "error": ""})
+        news.tell(server)
+        news.tell(server)
+        texts = [launcher.receive(1.0)[0].facts["text"] for _ in range(2)]
+        launcher.close()
+        server.close()
+    assert "has failed" in texts[0] and "works again" in texts[1]
 
 
 class Training:
