@@ -90,7 +90,7 @@ class MemoryPolicy:
         self._was_recorded = settings.config.rescue  # a guess, until this process has made a step
         self._refusal = ""
         self._start_s = 0.0  # what starting the last one has cost the training thread
-        self._needs_slots = False
+        self._needs_slots = step == 0  # the optimizer has no state yet, so the slots are too small
         self._num_discards = 0
         self._paused_until_s = 0.0
 
