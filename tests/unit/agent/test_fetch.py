@@ -142,11 +142,13 @@ class NewNode:
         """Read step 2 on both ranks at once, check it, and return the bytes by origin."""
         plan = m.Plan(generation=1, step=2, source="memory", stored_world_size=WORLD_SIZE)
         parts = [part for holder in self.holders for part in holder.parts]
+        have_layouts = threading.Barrier(len(NEW_RANKS))  # before a holder dies at its first pull
 
         def read(rank):
             boxes = {FROZEN: None, TRAINED: None, SHARDED: Box((rank * SIZE,), (SIZE,))}
             memory = InMemory((), parts, SECRET, self.links[rank])
             with open_reader(plan, None, memory, None) as reader:
+                have_layouts.wait(60)
                 found = {piece.pointer: bytes(data) for piece, data in reader.read(boxes)}
             assert found == {pointer: value(pointer, 2, rank) for pointer in boxes}
             return reader.bytes_from
