@@ -102,6 +102,9 @@ def promised_steps(run, last_pass):
 
     The kill may fall into an update, or hit a state without a replica. So only a snapshot is
     certain, once the step after it has finished on all ranks. A rescue can only add to that.
+
+    If the interrupted step has left nothing to compare, a run's first resume repeats the last
+    finished step, from the snapshot before it.
     """
     finished = (last_pass - 1) // 2
     _, *records = journal(run)
@@ -112,7 +115,8 @@ def promised_steps(run, last_pass):
 
     snapshot = max(step for step in steps_of("captured") if step < finished)
     assert snapshot > 0, f"no snapshot in {FIRST_AFTER_S} s of training"
-    return range(finished if steps_of("rescued") else snapshot, finished + 2)
+    resumes_at_rescue = steps_of("rescued") and steps_of("interrupted")
+    return range(finished if resumes_at_rescue else snapshot, finished + 2)
 
 
 @pytest.mark.parametrize("stack", STACKS)
