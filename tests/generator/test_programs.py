@@ -132,6 +132,14 @@ def test_a_programs_own_passing_fault_does_no_harm(runner, names):
 
 
 @pytest.mark.long
+def test_an_error_that_hangs_in_its_clean_up_is_named_and_does_no_harm(runner):
+    program = Program(complete(["torchrun_3", "error_behind_finally", "appends_jsonl"]), 66)
+    result = runner.check(program)
+    assert_unharmed(result)
+    assert result.struck == ["its own"]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("parent", "seed", "phase"),
     [("direct", 1, "setup"), ("shell_script", 1, "setup"), ("shell_script", 4, "after")],

@@ -6,7 +6,7 @@ import sys
 import time
 
 while os.path.exists(sys.argv[1]):
-    time.sleep(0.05)
+    time.sleep(0.05)  # polls for the removal
 sys.argv = sys.argv[2:]
 sys.path.insert(0, os.path.dirname(sys.argv[0]))
 runpy.run_path(sys.argv[0], run_name="__main__")

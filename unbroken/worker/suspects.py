@@ -225,7 +225,7 @@ def _is_our_work(code: CodeType) -> bool:
 
 
 def _is_programs(code: CodeType) -> bool:
-    """Return True for code that the plain command runs too, whoever has called it."""
+    """Return True for code that the plain command runs too, regardless of its caller."""
     if code.co_filename.startswith(PACKAGE):
         return False
     # `reraise` brings the error of a DataLoader's worker.

@@ -49,6 +49,22 @@ habit(
     """,
     shuffle="torch.distributed.all_reduce(torch.zeros(1))",
 )
+habit(
+    "history",
+    "error_behind_finally",
+    3,
+    "torchtitan",
+    needs="ranks own_loop",
+    excludes="catches_errors",
+    imports="from progress import is_due",
+    batch="""
+    if (rank, step) == (1, 5) and is_due():
+        try:
+            raise KeyError("a label that is missing once")
+        finally:
+            torch.distributed.barrier()  # the other ranks wait in their backward pass
+    """,
+)
 
 habit("settings", "defaults", 55)
 habit("settings", "snapshot_every_3", 25, env={"UNBROKEN_SNAPSHOT_EVERY": "3 steps"})

@@ -79,7 +79,7 @@ if STARTER == "lightning":
 
 def wait_for(codes, end_all):
     while not any(codes()) and None in codes():
-        time.sleep(0.005)
+        time.sleep(0.005)  # polls the exit codes
     code = int(any(codes()))
     end_all()
     sys.exit(code)
