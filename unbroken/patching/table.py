@@ -548,6 +548,14 @@ LIGHTNING_SNAPSHOT = Declaration(
     AROUND_STEPS,
 )
 
+SWITCH_INTERVAL = Declaration(
+    Feature.RUN,
+    "sys.setswitchinterval",
+    "While a snapshot is being copied, let threads exchange the GIL within 50 microseconds.",
+    AROUND_STEPS,
+    registered_in="core/interpreter/gil",
+)
+
 MEGATRON_LOOP = Declaration(
     Feature.RUN,
     "megatron.training.training.{setup_model_and_optimizer,load_checkpoint,train,train_step,"

@@ -23,7 +23,8 @@ PAGE = ROOT / "docs/patches.md"
 TABLE_BEGINS = "<!-- The rest is written from unbroken/patching/table.py. -->\n"
 
 HOOK_CALL = re.compile(
-    r"\b(sys\.(?:addaudithook|setprofile|settrace)|signal\.signal|os\.register_at_fork"
+    r"\b(sys\.(?:addaudithook|setprofile|settrace|setswitchinterval)"
+    r"|signal\.signal|os\.register_at_fork"
     r"|faulthandler\.(?:enable|register)|torch\.library\.Library"
     r"|mallopt|prctl|libc\.signal|_set_terminate|set_custom_reduce_scatter"
     r"|_?register_(?:\w+_)?(?:hook|callback))\("

@@ -21,8 +21,10 @@ import torch
 from xxhash import xxh3_128
 
 from unbroken.core.errors import describe
+from unbroken.core.interpreter.gil import prompt_switches
 from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
+from unbroken.core.ports import COST_CLOCK
 from unbroken.snapshot.capture.streams import SharedStream, enter_side_thread
 from unbroken.store.pipeline import MAX_CPU_THREADS, rank_cores, side_by_side
 
@@ -58,15 +60,25 @@ def ring_threads(num_ranks: int = 0) -> int:
 
 
 def copy_and_hash(source: memoryview, target: memoryview | None, hasher: xxh3_128) -> None:
-    """Read host memory once for both. Neither holds the GIL."""
+    """Copy and hash host memory. Neither holds the GIL.
+
+    Small blocks are read from memory only once, but the GIL is needed twice for each. The blocks
+    therefore become large once this thread has waited for longer than it has worked.
+    """
     if target is None:
         hasher.update(source)
         return
     values, out = np.frombuffer(source, np.uint8), np.frombuffer(target, np.uint8)
-    for start in range(0, len(source), CACHED_BYTES):
-        block = values[start : start + CACHED_BYTES]
-        out[start : start + CACHED_BYTES] = block
-        hasher.update(block.data)
+    start, block_bytes = 0, CACHED_BYTES
+    began_s, began_cpu_s = COST_CLOCK.monotonic(), COST_CLOCK.thread_time()
+    with prompt_switches():
+        while start < len(source):
+            block = values[start : start + block_bytes]
+            out[start : start + block_bytes] = block
+            hasher.update(block.data)
+            start += block_bytes
+            if COST_CLOCK.monotonic() - began_s > 2 * (COST_CLOCK.thread_time() - began_cpu_s):
+                block_bytes = BUFFER_BYTES
 
 
 class Ring:
@@ -112,7 +124,8 @@ class Ring:
             is_parallel = num > 1 and threading.main_thread().is_alive()
             num = min(num, threads or ring_threads()) if is_parallel else 1
             self._buffers += [_Buffer(self._waiting) for _ in range(num - 1)]
-            list(side_by_side(self._buffers, serve, num))
+            with prompt_switches():
+                list(side_by_side(self._buffers, serve, num))
         self._buffers.clear()  # torch's allocator keeps their memory for the next snapshot
         return {piece: hasher.digest() for piece, hasher in self._hashers.items()}
 

@@ -19,6 +19,7 @@ import torch
 from xxhash import xxh3_128, xxh3_128_digest
 
 from unbroken.core.host.os import memory_file, yield_to_others
+from unbroken.core.interpreter.gil import prompt_switches
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import COST_CLOCK
 from unbroken.snapshot.capture import huge_pages
@@ -239,12 +240,14 @@ class TrailingThread:
         with contextlib.suppress(RuntimeError):  # a failed device fails the work too
             if device is not None:
                 enter_side_thread(device)
-        while not self.result.done():
-            with self._turnstile:
-                pass
-            with self._working:
-                self._advance()
-                self.cpu_s = COST_CLOCK.thread_time()
+        # The training thread gains too: it gives up the GIL for each operator.
+        with prompt_switches():
+            while not self.result.done():
+                with self._turnstile:
+                    pass
+                with self._working:
+                    self._advance()
+                    self.cpu_s = COST_CLOCK.thread_time()
 
     def _advance(self) -> None:
         if self.result.done():
