@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import os
 import queue
 import threading
@@ -46,12 +45,7 @@ def rank_cores(num_ranks: int = 0) -> float:
     with contextlib.suppress(OSError, ValueError):
         launcher = int(environment("UNBROKEN_LAUNCHER_PID") or os.getppid())
         shared = own | os.sched_getaffinity(launcher)
-    return min(len(own), min(len(shared), _cpu_quota()) / num_ranks)
-
-
-@functools.cache
-def _cpu_quota() -> float:
-    return cgroups.limits().processors or math.inf
+    return min(len(own), min(len(shared), cgroups.cpu_quota()) / num_ranks)
 
 
 def rank_threads() -> int:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import signal
 from collections.abc import Callable
 
@@ -27,6 +26,7 @@ from unbroken.cluster.launcher.release import POLL_S, Release
 from unbroken.cluster.launcher.rounds import Rounds
 from unbroken.cluster.launcher.shortages import Shortages
 from unbroken.cluster.launcher.signals import Interrupted
+from unbroken.cluster.launcher.spare_core import SpareCore
 from unbroken.cluster.launcher.stop_request import StopRequest
 from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
 from unbroken.cluster.leader.job_state import JobState, action_for
@@ -52,12 +52,6 @@ PAUSE_S = 300.0
 """How long workers may take to reach a step boundary and commit when the job is resized.
 
 No scheduler is waiting for them, so they get the job's own timeout if that is longer.
-"""
-
-FIRST_START_S = 60.0
-"""After this long, a restart is prepared although the workers have not opened a run.
-
-They may never do so.
 """
 
 TRAINING_S = 60.0
@@ -99,6 +93,7 @@ class Launcher:
         )
         self._idle_workers = IdleWorkers(meeting, pool, around)
         self._shortages = Shortages(pool, around)
+        self._spare_core = SpareCore(around.clock)
         self._recovery_alerts = RecoveryAlerts(around.events_to, around.clock)
         self._release: Release | None = None
         self._detected_s: float | None = None
@@ -193,21 +188,18 @@ class Launcher:
         self._offer_imports()
 
     def _may_import(self) -> bool:
-        """The fork server repeats the workers' imports, which must not take a core from their start
-        or their first step.
+        """Return True if the fork server and its standbys may begin to import libraries.
 
-        Hot standbys wait for those imports, and a user who asks for them accepts that cost.
+        Hot standbys wait for those imports, and are worth their cost. So is a quicker restart, once
+        the job has had one.
         """
-        standbys = self._pool.setup.hot_standbys
-        if standbys is not None and standbys.count:
-            return True
-        has_free_core = len(os.sched_getaffinity(0)) > len(self._pool.processes)
-        is_late = self._now() - self._rounds.started_s > FIRST_START_S
-        if has_free_core or is_late:
-            return True
-        if self._around.monitor.directory is None:  # no step will be reported without a run
-            return self._rounds.job.round > 0
-        return self._evidence.has_stepped()
+        job = self.meeting.peek()
+        is_awaited = job is not None and self._idle.standbys.has_work(job)
+        has_no_run = self._around.monitor.directory is None  # so no step will be reported
+        has_restarted = self._rounds.job.round > 0 and (has_no_run or self._evidence.has_stepped())
+        workers = [process.pid for process in self._pool.living.values()]
+        waited_s = self._now() - self._rounds.started_s
+        return is_awaited or has_restarted or self._spare_core.allows(workers, waited_s=waited_s)
 
     def _offer_imports(self) -> None:
         imports, job = self._idle.spare.imports, self.meeting.peek()

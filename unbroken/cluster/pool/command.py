@@ -156,7 +156,10 @@ class CommandPool(WorkerPool):
         Before that, it may be about to start a launcher, and its imports are not the workers'.
         """
         command = self._command
-        if command.members and not (command.has_launcher or command.with_members):
+        if command.has_launcher or command.with_members:
+            if self.setup.server is not None:
+                self.setup.server.stop_following()
+        elif command.members:
             super().prepare_restart(may_import=may_import)
 
     # Events

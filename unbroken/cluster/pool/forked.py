@@ -42,7 +42,7 @@ class ServerLost(RuntimeError):
 
 
 class _Successor(NamedTuple):
-    """A server that is still importing `entries`."""
+    """A server that is still importing `entries`. They are empty while it follows the log."""
 
     process: ForkedProcess
     connection: Connection
@@ -60,7 +60,7 @@ class ForkServer:
 
     def __init__(self, modules: Sequence[str], import_log: str = "") -> None:
         self.import_log = import_log
-        self._log_offset = 0
+        self._log = imports.Log(import_log)
         self._pending: list[imports.Import] = []
         self._successor: _Successor | None = None
         self._num_successors = 0
@@ -114,31 +114,68 @@ class ForkServer:
         with contextlib.suppress(ServerLost):
             self._warm_up()
 
+    def follow(self, argv: tuple[str, ...], per_worker: tuple[str, ...]) -> None:
+        """Repeat the imports of the first workers while they make them. `learn` ends this.
+
+        Call when they have just started. `Extend` describes the arguments.
+        """
+        if self.import_log and not (self._num_successors or self._learned):
+            self._extend([], argv, per_worker, self._log)
+
+    def stop_following(self) -> None:
+        """Undo `follow`, because that process has turned out to be no worker."""
+        if self._successor is not None and not self._successor.entries:
+            self._drop_successor()
+
     def learn(
-        self, argv: tuple[str, ...], per_worker: tuple[str, ...], say: Callable[[str], None]
+        self,
+        argv: tuple[str, ...],
+        per_worker: tuple[str, ...],
+        say: Callable[[str], None],
+        *,
+        may_import: bool = True,
     ) -> None:
         """Preload the libraries that the workers have imported.
 
         Call periodically; it never waits for an import.
 
         `Extend` describes `argv` and `per_worker`. Modules that are unsafe to preload are left to
-        the workers, and reported to `say`.
+        the workers, and reported to `say`. Without `may_import`, no new work begins.
         """
-        per_worker = tuple(name for name in per_worker if name not in self._devices)
-        for name in per_worker:
+        for name in set(per_worker) - self._devices.keys():
             self._inherited.pop(name, None)
-        if self._successor is not None and self._successor.connection.poll():
-            self._hear_successor(self._successor, say)
-        entries, self._log_offset = imports.read(self.import_log, self._log_offset)
+        successor = self._successor
+        if successor is not None and successor.connection.poll():
+            self._hear_successor(successor, say)
+        entries = self._log.read()[1] if self.import_log else []
         # Each new worker logs the skipped ones again.
         entries = [entry for entry in entries if entry.name not in self._tried]
         self._tried.update(entry.name for entry in entries)
         self._learned |= {entry.name: entry for entry in entries}
         self._pending += entries
-        if entries or not self._pending or self._successor is not None:
+
+        successor = self._successor
+        is_following = successor is not None and not successor.entries
+        # Most restarts need only what the set-up has imported, so they should not wait for a pause.
+        is_ready = not self._log.is_importing if is_following else not entries
+        if not (self._pending and is_ready):
             return
-        entries = self._pending
-        self._pending = []
+        if successor is None and may_import:
+            self._extend(self._pending, argv, per_worker)
+            self._pending = []
+        elif successor is not None and is_following:
+            self._successor = successor._replace(entries=self._pending)
+            self._pending = []
+            with contextlib.suppress(OSError):  # `_hear_successor` finds out why it has ended
+                successor.connection.send_bytes(b"")
+
+    def _extend(
+        self,
+        entries: list[imports.Import],
+        argv: tuple[str, ...],
+        per_worker: tuple[str, ...],
+        log: imports.Log | None = None,
+    ) -> None:
         self._num_successors += 1
         if self._num_successors >= MAX_SUCCESSORS:
             self.import_log = ""
@@ -147,9 +184,10 @@ class ForkServer:
             request = Extend(
                 entries=tuple(entries),
                 argv=argv,
-                per_worker=per_worker,
+                per_worker=tuple(name for name in per_worker if name not in self._devices),
                 is_careful=self._is_careful,
                 devices=self._devices,
+                log=log,
             )
             self._successor = _Successor(ForkedProcess(self._start(request, theirs)), ours, entries)
 
@@ -166,7 +204,7 @@ class ForkServer:
             {os.fsencode(name): os.fsencode(value) for name, value in devices.items()}
         )
         self._drop_successor()
-        self._log_offset = imports.read(self.import_log, self._log_offset)[1]
+        self._log.read()
         self._pending.clear()
         self._tried.clear()
         if self._fallback is not None:
@@ -178,7 +216,12 @@ class ForkServer:
     @property
     def is_learning(self) -> bool:
         """True while imports are on their way into the server."""
-        return bool(self._pending) or self._successor is not None
+        return bool(self._pending or (self._successor is not None and self._successor.entries))
+
+    @property
+    def has_importing_standbys(self) -> bool:
+        """True if each new standby may import a library for its local rank."""
+        return self._fallback is not None
 
     @property
     def num_learned(self) -> int:
@@ -221,7 +264,7 @@ class ForkServer:
         try:
             warmed = msgspec.json.decode(successor.connection.recv_bytes(), type=Warmed)
         except (EOFError, OSError):
-            name = successor.entries[0].name
+            name = successor.entries[0].name if successor.entries else "the first import"
             warmed = Warmed(
                 dropped={name: "or a later import ended the fork server"}, spoiled_by=name
             )

@@ -26,6 +26,7 @@ from unbroken.cluster.pool.torchrun import Assignment, Logs, arguments, variable
 from unbroken.cluster.without_torchrun import ERROR_FILE
 from unbroken.compat.torchrun import newer_option, start_process
 from unbroken.core.errors import Refused
+from unbroken.core.host.cgroups import usable_cores
 from unbroken.core.host.os import (
     exiting_code,
     group_members,
@@ -229,6 +230,9 @@ class WorkerPool:
             self.is_forked = False
             self._start_all()
         self.logs.follow()
+        has_core_left = usable_cores() >= len(self.processes) + 1  # a worker imports on one
+        if self.setup.server is not None and self.is_forked and has_core_left:
+            self.setup.server.follow(self._argv(0), tuple(self._envs[0]))
         for local, process in self.processes.items():
             self._events.worker("START", local, process.pid)
 
@@ -385,8 +389,10 @@ class WorkerPool:
         server = self.setup.server
         if server is None or not self.is_forked:
             return
-        if may_import:
-            server.learn(self._argv(0), tuple(self._envs[0]), self._slow_imports.append)
+        say = self._slow_imports.append
+        server.learn(self._argv(0), tuple(self._envs[0]), say, may_import=may_import)
+        if server.has_importing_standbys and not may_import:
+            return
         # A plain standby may import a library for its rank, at the expense of the hot ones.
         if self.setup.hot_standbys is not None and self.setup.hot_standbys.is_pending:
             return

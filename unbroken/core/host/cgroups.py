@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import io
+import math
 import os
 import re
 from collections.abc import Iterator
@@ -46,6 +47,17 @@ def limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
         processors=min(quotas, default=None),
         processes_free=min(processes, default=None),
     )
+
+
+@functools.cache
+def cpu_quota() -> float:
+    """Return how many cores' time this process's group may use, or infinity."""
+    return limits().processors or math.inf
+
+
+def usable_cores() -> float:
+    """Return the cores that this process may run on, or its quota if that is lower."""
+    return min(len(os.sched_getaffinity(0)), cpu_quota())
 
 
 def memory_limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:

@@ -3,7 +3,10 @@
 
 Local rank 0 logs each import of an installed library, including lazy ones that no reading of the
 script would find. The script's own modules are never logged. The log says enough about each module
-to check that it has the same result in the server.
+to check that it has the same result in the server. It has two lines of JSON for an import:
+
+    "peft"               when it begins
+    {"modules": ...}     when it has ended: an `Import`, or "" if it has failed
 """
 
 from __future__ import annotations
@@ -169,6 +172,8 @@ class _Recorder:
             return None
         if not self._stack:
             self._entry = Import()
+            with contextlib.suppress(OSError):
+                self._write(spec.name)
         # Comparing this takes a microsecond.
         now: dict[bytes, bytes] = os.environ._data  # type: ignore[attr-defined]
         if not self._stack or now != self._environment:
@@ -184,6 +189,8 @@ class _Recorder:
     def _end(self, *, is_complete: bool) -> None:
         loaded = self._stack.pop()
         if not is_complete:
+            if not self._stack:
+                self._write("")
             return
         loaded.fingerprint = fingerprint(loaded.name)
         if loaded.name == "numpy.random":  # its entropy, before another module can seed it
@@ -193,8 +200,11 @@ class _Recorder:
             unseeded = self._unseeded_now()
             for module in self._entry.modules:
                 module.unseeded = unseeded
-            with open(self._path, "ab") as file:
-                file.write(msgspec.json.encode(self._entry) + b"\n")
+            self._write(self._entry)
+
+    def _write(self, line: Import | str) -> None:
+        with open(self._path, "ab") as file:
+            file.write(msgspec.json.encode(line) + b"\n")
 
     def _unseeded_now(self) -> tuple[str, ...]:
         """Name the generators whose state follows, by draws alone, from the entropy that they had
@@ -206,19 +216,37 @@ class _Recorder:
         return tuple(name for name, key in keys.items() if hash(key) in self._unseeded[name])
 
 
-def read(path: str, offset: int) -> tuple[list[Import], int]:
-    """Return the log's entries from byte `offset`, and the offset after them."""
-    entries = []
-    with contextlib.suppress(OSError), open(path, "rb") as file:
-        file.seek(offset)
-        for line in file:
-            if not line.endswith(b"\n"):
-                break
-            offset += len(line)
-            # Torn by a kill; the next worker logs it again.
-            with contextlib.suppress(msgspec.MsgspecError):
-                entries.append(msgspec.json.decode(line, type=Import))
-    return entries, offset
+class Log(Struct):
+    """A reader of the file that `record` writes.
+
+    Attributes:
+        offset: How many bytes have been read.
+        is_importing: The last import that was read of has not ended.
+    """
+
+    path: str
+    offset: int = 0
+    is_importing: bool = False
+
+    def read(self) -> tuple[list[str], list[Import]]:
+        """Return the imports that have begun since the last call, and those that have ended."""
+        lines: list[Import | str] = []
+        with contextlib.suppress(OSError), open(self.path, "rb") as file:
+            file.seek(self.offset)
+            for line in file:
+                if not line.endswith(b"\n"):
+                    break
+                self.offset += len(line)
+                # Torn by a kill; the next worker logs it again.
+                with contextlib.suppress(msgspec.MsgspecError):
+                    lines.append(_decode_line(line))
+        if lines:
+            self.is_importing = isinstance(lines[-1], str) and bool(lines[-1])
+        begun = [line for line in lines if line and isinstance(line, str)]
+        return begun, [line for line in lines if isinstance(line, Import)]
+
+
+_decode_line = msgspec.json.Decoder(Import | str).decode
 
 
 def _gets_loop_hooks(spec: ModuleSpec) -> bool:

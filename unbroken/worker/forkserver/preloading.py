@@ -1,9 +1,9 @@
 """Repeat a worker's imports in a fork server, except those that a restarted worker could tell from
 its own.
 
-Each module is checked when it has loaded, so the innermost one is blamed. An import cannot be
-undone. To go on past a module that must be skipped, the server therefore lets a throw-away fork try
-the imports first, and repeats only those that were safe. The modules that import a skipped one are
+An import cannot be undone. To go on past a module that must be skipped, the server therefore lets a
+throw-away fork try the imports first, and repeats only those that were safe. That fork checks each
+module when it has loaded, so the innermost one is blamed. The modules that import a skipped one are
 skipped too. Their other dependencies are still loaded, and those usually take most of the time.
 
 Some libraries read LOCAL_RANK in their logger, which nearly all their modules import. A standby
@@ -20,7 +20,7 @@ import importlib
 import os
 import stat
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from multiprocessing import Pipe
 from typing import Any, NamedTuple, NoReturn
@@ -31,11 +31,12 @@ from msgspec import Struct
 from unbroken.core.host.os import die_with_parent, num_threads
 from unbroken.core.launch.attachment import ATTACHMENT
 from unbroken.core.launch.preload import ONE_THREAD
+from unbroken.core.ports import SystemClock
 from unbroken.core.restarts.devices import VARIABLES
 from unbroken.patching import table as declared
 from unbroken.worker.forkserver.early_environment import variables_read
-from unbroken.worker.forkserver.imports import Import, Loaded, fingerprint, variables
-from unbroken.worker.modules import around_each_load, twister_states
+from unbroken.worker.forkserver.imports import Import, Loaded, Log, fingerprint, variables
+from unbroken.worker.modules import around_each_load, is_installed, twister_states
 
 SERVER_ONLY = ONE_THREAD | {"SPT_NOENV": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Variables that keep a server safe to fork.
@@ -50,6 +51,8 @@ Libraries read them only when they go through all variables.
 """
 
 CUDA_DRIVER = "libcuda.so.1"
+
+LOG_POLL_S = 0.02
 
 MAX_PROBES = 1000
 """Each costs a fork. After so many, the remaining imports are left to the workers."""
@@ -101,6 +104,37 @@ def repeat_all(entries: Sequence[Import], on_offence: Callable[[Offence], NoRetu
     """Repeat the imports in this process, which is spoiled if `on_offence` is called."""
     _remember(entries)
     _import([entry.name for entry in entries], on_offence)
+
+
+def repeat_alongside(
+    log: Log, should_end: Callable[[float], bool], on_offence: Callable[[Offence], NoReturn]
+) -> None:
+    """Begin each import when the worker does, and compare the results at the end.
+
+    A worker's imports use one core, and its training may use all. `should_end` waits for at most
+    the given time. This process is spoiled if `on_offence` is called.
+    """
+
+    def begun() -> Iterator[str]:
+        is_ending = False
+        while True:
+            names, entries = log.read()
+            _remember(entries)
+            yield from names
+            if is_ending and not log.is_importing:
+                return
+            if is_ending:
+                SystemClock().sleep(LOG_POLL_S)
+            is_ending = should_end(LOG_POLL_S)
+
+    loads: list[_Load] = []
+    _import(begun(), on_offence, unjudged=loads)
+    for load in loads:
+        if load.stack[0] not in _seen:
+            on_offence(Offence(load.stack, "has failed in the worker"))
+        if reason := _own_import(load.stack[-1]):
+            on_offence(Offence(load.stack, reason))
+        _judge(load, on_offence)
 
 
 def repeat_safe(
@@ -246,7 +280,7 @@ def _probe(names: Sequence[str]) -> tuple[int, Offence | None]:
     if (pid := os.fork()) == 0:
         try:
             die_with_parent()
-            _import(names, report, lambda: writing.send_bytes(b""))
+            _import(names, report, on_safe=lambda: writing.send_bytes(b""))
         finally:
             os._exit(0)
     writing.close()
@@ -264,20 +298,49 @@ def _probe(names: Sequence[str]) -> tuple[int, Offence | None]:
 
 
 def _import(
-    names: Sequence[str],
+    names: Iterable[str],
     on_offence: Callable[[Offence], NoReturn],
-    on_safe: Callable[[], object] = bool,
+    *,
+    on_safe: Callable[[], object] | None = None,
+    unjudged: list[_Load] | None = None,
 ) -> None:
+    """Import modules, and check each load.
+
+    Args:
+        on_safe: Called after each import by a probe, which must find the very module to blame.
+        unjudged: Gets the loads, because the worker's records of them are not complete yet.
+    """
     with variables_read() as read:
-        checker = _Checker(read, on_offence)
+        checker = _Checker(read, on_offence, unjudged, is_probe=on_safe is not None)
         stop_checking = around_each_load(declared.IMPORT_LOG, checker.load)
         for name in names:
             try:
                 importlib.import_module(name)
             except BaseException:  # noqa: BLE001  (a module may also call sys.exit)
                 on_offence(Offence([name], _raised(), has_raised=True))
-            on_safe()
+            if on_safe is not None:
+                on_safe()
         stop_checking()
+
+
+class _Load(NamedTuple):
+    """What has happened while a module loaded.
+
+    Attributes:
+        stack: The modules that were importing it, and then its own name.
+        read: The variables that it has read, apart from those that only its imports read.
+        environment: All variables before the load, if it has read any.
+        effects: What it has changed in the process.
+        fingerprint: See `Loaded.fingerprint`.
+        error: What it has raised, or "".
+    """
+
+    stack: list[str]
+    read: set[str]
+    environment: dict[bytes, bytes]
+    effects: _Effects
+    fingerprint: int | None
+    error: str
 
 
 class _Checker:
@@ -286,74 +349,106 @@ class _Checker:
     An offence does not raise, because libraries catch the errors of their imports.
     """
 
-    def __init__(self, read: set[str], on_offence: Callable[[Offence], NoReturn]) -> None:
+    def __init__(
+        self,
+        read: set[str],
+        on_offence: Callable[[Offence], NoReturn],
+        unjudged: list[_Load] | None,
+        *,
+        is_probe: bool,
+    ) -> None:
         self._read = read
         self._on_offence = on_offence
+        self._unjudged = unjudged
+        self._is_probe = is_probe
         self._stack: list[str] = []
 
     def load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:
         self._stack.append(spec.name)
         if spec.name in _skipped:
             self._on_offence(Offence(self._stack))
-        seen = _seen.get(spec.name)
-        if seen is not None and seen.loaded.own_module:
-            self._on_offence(
-                Offence(
-                    self._stack,
-                    f"imports {seen.loaded.own_module}, which is not an installed library",
-                )
-            )
+        if reason := _own_import(spec.name):
+            self._on_offence(Offence(self._stack, reason))
+        if self._unjudged is not None and not is_installed(spec):
+            self._on_offence(Offence(self._stack, "is not an installed library"))
         read_by_importer = set(self._read)
-        before = _State.now()
+        environment = dict(os.environ._data)  # type: ignore[attr-defined]
+        # Reading the state around each of a trainer's modules takes a second.
+        before = _State.now() if self._is_probe or len(self._stack) == 1 else None
         self._read.clear()
-        is_complete = False
+        error = ""
         try:
-            module = load(spec)
-            is_complete = True
+            return load(spec)
+        except BaseException:
+            error = _raised()
+            raise
         finally:
-            if reason := self._difference(before, seen, is_complete=is_complete) or unsafe():
-                self._on_offence(
-                    Offence(self._stack, reason, has_raised=not is_complete and reason == _raised())
-                )
+            read = self._read - SERVER_ONLY.keys() - _SET_BY_ATTACHING
+            found = _Load(
+                stack=list(self._stack),
+                read=read,
+                environment=environment if read else {},
+                effects=_Effects() if before is None else before.effects_since(),
+                fingerprint=None if error else fingerprint(spec.name),
+                error=error,
+            )
+            if self._unjudged is None:
+                _judge(found, self._on_offence)
+            else:
+                self._unjudged.append(found)
             self._stack.pop()
             self._read.clear()
             self._read.update(read_by_importer)
-        return module
 
-    def _difference(self, before: _State, seen: _Seen | None, *, is_complete: bool) -> str:
-        """Return why workers must not inherit the module that has just loaded, or ""."""
-        read = self._read - SERVER_ONLY.keys() - _SET_BY_ATTACHING
-        _device_lists_read.update(read & VARIABLES.keys())
-        context = next((_seen[name] for name in reversed(self._stack) if name in _seen), None)
-        if read and context is not None:
-            ours = variables(before.environment | _recorded_as)
-            if differing := sorted(
-                name for name in read if _differs(name, ours, context.variables)
-            ):
-                return _reads(differing)
-        after = _State.now()
-        if opened := after.files - before.files:
-            return f"keeps {min(opened)} open, which all workers would share"
-        # A draw is harmless while nothing has seeded the generator: each worker's later numbers are
-        # random either way.
-        used = {
-            name for name, state in before.generators.items() if after.generators.get(name) != state
-        }
-        if used.difference(context.loaded.unseeded if context is not None else ()):
-            return "seeds a global random number generator, or draws from a seeded one"
-        if seen is None:
-            return ""
-        if not is_complete:
-            return "" if seen.loaded.name in _raised_in_worker else _raised()
-        if seen.loaded.fingerprint != fingerprint(seen.loaded.name):
-            return "is defined differently in the script, which may patch a library first"
+
+def _judge(load: _Load, on_offence: Callable[[Offence], NoReturn]) -> None:
+    if reason := _difference(load) or load.effects.unsafe:
+        on_offence(Offence(load.stack, reason, has_raised=reason == load.error))
+
+
+def _own_import(name: str) -> str:
+    """Return a reason if this module has imported one of the script's in the worker, or ""."""
+    own_module = _seen[name].loaded.own_module if name in _seen else ""
+    return own_module and f"imports {own_module}, which is not an installed library"
+
+
+def _difference(load: _Load) -> str:
+    """Return why workers must not inherit a module, or ""."""
+    _device_lists_read.update(load.read & VARIABLES.keys())
+    context = next((_seen[name] for name in reversed(load.stack) if name in _seen), None)
+    if load.read and context is not None:
+        ours = variables(load.environment | _recorded_as)
+        if differing := sorted(
+            name for name in load.read if _differs(name, ours, context.variables)
+        ):
+            return _reads(differing)
+    if load.effects.opened:
+        return f"keeps {min(load.effects.opened)} open, which all workers would share"
+    # A draw is harmless while nothing has seeded the generator: each worker's later numbers are
+    # random either way.
+    if load.effects.generators.difference(context.loaded.unseeded if context is not None else ()):
+        return "seeds a global random number generator, or draws from a seeded one"
+    seen = _seen.get(load.stack[-1])
+    if seen is None:
         return ""
+    if load.error:
+        return "" if seen.loaded.name in _raised_in_worker else load.error
+    if seen.loaded.fingerprint != load.fingerprint:
+        return "is defined differently in the script, which may patch a library first"
+    return ""
+
+
+class _Effects(NamedTuple):
+    """The files that a module has left open, the generators that it has used, and `unsafe()`."""
+
+    opened: frozenset[str] = frozenset()
+    generators: frozenset[str] = frozenset()
+    unsafe: str = ""
 
 
 class _State(NamedTuple):
     """What a module may change that workers would notice."""
 
-    environment: dict[bytes, bytes]
     files: set[str]
     generators: dict[str, object]
 
@@ -362,7 +457,14 @@ class _State(NamedTuple):
         generators: dict[str, object] = {**twister_states()}
         if (torch := _torch()) is not None:
             generators["torch"] = torch.default_generator.get_state().numpy().tobytes()
-        return cls(dict(os.environ._data), _open_files(), generators)  # type: ignore[attr-defined]
+        return cls(_open_files(), generators)
+
+    def effects_since(self) -> _Effects:
+        now = _State.now()
+        used = (
+            name for name, state in self.generators.items() if now.generators.get(name) != state
+        )
+        return _Effects(frozenset(now.files - self.files), frozenset(used), unsafe())
 
 
 def _accelerator() -> Any:

@@ -104,6 +104,9 @@ class Extend(Struct, frozen=True, kw_only=True, tag=True):
     `argv` is that worker's command line, and `per_worker` names the variables that the launcher
     sets for each worker. A careful successor tries each import in a fork first, which takes twice
     as long. `devices` has the variables that list the visible devices of all workers.
+
+    With a `log`, the successor takes the imports from there while the worker makes them, until the
+    launcher sends it an empty message.
     """
 
     entries: tuple[imports.Import, ...]
@@ -111,6 +114,7 @@ class Extend(Struct, frozen=True, kw_only=True, tag=True):
     per_worker: tuple[str, ...]
     is_careful: bool = False
     devices: dict[str, str] = {}
+    log: imports.Log | None = None
 
 
 class Park(Struct, frozen=True, kw_only=True, tag=True):
@@ -330,8 +334,11 @@ def _succeed(
         )
         os._exit(0)
 
-    with _silenced():
-        if request.is_careful:
+    with _silenced(), without_collections():
+        if request.log is not None:
+            preloading.repeat_alongside(request.log, connection.poll, give_up)
+            connection.recv_bytes()
+        elif request.is_careful:
             skipped = preloading.repeat_safe(request.entries, give_up)
         else:
             preloading.repeat_all(request.entries, give_up)

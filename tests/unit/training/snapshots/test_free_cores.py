@@ -40,7 +40,7 @@ def test_each_rank_on_an_accelerator_needs_idle_time(idle_cores, exist, monkeypa
     clock = HandClock()
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
     monkeypatch.setattr(cgroups, "limits", cgroups.Limits)
-    monkeypatch.setattr(pipeline, "_cpu_quota", lambda: math.inf)
+    monkeypatch.setattr(pipeline.cgroups, "cpu_quota", lambda: math.inf)
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(16)))
     monkeypatch.setattr(FreeCores, "_read_idle_s", lambda self: idle_cores * clock.monotonic())
     cores = FreeCores(clock, busy_threads=16, on_accelerator=True)
@@ -55,7 +55,7 @@ def test_the_ring_takes_a_ranks_share_of_the_cores_also_if_it_is_bound_to_them(
     own, quota, threads, monkeypatch
 ):
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
-    monkeypatch.setattr(pipeline, "_cpu_quota", lambda: quota)
+    monkeypatch.setattr(pipeline.cgroups, "cpu_quota", lambda: quota)
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(48 if pid else own)))
     assert ring_threads() == threads
 
@@ -64,7 +64,7 @@ def test_the_ring_takes_a_ranks_share_of_the_cores_also_if_it_is_bound_to_them(
 def test_the_ranks_share_the_cores_that_slurm_gives_their_launcher(launcher, monkeypatch):
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
     monkeypatch.setenv("UNBROKEN_LAUNCHER_PID", launcher)
-    monkeypatch.setattr(pipeline, "_cpu_quota", lambda: math.inf)
+    monkeypatch.setattr(pipeline.cgroups, "cpu_quota", lambda: math.inf)
     monkeypatch.setattr("os.getppid", lambda: 99)
     in_job = (0, int(launcher or 99))
     monkeypatch.setattr(

@@ -27,11 +27,15 @@ WARM = (
 )
 
 
+PER_WORKER = ("RANK", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
+
+
 class Job:
     """A fork server, a script, and a folder of installed libraries."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, follows: bool) -> None:
         self.folder = folder
+        self._follows = follows
         self.said: list[str] = []
         self.server = ForkServer(("preloaded",), str(folder / "imports"))
         self._argv = (str(folder / "script.py"),)
@@ -52,27 +56,28 @@ class Job:
             import_log=self.server.import_log,
             **streams,
         )
-        ForkedProcess(self.server.fork(order)).wait(120)
+        worker = ForkedProcess(self.server.fork(order))
+        if self._follows:
+            self.server.follow(self._argv, PER_WORKER)
+        worker.wait(120)
         return out.read_text().strip()
 
-    def tick(self) -> bool:
+    def tick(self, *, may_import: bool = True) -> bool:
         """Return True when there is nothing left to learn."""
-        self.server.learn(
-            self._argv, ("RANK", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES"), self.said.append
-        )
-        return not self.server._pending and self.server._successor is None
+        self.server.learn(self._argv, PER_WORKER, self.said.append, may_import=may_import)
+        return not self.server.is_learning
 
     def learn(self) -> None:
         wait_until(self.tick, "the end of learning", 120)
 
 
-@pytest.fixture
-def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
+@pytest.fixture(params=["afterwards", "alongside"])
+def job(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "own.py").write_text("import first")
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path / 'site-packages'}:{search_path()}")
     monkeypatch.setenv("RANK", "0")  # as Kubernetes operators do
-    made = Job(tmp_path)
+    made = Job(tmp_path, follows=request.param == "alongside")
     made.install(first="def f(): pass\nclass Base: pass", odd="")
     made.install(
         preloaded="import os; os.environ['SET_IN_SERVER'] = '1'",
@@ -99,6 +104,38 @@ def test_libraries_are_preloaded_lazy_ones_too_but_not_the_scripts_modules(job: 
     job.learn()
     assert job.run(f"{WARM}; import os; print(os.environ['SET_BY_ODD'])") == "first odd last\nyes"
     assert not job.said and not is_alive(first_server)
+
+
+MEETS_ITS_TWIN = """
+import os, time
+os.mkdir(f"{os.path.dirname(__file__)}/importer-{os.getpid()}")
+while sum(name.startswith("importer-") for name in os.listdir(os.path.dirname(__file__))) < 2:
+    time.sleep(0.01)  # polls for the other process
+"""
+
+
+@pytest.mark.parametrize("job", ["alongside"], indirect=True)
+def test_the_server_imports_while_the_worker_does_and_needs_no_core_afterwards(job: Job) -> None:
+    job.install(odd=MEETS_ITS_TWIN)
+    assert job.run("import odd, last") == ""
+    wait_until(lambda: job.tick(may_import=False), "the end of learning", 60)
+    assert job.run(WARM) == "odd last" and not job.said
+
+
+@pytest.mark.parametrize("job", ["afterwards"], indirect=True)
+def test_no_import_begins_without_a_spare_core(job: Job) -> None:
+    job.run("import last")
+    assert not any(job.tick(may_import=False) for _ in range(3))
+    assert job.server.pids == [job.server.pid]
+    job.learn()
+    assert job.run(WARM) == "last"
+
+
+def test_a_library_that_has_failed_only_in_the_worker_is_not_preloaded(job: Job) -> None:
+    job.install(odd="import first; assert not hasattr(first, 'is_set_up')")
+    job.run("import first; first.is_set_up = True\ntry: import odd\nexcept Exception: import last")
+    job.learn()
+    assert job.run(WARM) == "first last"
 
 
 def test_a_module_that_fails_in_an_import_cycle_and_loads_later_is_preloaded(job: Job) -> None:
