@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import unbroken
 from tests.rigs.deepspeed_on_cpus import adapt_deepspeed
 from tests.rigs.forked_ranks import raise_in_step, serve
+from unbroken.snapshot import slots
 from unbroken.snapshot.capture import copying
 from unbroken.training.own_loops.own_loop import content_digest
 
@@ -221,7 +222,9 @@ def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, raise_in=0, *
     os.environ |= {"UNBROKEN_FAULTS": json.dumps(faults if kill_in else [])}
     if raise_in:
         raise_in_step(raise_in, attempt)
-    copying.LARGE_BYTES = 64  # so that these small tensors take the paths of large ones
+    copying.LARGE_BYTES = slots.LARGE_BYTES = (
+        64  # so that these small tensors take the paths of large ones
+    )
     assert deepspeed.__version__.startswith("0.16.") == ("oldest" in setup)
     options = {"lose_at_most": "1 step"} | options
     try:

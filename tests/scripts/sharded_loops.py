@@ -29,6 +29,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import tests.rigs.cpu_fsdp  # noqa: F401
 import unbroken
 from tests.rigs.forked_ranks import raise_in_step, serve
+from unbroken.snapshot import slots
 from unbroken.snapshot.capture import copying
 from unbroken.training.own_loops import own_data
 from unbroken.training.own_loops.batch_digest import content_digest
@@ -265,7 +266,9 @@ def job(loops, folder, loop, layout, batch=2, attempt=0, kill_in=0, raise_in=0):
     if raise_in:
         raise_in_step(raise_in, attempt)
     own_data.MAX_GATHERED_RANKS = 2  # so that three ranks report their steps as a large job does
-    copying.LARGE_BYTES = 64  # and so that replicas divide these small tensors among their slots
+    copying.LARGE_BYTES = slots.LARGE_BYTES = (
+        64  # and so that replicas divide these small tensors among their slots
+    )
     return loops[loop](
         None if Path(folder).name == "plain" else folder, layout, batch, Observer(folder, attempt)
     )

@@ -34,6 +34,7 @@ from unbroken.core.errors import (
     describe,
 )
 from unbroken.core.host.os import yield_to_others
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.journal.events import (
     COLLECT_FAILED,
     MEMORY_ALTERED,
@@ -199,6 +200,7 @@ class Persister:
         return Outcome(job.cut, seconds, state_root, cpu_s=COST_CLOCK.process_time() - start_cpu_s)
 
 
+@without_collections()
 def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
     """Write and commit one snapshot, and return its state root.
 

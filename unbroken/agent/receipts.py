@@ -21,13 +21,16 @@ from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.codec.finite import poison
 from unbroken.core.errors import SaveFailed, UnbrokenError, Unsound, describe
 from unbroken.core.host.hosts import own_node_name
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.limits import PERSIST_TIMEOUT_S
 from unbroken.core.tensors.ownership import ShardMap
 from unbroken.snapshot.memory_source import Diverged, Key, MemorySource, first_few
 from unbroken.snapshot.node_snapshot import Verifier
+from unbroken.store.packs.layout import is_large
 from unbroken.store.packs.parts import Part
 
 
+@without_collections()
 def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
     """Answer a request for one part of a snapshot.
 
@@ -91,8 +94,12 @@ def node_state(source: MemorySource) -> NodeState:
     """
     parts: dict[int | None, list[Part]] = {rank: [] for rank in (None, *source.ranks)}
     for key, staged in source.staged.items():
-        verifier = Verifier(staged)
-        parts[key.rank].append(Part(staged.piece, staged.data, verifier.finish, verifier.advance))
+        if is_large(len(staged.data)):
+            verifier = Verifier(staged)
+            part = Part(staged.piece, staged.data, verifier.finish, verifier.advance)
+        else:  # it is read at once
+            part = Part(staged.piece, staged.data, staged.verify)
+        parts[key.rank].append(part)
     return NodeState(parts[None], {rank: parts[rank] for rank in source.ranks})
 
 

@@ -60,11 +60,11 @@ SAMPLE_IN_ERROR = Declaration(
 AFTER_FORK = Declaration(
     Feature.WORKER,
     "os.register_at_fork",
-    "Prepare a forked loader's worker for the row above, and forget the parent's observers of "
-    "fetches.",
+    "Prepare a forked loader's worker for the row above, forget the parent's observers of "
+    "fetches, and resume the garbage collector if it was paused for a walk over the state.",
     ALWAYS,
     is_permanent=True,
-    registered_in="core/interpreter/bad_sample data/fetch_watch",
+    registered_in="core/interpreter/bad_sample data/fetch_watch core/interpreter/garbage",
 )
 
 STACK_DUMPS = Declaration(

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
+from functools import cached_property
+from itertools import filterfalse
 from typing import NamedTuple
 
 from xxhash import xxh3_128
@@ -17,6 +19,9 @@ from xxhash import xxh3_128
 from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import Piece
 from unbroken.snapshot.slots import Slot, checksum
+
+_Listed = tuple[Piece, bytes]
+"""A piece and its fingerprint."""
 
 
 class Staged(NamedTuple):
@@ -90,24 +95,30 @@ class NodeSnapshot:
 
     def __init__(self, slots: Sequence[Slot]) -> None:
         self._slots = {slot: slot.stamp for slot in slots}
-        self._stored: dict[tuple[Piece, bytes], dict[int, Staged]] = defaultdict(dict)
-        self._listed: dict[int, list[tuple[Piece, bytes]]] = {}
+        self._stored: dict[int, dict[_Listed, Staged]] = defaultdict(dict)
+        self._listed: dict[int, list[_Listed]] = {}
         self._stages: dict[int, set[int]] = defaultdict(set)
         steps = set()
         for slot in slots:
             index, data = slot.index(), slot.data()
-            listed = list(zip(index.pieces, slot.hashes(index), strict=True))
-            for placed, hashes in listed:
-                if placed.is_stored:
-                    view = data[placed.offset : placed.offset + placed.size_bytes]
-                    self._stored[placed.piece, hashes.fingerprint][index.rank] = Staged(
-                        index.rank, placed.piece, view, *hashes, slot
-                    )
+            checksums, fingerprints = slot.hash_columns(index)
+            pieces = [placed.piece for placed in index.pieces]
+            listed = list(zip(pieces, fingerprints, strict=True))
+            self._stored[index.rank] |= {
+                key: Staged(
+                    index.rank,
+                    placed.piece,
+                    data[placed.offset : placed.offset + placed.size_bytes],
+                    value,
+                    key[1],
+                    slot,
+                )
+                for placed, key, value in zip(index.pieces, listed, checksums, strict=True)
+                if placed.is_stored
+            }
             if not slot.frozen_id:
-                self._listed[index.rank] = [
-                    (placed.piece, hashes.fingerprint) for placed, hashes in listed
-                ]
-                if any(placed.piece.scope == "logical" for placed in index.pieces):
+                self._listed[index.rank] = listed
+                if any(piece.scope == "logical" for piece in pieces):
                     self._stages[index.stage].add(index.rank)
                 steps.add(
                     (index.step, index.generation, index.world_size, index.milestone, index.early)
@@ -127,35 +138,34 @@ class NodeSnapshot:
 
     def of_rank(self, rank: int) -> list[Staged]:
         """Return all pieces of a rank. Raises Damaged if the bytes of one are in no slot."""
-        return [self._find(rank, *listed) for listed in self._listed[rank]]
+        return self._find(rank, self._listed[rank])
 
     def own(self, rank: int) -> list[Staged]:
         """Return the pieces that belong to this rank alone, such as its random state."""
-        return [
-            self._find(rank, piece, fingerprint)
-            for piece, fingerprint in self._listed[rank]
-            if piece.scope == "rank"
-        ]
+        return self._find(rank, [one for one in self._listed[rank] if one[0].scope == "rank"])
 
     def shared(self) -> list[Staged]:
         """Return each logical piece and each distinct shard once. Check `diverged` first."""
-        return [
-            self._find(min(holders), *holders[min(holders)]) for holders in self._holders().values()
-        ]
+        common, holders = self._logical
+        found = self._find(self.ranks[0], common)
+        for by_rank in holders:
+            found += self._find(min(by_rank), [by_rank[min(by_rank)]])
+        return found
 
     def diverged(self) -> dict[str, list[int]]:
         """Return the logical pieces whose replicas differ, each with the ranks that disagree with
         the lowest one.
         """
         found: dict[str, set[int]] = defaultdict(set)
-        for holders in self._holders().values():
+        for holders in self._logical[1]:
             piece = holders[min(holders)][0]
             ranks = set(holders)
             if not piece.offsets:  # a whole tensor must not be missing on a rank of the same stage
                 ranks = ranks.union(*(stage for stage in self._stages.values() if stage & ranks))
             first = holders.get(min(ranks))
-            found[piece.pointer] |= {rank for rank in ranks if holders.get(rank) != first}
-        return {pointer: sorted(ranks) for pointer, ranks in sorted(found.items()) if ranks}
+            if odd := {rank for rank in ranks if holders.get(rank) != first}:
+                found[piece.pointer] |= odd
+        return {pointer: sorted(ranks) for pointer, ranks in sorted(found.items())}
 
     def close(self) -> None:
         """Close the slots. Call only if they were opened for this object."""
@@ -163,21 +173,33 @@ class NodeSnapshot:
         for slot in self._slots:
             slot.close()
 
-    def _holders(self) -> dict[Hashable, dict[int, tuple[Piece, bytes]]]:
-        found: dict[Hashable, dict[int, tuple[Piece, bytes]]] = defaultdict(dict)
-        for rank in self.ranks:
-            for piece, fingerprint in self._listed[rank]:
-                if piece.scope == "logical":
-                    found[piece.pointer, piece.offsets and (piece.offsets, piece.shape)][rank] = (
-                        piece,
-                        fingerprint,
-                    )
-        return found
+    @cached_property
+    def _logical(self) -> tuple[list[_Listed], list[dict[int, _Listed]]]:
+        """The logical pieces that are equal on all ranks, and each other one on its holders.
 
-    def _find(self, rank: int, piece: Piece, fingerprint: bytes) -> Staged:
-        copies = self._stored.get((piece, fingerprint))
-        if not copies:
-            raise Damaged(
-                f"memory slot of rank {rank}", f"no slot holds its value of {piece.pointer}"
-            )
-        return copies.get(rank) or copies[min(copies)]
+        Most pieces are of the first kind, which sets find without a Python call for each.
+        """
+        first, *others = (self._listed[rank] for rank in self.ranks)
+        logical = [one for one in first if one[0].scope == "logical"]
+        if not others:
+            return logical, []
+        common = set(logical).intersection(*others)
+        holders: dict[Hashable, dict[int, _Listed]] = defaultdict(dict)
+        for rank in self.ranks:
+            for listed in filterfalse(common.__contains__, self._listed[rank]):
+                if (piece := listed[0]).scope == "logical":
+                    box = piece.offsets and (piece.offsets, piece.shape)
+                    holders[piece.pointer, box][rank] = listed
+        return list(filter(common.__contains__, logical)), list(holders.values())
+
+    def _find(self, rank: int, listed: Iterable[_Listed]) -> list[Staged]:
+        own = self._stored[rank]
+        return [own.get(one) or self._of_replica(rank, one) for one in listed]
+
+    def _of_replica(self, rank: int, listed: _Listed) -> Staged:
+        for other in sorted(self._stored):
+            if found := self._stored[other].get(listed):
+                return found
+        raise Damaged(
+            f"memory slot of rank {rank}", f"no slot holds its value of {listed[0].pointer}"
+        )

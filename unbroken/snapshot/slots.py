@@ -17,7 +17,9 @@ import itertools
 import mmap
 import os
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
+from operator import attrgetter
 from typing import ClassVar, Literal, NamedTuple
 
 import msgspec
@@ -26,7 +28,7 @@ from xxhash import xxh3_128, xxh3_128_digest
 
 from unbroken.core.errors import Damaged, UnbrokenError
 from unbroken.core.host.os import available_memory_bytes, fill_memory, map_pages
-from unbroken.core.journal.records import SlotIndex
+from unbroken.core.journal.records import Piece, SlotIndex
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import MAX_JSON_BYTES, MAX_PIECES
 from unbroken.core.ports import Buffer
@@ -37,6 +39,9 @@ State = Literal["free", "writing", "ready", "draining"]
 HEADER_BYTES = 4096
 FORMAT = 2
 MAGIC = b"unbroken/slot\0\0\0"
+
+LARGE_BYTES = 16 << 10
+"""Smaller pieces are stored by every rank in every snapshot."""
 
 RESERVE_BYTES = 64 << 20
 """Memory that must remain free after a slot is allocated."""
@@ -77,6 +82,11 @@ class Hashes(NamedTuple):
     fingerprint: bytes
 
 
+def pack_hashes(hashes: Iterable[tuple[bytes, bytes]]) -> bytes:
+    """Return checksums and fingerprints as a slot stores them."""
+    return b"".join(itertools.starmap(_HASHES.pack, hashes))
+
+
 def checksum(data: Buffer) -> bytes:
     """Return the XXH3-128 of `data`.
 
@@ -105,17 +115,14 @@ def _data_offset(index_bytes: int, num_pieces: int) -> int:
 
 def slot_bytes(index: SlotIndex) -> int:
     """Size in bytes of a slot that holds a snapshot like this one, at any later step."""
-    return _data_offset(
-        len(msgspec.json.encode(index)) + _STEP_DIGITS_BYTES, len(index.pieces)
-    ) + _align(_data_bytes(index))
+    contents = Contents.of(index)
+    without_pieces = msgspec.json.encode(msgspec.structs.replace(index, pieces=()))
+    index_bytes = len(without_pieces) - len("[]") + len(contents.encoded) + _STEP_DIGITS_BYTES
+    return _data_offset(index_bytes, len(index.pieces)) + _align(contents.data_bytes)
 
 
 class Contents:
-    """What follows from an index's pieces alone. Most snapshots have the same as the last.
-
-    Attributes:
-        spans: Where each stored piece lies in the data area.
-    """
+    """What follows from an index's pieces alone. Most snapshots have the same as the last."""
 
     _newest: ClassVar[Contents | None] = None
 
@@ -124,11 +131,22 @@ class Contents:
         self.pieces = [one.piece for one in index.pieces]
         self.encoded = msgspec.Raw(msgspec.json.encode(index.pieces))
         self.data_bytes = _data_bytes(index)
-        self.spans = {
-            one.piece: slice(one.offset, one.offset + one.size_bytes)
-            for one in index.pieces
-            if one.is_stored
-        }
+
+    @cached_property
+    def all_spans(self) -> list[slice]:
+        """Where each piece lies in the data area, in the order of the index."""
+        return [slice(one.offset, one.offset + one.size_bytes) for one in self._placed]
+
+    @cached_property
+    def are_small(self) -> list[bool]:
+        """Whether each piece is small and in this slot."""
+        return [one.size_bytes < LARGE_BYTES and one.is_stored for one in self._placed]
+
+    @cached_property
+    def spans(self) -> dict[Piece, slice]:
+        """Where each stored piece lies."""
+        pairs = zip(self.pieces, self.all_spans, strict=True)
+        return dict(itertools.compress(pairs, map(attrgetter("is_stored"), self._placed)))
 
     @classmethod
     def of(cls, index: SlotIndex) -> Contents:
@@ -353,8 +371,8 @@ class Slot:
         self._view[HEADER_BYTES : HEADER_BYTES + len(encoded)] = encoded
         return self._view[data_offset : data_offset + data_bytes]
 
-    def finish(self, hashes: Sequence[Hashes] | None = None) -> None:
-        """Store the hashes of the pieces and mark the slot READY.
+    def finish(self, hashes: Sequence[Hashes] | bytes | None = None) -> None:
+        """Store the hashes of the pieces, which may be packed already, and mark the slot READY.
 
         By default, they are computed from the data area.
         """
@@ -367,9 +385,8 @@ class Slot:
                 Hashes(found, found)
                 for found in (checksum(data[p.offset : p.offset + p.size_bytes]) for p in pieces)
             ]
-        self._view[start : start + len(hashes) * _HASHES.size] = b"".join(
-            itertools.starmap(_HASHES.pack, hashes)
-        )
+        packed = hashes if isinstance(hashes, bytes) else pack_hashes(hashes)
+        self._view[start : start + len(packed)] = packed
         self._words[_STATE_WORD] = _READY
 
     def claim(self) -> bool:
@@ -439,13 +456,14 @@ class Slot:
 
     def hashes(self, index: SlotIndex) -> list[Hashes]:
         """Return the hashes of the pieces of `index`, which must come from `index()`."""
+        return list(map(Hashes, *self.hash_columns(index)))
+
+    def hash_columns(self, index: SlotIndex) -> tuple[Sequence[bytes], Sequence[bytes]]:
+        """Like `hashes`, as the checksums and the fingerprints."""
         start = HEADER_BYTES + self._facts()[4]
-        return [
-            Hashes(*pair)
-            for pair in _HASHES.iter_unpack(
-                self._view[start : start + len(index.pieces) * _HASHES.size]
-            )
-        ]
+        table = self._view[start : start + len(index.pieces) * _HASHES.size]
+        values = list(itertools.chain.from_iterable(_HASHES.iter_unpack(table)))
+        return values[::2], values[1::2]
 
     def data(self) -> memoryview:
         """The data area, read-only, without a copy. Call `index` first: it checks the bounds."""

@@ -2,26 +2,47 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 
 import torch
 
 from unbroken.core.codec.finite import NUMBERS_ONLY, fault, must_be_number
+from unbroken.core.limits import SMALL_PIECE_BYTES
 from unbroken.state.flatten import Item
-from unbroken.state.tensors import host_bytes, name_of
+from unbroken.state.tensors import borrowed_views, host_bytes, name_of
+
+_SCANNED_TOGETHER = 256
 
 
 def first_poison(items: Iterable[Item]) -> str:
     """Describe the first piece with forbidden non-finite values, or return "".
 
-    Costs one pass and a few device synchronisations.
+    Costs one pass, and a device synchronisation for each tensor on an accelerator.
     """
-    for item in items:
-        if must_be_number(item.piece) and isinstance(item.data, torch.Tensor):
-            found = fault_of(item.data)
-            if found == "NaN" or (found and item.piece.kind in NUMBERS_ONLY):
-                return f"{item.piece.pointer} holds {found}"
+    tensors = [
+        (item.piece, item.data)
+        for item in items
+        if isinstance(item.data, torch.Tensor) and must_be_number(item.piece)
+    ]
+    small: dict[str, list[torch.Tensor]] = defaultdict(list)
+    for piece, tensor in tensors:
+        if _is_small(tensor):
+            small[piece.dtype].append(tensor)
+    are_small_finite = not any(
+        fault(dtype, b"".join(borrowed_views(group[start : start + _SCANNED_TOGETHER])))
+        for dtype, group in small.items()
+        for start in range(0, len(group), _SCANNED_TOGETHER)
+    )
+    for piece, tensor in tensors:
+        found = "" if are_small_finite and _is_small(tensor) else fault_of(tensor)
+        if found == "NaN" or (found and piece.kind in NUMBERS_ONLY):
+            return f"{piece.pointer} holds {found}"
     return ""
+
+
+def _is_small(tensor: torch.Tensor) -> bool:
+    return tensor.is_cpu and tensor.nbytes <= SMALL_PIECE_BYTES
 
 
 @torch.no_grad()

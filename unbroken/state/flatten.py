@@ -29,7 +29,7 @@ _TOO_MANY = f"a name of more than {MAX_POINTER_CHARS} characters, or more than {
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 
 
-class Item(Struct):
+class Item(Struct, gc=False):
     """A piece and its value: bytes, or the live tensor, which is read only when `write_item` copies
     it.
     """

@@ -192,6 +192,7 @@ class ModelState:
             found.setdefault(id(slot.tensor), (name, slot.tensor))
         return dict(found.values())
 
+    @walked_once
     def structure(self) -> dict[str, str]:
         """Return the class and options of each module.
 
@@ -271,6 +272,10 @@ class ModelState:
 
     def tensor_items(self) -> list[Item]:
         """Return the pieces of parameters and buffers."""
+        return list(self._tensor_items())
+
+    @walked_once
+    def _tensor_items(self) -> list[Item]:
         items = flatten(
             self._tree("parameters"), "/model/parameters", kind="parameter", shards=True
         )
@@ -345,15 +350,21 @@ class ModelState:
             run_hooks: Whether to run the models' own load code.
         """
         self._drop_caches()
-        stored = {
-            kind: [
-                name for name, pointer in self._in_stored_order(pieces, kind) if pointer in pieces
-            ]
-            for kind in KINDS
-        }
-        pruning.match_pruning(self.modules(), stored["parameters"], stored["buffers"])
-        for kind in KINDS:
-            self._recreate(pieces, kind, transient)
+        with unchanging():
+            modules = self.modules()
+            stored = {
+                kind: [
+                    name
+                    for name, pointer in self._in_stored_order(pieces, kind)
+                    if pointer in pieces
+                ]
+                for kind in KINDS
+            }
+            has_other_tensors = any(self._to_recreate(pieces, kind) for kind in KINDS)
+        if has_other_tensors:
+            pruning.match_pruning(modules, stored["parameters"], stored["buffers"])
+            for kind in KINDS:
+                self._recreate(pieces, kind, transient)
         self._restore_order(pieces)
         self._fill(pieces)
         for name, module in self._with_extra_state().items():
@@ -364,11 +375,12 @@ class ModelState:
         if self.run_load_code(pieces, run_hooks=run_hooks):
             self._drop_caches()
             self._fill(pieces)  # load code may convert or reset tensors
-        self._restore_modes(pieces)
-        self._note_nan()
-        self._restore_rank_buffers(pieces)
+        with unchanging():
+            self._restore_modes(pieces)
+            self._note_nan()
+            self._restore_rank_buffers(pieces)
+            modules = self.modules()
         self.summed = set(_optional(pieces, _SUMMED))
-        modules = self.modules()
         pruning.apply_masks(modules.values())
         for name, cache in dict(_optional(pieces, _CACHES)).items():
             path, _, attribute = name.rpartition(".")
@@ -469,6 +481,7 @@ class ModelState:
                 }
             )
 
+    @walked_once
     def _changed(self, kind: Kind) -> set[str]:
         """Return the names of tensors that have appeared, disappeared or changed form since the
         script built the model.
@@ -596,6 +609,7 @@ class ModelState:
                 module._infer_parameters, with_kwargs=True
             )
 
+    @unchanging()
     def _fill(self, pieces: Pieces) -> None:
         for kind in KINDS:
             load_into(pieces, self._tree(kind), pointer=f"/model/{kind}")

@@ -16,6 +16,7 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 from unbroken.core.limits import MAX_DEPTH
 from unbroken.state.walks import walked_once
 
+_PARALLEL = (DistributedDataParallel, DataParallel)
 _WRAPPERS = {"_orig_mod": "OptimizedModule", "_checkpoint_wrapped_module": "ActivationWrapper"}
 """Maps a wrapper's attribute for the inner module to the wrapper's class name.
 
@@ -29,7 +30,7 @@ def unwrap(module: nn.Module) -> nn.Module:
     AveragedModel is kept, because it has its own state.
     """
     for _ in range(MAX_DEPTH):
-        if isinstance(module, DistributedDataParallel | DataParallel):
+        if isinstance(module, _PARALLEL):
             module = module.module
         elif (inner := _inner(module)) is not None:
             module = inner

@@ -18,6 +18,7 @@ from unbroken.state.engine import MASTER
 from unbroken.state.flatten import ALIAS, Item, flatten
 from unbroken.state.model_state import folded
 from unbroken.state.optimizer_state import OptimizerState
+from unbroken.state.walks import walked_once
 
 _FORM = (attrgetter("__class__"), attrgetter("dtype"), attrgetter("layout"))
 _SHAPE = attrgetter("shape")
@@ -128,6 +129,7 @@ def optimizer_items(optimizers: Mapping[str, OptimizerState], *, extended: bool)
     return _state_items(optimizers) + _other_items(optimizers, extended=extended)
 
 
+@walked_once
 def _state_items(optimizers: Mapping[str, OptimizerState]) -> list[Item]:
     return flatten(
         folded({k: o.state() for k, o in optimizers.items()}),

@@ -271,13 +271,18 @@ class OptimizerState:
             _state_of(self._members[path]).clear()
         self._assign(groups, states)
         own = self._pointer("", "own")
-        if own in pieces or _has_load_code(self._optimizer):
+        if own in pieces or self.has_load_code:
             current = self._optimizer.state_dict()
             self._call_load_state_dict(
                 current | (build_for(pieces, own, current) if own in pieces else {})
             )
             # load_state_dict casts state to the dtype of its parameter.
             self._assign(groups, states)
+
+    @property
+    def has_load_code(self) -> bool:
+        """True if the optimizer overrides `load_state_dict`, or has a hook for it."""
+        return _has_load_code(self._optimizer)
 
     def restore_options(self, pieces: Pieces) -> None:
         """Load only the options of the parameter groups."""

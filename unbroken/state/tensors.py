@@ -12,7 +12,8 @@ import ctypes
 import math
 import mmap
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any, TypeGuard
 
@@ -33,10 +34,13 @@ DTYPES: dict[str, torch.dtype] = {
 }
 _NAME_OF = {dtype: name for name, dtype in DTYPES.items()}
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
+_NBYTES = attrgetter("nbytes")
+_VIEWS_AT_ONCE = 256
 _MAX_DIMS = 64
 _HUGE_PAGE_BYTES = 2 << 20
 _libc = ctypes.CDLL(None)
 _READ_ONLY = 0x100  # PyBUF_READ
+_WRITABLE = 0x200  # PyBUF_WRITE
 _view_of_memory = ctypes.PYFUNCTYPE(
     ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int
 )(("PyMemoryView_FromMemory", ctypes.pythonapi))
@@ -152,42 +156,44 @@ def borrowed_bytes(tensor: torch.Tensor) -> memoryview:
 
 def borrowed_views(tensors: Sequence[torch.Tensor]) -> list[memoryview]:
     """Return `borrowed_bytes` of many host tensors, without a Python call for each."""
-    plain = [one for one in tensors if type(one) in _PLAIN]
-    sizes = [one.nbytes for one in plain]
-    offsets = map(torch.Tensor.storage_offset, plain)
-    storages = map(torch.UntypedStorage.nbytes, map(torch.Tensor.untyped_storage, plain))
-    facts = zip(
-        map(id, plain),
-        plain,
-        sizes,
-        offsets,
-        storages,
-        map(torch.Tensor.data_ptr, plain),
-        map(torch.Tensor.is_contiguous, plain),
-        map(torch.Tensor.is_conj, plain),
-        map(torch.Tensor.is_neg, plain),
-        strict=True,
-    )
-    direct = {
-        key: _view_of_memory(address, size, _READ_ONLY)
-        for key, one, size, offset, stored, address, is_dense, is_conj, is_neg in facts
-        if is_dense and not (is_conj or is_neg) and 0 < size <= stored - offset * one.itemsize
-    }
-    return [
-        direct[key] if key in direct else host_bytes(one)
-        for key, one in zip(map(id, tensors), tensors, strict=True)
-    ]
+    return _views_and_storages(tensors)[0]
 
 
-def copied_bytes(tensor: torch.Tensor) -> bytes:
-    """Return a copy of a small tensor's bytes, while another thread may assign to its `.data`."""
-    if _is_in_logical_order(tensor):
-        storage = tensor.untyped_storage()  # keeps the memory, and costs less than an alias
-        size_bytes, start = tensor.nbytes, int(tensor.storage_offset()) * tensor.itemsize
-        address = storage.data_ptr()
-        if address and start + size_bytes <= storage.nbytes():
-            return ctypes.string_at(address + start, size_bytes)
-    return bytes(host_bytes(tensor))
+def _views_and_storages(tensors: Sequence[torch.Tensor]) -> tuple[list[memoryview], list[Any]]:
+    """The views are valid while the storages are kept, whatever becomes of the tensors."""
+    if not set(map(type, tensors)).issubset(_PLAIN):
+        return list(map(host_bytes, tensors)), []
+    storages = list(map(torch.Tensor.untyped_storage, tensors))
+    starts = _numbers(torch.Tensor.data_ptr, tensors)
+    ends = starts + _numbers(_NBYTES, tensors)
+    first = _numbers(torch.UntypedStorage.data_ptr, storages)
+    # FSDP frees the storage of a live tensor, and another thread may have assigned to `.data`.
+    is_direct = (first > 0) & (first <= starts)
+    is_direct &= ends <= first + _numbers(torch.UntypedStorage.nbytes, storages)
+    is_direct &= _numbers(torch.Tensor.is_contiguous, tensors) == 1
+    for is_lazy in (torch.Tensor.is_conj, torch.Tensor.is_neg):
+        is_direct &= _numbers(is_lazy, tensors) == 0
+
+    # One view of the whole address space is sliced, which takes a third of the time of new views.
+    space = _view_of_memory(1, sys.maxsize, _READ_ONLY)
+    views = list(map(space.__getitem__, map(slice, (starts - 1).tolist(), (ends - 1).tolist())))
+    for number in np.flatnonzero(~is_direct).tolist():
+        views[number] = host_bytes(tensors[number])
+    return views, storages
+
+
+def _numbers(read: Callable[[Any], int], values: Sequence[Any]) -> np.ndarray[Any, Any]:
+    return np.fromiter(map(read, values), np.int64, len(values))
+
+
+def copied_values(tensors: Sequence[torch.Tensor]) -> list[bytes]:
+    """Return copies of small host tensors' bytes, while another thread may assign to `.data`."""
+    values: list[bytes] = []
+    # Many views at once would start garbage collections.
+    for start in range(0, len(tensors), _VIEWS_AT_ONCE):
+        views, _storages = _views_and_storages(tensors[start : start + _VIEWS_AT_ONCE])
+        values += map(memoryview.tobytes, views)
+    return values
 
 
 def _is_in_logical_order(tensor: torch.Tensor) -> bool:
@@ -283,7 +289,7 @@ def read(
         return torch.frombuffer(data, dtype=DTYPES[dtype]).view(shape)
     out = empty_host(shape, DTYPES[dtype])
     if len(data):
-        host_bytes(out)[:] = data
+        _writable_bytes(out)[:] = data
     return out
 
 
@@ -307,10 +313,16 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
     )
     with torch.no_grad():
         if is_direct and type(target) in _PLAIN and target.dtype is DTYPES[dtype] and len(data):
-            host_bytes(target)[:] = data
+            _writable_bytes(target)[:] = data
             torch.autograd.graph.increment_version(target)
         else:
             target.copy_(_borrowed(dtype, shape, data))
+
+
+def _writable_bytes(tensor: torch.Tensor) -> memoryview:
+    """Like `borrowed_bytes`, for a contiguous host tensor that is to be written."""
+    view: memoryview = _view_of_memory(tensor.data_ptr(), len(borrowed_bytes(tensor)), _WRITABLE)
+    return view
 
 
 def _borrowed(dtype: str, shape: tuple[int, ...], data: memoryview) -> torch.Tensor:

@@ -35,11 +35,20 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
 from unbroken.core.tensors.boxes import Box
-from unbroken.state import local_shards, names, pointers, settings, sharded, structured
+from unbroken.state import (
+    local_shards,
+    module_hooks,
+    names,
+    pointers,
+    settings,
+    sharded,
+    structured,
+)
 from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit
 from unbroken.state.constants import ConstantTensors, label_token_shards
@@ -55,11 +64,16 @@ from unbroken.state.restore import build_for, warn_of_lost_types
 from unbroken.state.rng import RngState
 from unbroken.state.stages import Stages
 from unbroken.state.tree import Item, flatten, load_into, rebuild, view
-from unbroken.state.walks import unchanging, walked_once
+from unbroken.state.walks import changing, unchanging, walked_once
 
 Pieces = Mapping[str, tuple[Piece, Buffer]]
 
 HELD, RANK_HELD = "/held", "/rank_held"
+LOOP_POINTERS = (
+    *("/scheduler", "/scaler", "/extras", "/rank_extras", HELD, RANK_HELD),
+    *("/data", "/counters", "/loader", "/rng"),
+)
+"""How the pointers of `TrainingState.loop_items` begin."""
 
 
 class Held(Protocol):
@@ -448,18 +462,22 @@ class TrainingState:
             if (shape := engine.unflattened_shape(parameter)) is not None
         }
 
+    @changing()
     def mark_imported(self) -> None:
         """Run the models' own load code after `start_from` has copied weights into them."""
         self.models.forget_old_values()
         self.models.run_load_code({}, run_hooks=True)
         self._origin = msgspec.structs.replace(self._origin, is_imported=True)
 
-    def restore(self, pieces: Pieces, *, own_streams: bool) -> None:
+    @changing()
+    @without_collections()
+    def restore(self, pieces: Pieces, *, own_streams: bool, has_these_models: bool = False) -> None:
         """Load a checkpoint into the live objects, in place.
 
         Args:
             pieces: The checkpoint.
             own_streams: Whether it holds this rank's random streams.
+            has_these_models: The live models and optimizers are known to be as stored.
 
         Raises:
             LayoutMismatch: The checkpoint does not fit. The error lists every difference, and
@@ -482,30 +500,27 @@ class TrainingState:
         }
         has_own_extras = own_streams and "/rank_extras" in pieces
         unedited |= _resizable_rank_extras(pieces, parts.rank_extras) if has_own_extras else set()
-        weights = [] if self._divider is not None else self.models.filled_items(pieces)
-        precision = PrecisionChange(pieces, weights, parts.scaler)
-        pieces = precision.pieces()
-        fit = self._compare(
-            pieces, unedited, has_origin=bool(origin.layouts), has_own_extras=has_own_extras
-        )
+        with unchanging():
+            loads_models = not has_these_models or self._has_load_code()
+            has_weights = loads_models and self._divider is None
+            weights = self.models.filled_items(pieces) if has_weights else []
+            precision = PrecisionChange(pieces, weights, parts.scaler)
+            pieces = precision.pieces()
+            fit = self._compare(
+                pieces,
+                unedited,
+                has_origin=bool(origin.layouts),
+                has_own_extras=has_own_extras,
+                with_models=loads_models,
+            )
         if precision.keeps_scaler:
             fit.objects("/scaler", {"": parts.scaler})
         fit.require()
         precision.cast_weights()
         self.other_precision = str(precision) if precision else ""
-        # A layer that initializes itself from its first batch unless it was loaded must still do so
-        # when step 0 is restored.
-        is_trained = origin.is_imported or bool(rebuild(pieces, "/counters/step"))
-        self.models.restore(
-            pieces,
-            None if naming.transient_buffers is None else set(naming.transient_buffers),
-            run_hooks=is_trained,
+        optimizers = (
+            self._restore_models(pieces, naming) if loads_models else self.optimizer_views()
         )
-        self.models.restore_options(naming.module_options or {})
-        optimizers = self.optimizer_views()
-        for key, optimizer in optimizers.items():
-            optimizer.restore(pieces, naming.optimizer_order.get(key, []))
-            optimizer.restore_strides(naming.strides)
         precision.cast_moments(parts.optimizers.values())
         for key, scheduler in parts.schedulers.items():
             pointer = f"/scheduler/{pointers.token(key)}".rstrip("/")
@@ -548,6 +563,31 @@ class TrainingState:
             origin
             if origin.layouts
             else msgspec.structs.replace(self._script, capture=origin.capture)
+        )
+
+    def _restore_models(self, pieces: Pieces, naming: _Naming) -> dict[str, OptimizerState]:
+        """Load the models and the optimizers, and return the optimizers' views."""
+        # A layer that initializes itself from its first batch unless it was loaded must still do so
+        # when step 0 is restored.
+        is_trained = naming.origin.is_imported or bool(rebuild(pieces, "/counters/step"))
+        self.models.restore(
+            pieces,
+            None if naming.transient_buffers is None else set(naming.transient_buffers),
+            run_hooks=is_trained,
+        )
+        self.models.restore_options(naming.module_options or {})
+        optimizers = self.optimizer_views()
+        for key, optimizer in optimizers.items():
+            optimizer.restore(pieces, naming.optimizer_order.get(key, []))
+            optimizer.restore_strides(naming.strides)
+        return optimizers
+
+    def _has_load_code(self) -> bool:
+        """Return True if loading the models and optimizers may do more than set their pieces."""
+        return (
+            bool(self.parts.engines)
+            or any(map(module_hooks.has_load_code, self.parts.models.values()))
+            or any(view.has_load_code for view in self.optimizer_views().values())
         )
 
     @unchanging()
@@ -730,21 +770,29 @@ class TrainingState:
 
     @unchanging()
     def _compare(
-        self, pieces: Pieces, unedited: Set[str], *, has_origin: bool, has_own_extras: bool
+        self,
+        pieces: Pieces,
+        unedited: Set[str],
+        *,
+        has_origin: bool,
+        has_own_extras: bool,
+        with_models: bool,
     ) -> Fit:
         parts, fit = self.parts, Fit(pieces, unedited)
-        for optimizer in self.optimizer_views().values():
+        optimizers = self.optimizer_views() if with_models else {}
+        for optimizer in optimizers.values():
             optimizer.check(pieces)
-        self.models.check(pieces, fit)
-        fit.optimizers(
-            {key: optimizer.groups() for key, optimizer in self.optimizer_views().items()},
-            may_add_groups=not has_origin,
-        )
+        if with_models:
+            self.models.check(pieces, fit)
+            fit.optimizers(
+                {key: optimizer.groups() for key, optimizer in optimizers.items()},
+                may_add_groups=not has_origin,
+            )
         fit.objects("/scheduler", parts.schedulers)
         fit.values("/extras", parts.extras)
         if has_own_extras and parts.rank_extras:
             fit.values("/rank_extras", parts.rank_extras)
-        for optimizer in self.optimizer_views().values():
+        for optimizer in optimizers.values():
             fit.differs(optimizer.misfit(pieces))
         return fit
 

@@ -1,5 +1,5 @@
-"""Walk the modules of a model once per snapshot, although many parts of the state are derived from
-them.
+"""Walk the modules of a model once per snapshot or start, although many parts of the state are
+derived from them.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
+
+from unbroken.core.interpreter.garbage import without_collections
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -20,10 +22,25 @@ _results: ContextVar[dict[tuple[object, ...], tuple[Any, Any]] | None] = Context
 @contextmanager
 def unchanging() -> Iterator[None]:
     """Promise that no module, parameter or optimizer is added, removed or replaced in this block,
-    once FSDP has resharded.
+    once FSDP has resharded. The same holds for buffers and for the optimizers' tensors.
+
+    A walk makes an object for each piece, so the garbage collector is paused too.
     """
     outer = _results.get()
-    token = _results.set({} if outer is None else outer)
+    with without_collections():
+        token = _results.set({} if outer is None else outer)
+        try:
+            yield
+        finally:
+            _results.reset(token)
+
+
+@contextmanager
+def changing() -> Iterator[None]:
+    """Take back that promise for this block, and forget what has been walked before it."""
+    if (outer := _results.get()) is not None:
+        outer.clear()
+    token = _results.set(None)
     try:
         yield
     finally:

@@ -11,20 +11,23 @@ is read again from the snapshot or checkpoint that the run resumed from.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
-from unbroken.snapshot.capture.copying import LARGE_BYTES, fingerprints
-from unbroken.snapshot.slots import Hashes
-from unbroken.state.tensors import Placed
-from unbroken.state.training_state import Pieces, TrainingState
+from unbroken.snapshot.capture.copying import fingerprints
+from unbroken.snapshot.slots import LARGE_BYTES, Hashes
+from unbroken.state.flatten import sizes_of
+from unbroken.state.tensors import Placed, copied_values
+from unbroken.state.training_state import LOOP_POINTERS, Pieces, TrainingState
 from unbroken.state.tree import Item, flatten, write_item
+from unbroken.state.walks import unchanging
 
 
 class RestoreSource(NamedTuple):
@@ -48,62 +51,81 @@ class Rewind:
     Whatever `source` does not hold is copied to host memory.
     """
 
+    @unchanging()
     def __init__(self, state: TrainingState, source: RestoreSource | None = None) -> None:
         self._state = state
         self._source = source or _NO_SOURCE
-        items = [*self._items(), *flatten(state.naming(), "/naming", role="recorded")]
+        items = self._items()
         hashes = self._source.hashes
-        large = [
-            item
-            for item in items
-            if torch.is_tensor(item.data)
-            and item.nbytes >= LARGE_BYTES
+        large = {
+            item.piece
+            for item, size_bytes in zip(items, sizes_of(items), strict=True)
+            if size_bytes >= LARGE_BYTES
+            and torch.is_tensor(item.data)
             and item.piece.pointer in hashes
-        ]
+        }
+        found = fingerprints(
+            [item for item in items if item.piece in large or _is_of_models(item.piece)]
+        )
+        self._of_models = _only_of_models(found)
         self._in_source = {
-            piece: found
-            for piece, found in fingerprints(large).items()
-            if found in hashes[piece.pointer]
+            piece: found[piece] for piece in large if found[piece] in hashes[piece.pointer]
         }
-        self._copies = {
-            item.piece.pointer: (item.piece, _copy(item))
-            for item in items
-            if item.piece not in self._in_source
-        }
+        self._copies = _copies_of([item for item in items if item.piece not in self._in_source])
         for optimizer in state.parts.optimizers.values():
             vars(optimizer)["add_param_group"] = partial(
                 _add_group_once, optimizer, optimizer.add_param_group
             )
 
+    @without_collections()
     def apply(self) -> None:
         """Restore the remembered state, random number generators included, and free the copies."""
         for optimizer in self._state.parts.optimizers.values():
             vars(optimizer).pop("add_param_group", None)
-        intact = self._intact(self._in_source.keys())
+        intact, found = self._look(self._in_source.keys(), with_models=True)
+        # Most such code draws numbers or sets counters, and leaves thousands of tensors alone.
+        keeps_models = _only_of_models(found) == self._of_models
         while True:
-            self._restore(intact)
+            self._restore(intact, keeps_models=keeps_models)
             # A model's or an extra's own load code has just run, and may have written to the
             # tensors that were left in place.
-            expected, intact = len(intact), self._intact(intact.keys())
+            expected = len(intact)
+            intact = self._look(intact.keys())[0] if intact else {}
             if len(intact) == expected:
                 break
+            keeps_models = False
         self._copies = {}
         self._in_source = {}
+        self._of_models = {}
 
+    @unchanging()
     def _items(self) -> list[Item]:
-        return self._state.collect({}, {"step": 1}, {})  # any step but 0
+        items = self._state.collect({}, {"step": 1}, {})  # any step but 0
+        return [*items, *flatten(self._state.naming(), "/naming", role="recorded")]
 
-    def _intact(self, pieces: Set[Piece]) -> dict[Piece, torch.Tensor]:
-        """Return the live tensors of those `pieces` that still have their remembered values."""
-        items = [item for item in self._items() if item.piece in pieces] if pieces else []
+    def _look(
+        self, pieces: Set[Piece], *, with_models: bool = False
+    ) -> tuple[dict[Piece, torch.Tensor], dict[Piece, bytes]]:
+        """Return the live tensors of those `pieces` that still have their remembered values, and
+        the fingerprints of all that was read.
+        """
+        items = [
+            item
+            for item in self._items()
+            if item.piece in pieces or (with_models and _is_of_models(item.piece))
+        ]
         found = fingerprints(items)
-        same = (item for item in items if found[item.piece] == self._in_source[item.piece])
-        return {
-            item.piece: item.data.detach() for item in same if isinstance(item.data, torch.Tensor)
+        intact = {
+            item.piece: item.data.detach()
+            for item in items
+            if item.piece in pieces
+            and found[item.piece] == self._in_source[item.piece]
+            and isinstance(item.data, torch.Tensor)
         }
+        return intact, found
 
-    def _restore(self, intact: Mapping[Piece, torch.Tensor]) -> None:
-        pieces: dict[str, tuple[Piece, Buffer]] = dict(self._copies)
+    def _restore(self, intact: Mapping[Piece, torch.Tensor], *, keeps_models: bool) -> None:
+        pieces = dict(self._copies)
         for piece, tensor in intact.items():
             pieces[piece.pointer] = piece, Placed.only(tensor)
         changed = {piece.pointer: piece for piece in self._in_source if piece not in intact}
@@ -111,13 +133,34 @@ class Rewind:
         with source.read(changed.keys()) as stored:
             for pointer, piece in changed.items():
                 pieces[pointer] = piece, stored[pointer][1]
-            self._state.restore(pieces, own_streams=True)
+            self._state.restore(pieces, own_streams=True, has_these_models=keeps_models)
 
 
-def _copy(item: Item) -> Buffer:
-    data = memoryview(bytearray(item.nbytes))
-    write_item(item, data)
-    return data
+def _is_of_models(piece: Piece) -> bool:
+    """Return True for a piece of a model or an optimizer."""
+    return not piece.pointer.startswith(LOOP_POINTERS)
+
+
+def _only_of_models(found: Mapping[Piece, bytes]) -> dict[Piece, bytes]:
+    return {piece: value for piece, value in found.items() if _is_of_models(piece)}
+
+
+def _copies_of(items: Sequence[Item]) -> dict[str, tuple[Piece, Buffer]]:
+    """Return the pieces with copies of their bytes, by pointer."""
+    copies: dict[str, tuple[Piece, Buffer]] = {}
+    small: dict[Piece, torch.Tensor] = {}
+    for item in items:
+        if isinstance(item.data, bytes):
+            copies[item.piece.pointer] = item.piece, item.data
+        elif item.data.is_cpu and item.data.nbytes < LARGE_BYTES:
+            small[item.piece] = item.data
+        else:
+            data = memoryview(bytearray(item.nbytes))
+            write_item(item, data)
+            copies[item.piece.pointer] = item.piece, data
+    for piece, value in zip(small, copied_values(list(small.values())), strict=True):
+        copies[piece.pointer] = piece, value
+    return copies
 
 
 def _add_group_once(

@@ -15,9 +15,10 @@ from bench.overhead.snapshot_counts import Counter
 from unbroken.core.tensors.boxes import Box
 from unbroken.core.tensors.ownership import shard_piece
 from unbroken.snapshot.capture import row_sums
-from unbroken.snapshot.capture.copying import LARGE_BYTES, Replicas, SlotLayout, is_frozen
+from unbroken.snapshot.capture.copying import Replicas, SlotLayout, is_frozen
 from unbroken.snapshot.capture.frozen_checks import FrozenChecks
 from unbroken.snapshot.capture.staging import BUFFER_BYTES
+from unbroken.snapshot.slots import LARGE_BYTES
 from unbroken.state.flatten import Item
 from unbroken.training.snapshots.memory_plan import tensor_item
 

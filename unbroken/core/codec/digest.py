@@ -7,10 +7,11 @@ whole piece has that piece's digest. One pass, 6-8 GB/s per core.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from functools import lru_cache
 
 from blake3 import blake3
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from unbroken.core.journal.records import OPAQUE, Piece
 from unbroken.core.limits import LEAF_BYTES
@@ -52,32 +53,37 @@ def text_digest(*parts: str | bytes) -> str:
     """Digest of a sequence of short strings, each length-prefixed so that no two
     sequences collide.
     """
+    return blake3(_with_lengths(parts)).hexdigest()
+
+
+def _with_lengths(parts: Iterable[str | bytes]) -> bytes:
     encoded = [part.encode() if isinstance(part, str) else part for part in parts]
-    return blake3(b"".join([len(raw).to_bytes(8, "little") + raw for raw in encoded])).hexdigest()
+    return b"".join([len(raw).to_bytes(8, "little") + raw for raw in encoded])
 
 
 def _root(tag: bytes, pieces: Iterable[tuple[Piece, str]]) -> str:
+    """Hash the `text_digest` of each piece's pointer, dtype, shape, place and digest."""
     hasher = blake3(tag)
     for piece, value in sorted(pieces, key=lambda item: item[0].pointer):
         if piece.kind == OPAQUE:
             continue
-        place = (
-            ()
-            if piece.offsets is UNSET or piece.global_shape is UNSET
-            else (_text(piece.global_shape), _text(piece.offsets))
-        )
-        hasher.update(
-            bytes.fromhex(
-                text_digest(
-                    piece.pointer, piece.dtype, _text(piece.shape), *place, bytes.fromhex(value)
-                )
-            )
-        )
+        form = _encode_form(piece.dtype, piece.shape, piece.global_shape, piece.offsets)
+        name, raw = piece.pointer.encode(), bytes.fromhex(value)
+        parts = (len(name).to_bytes(8, "little"), name, form, len(raw).to_bytes(8, "little"), raw)
+        hasher.update(blake3(b"".join(parts)).digest())
     return hasher.hexdigest()
 
 
-def _text(numbers: Sequence[int]) -> str:
-    return ",".join(map(str, numbers))
+@lru_cache(4096)
+def _encode_form(
+    dtype: str,
+    shape: tuple[int, ...],
+    global_shape: tuple[int, ...] | UnsetType,
+    offsets: tuple[int, ...] | UnsetType,
+) -> bytes:
+    """Most pieces share this part with many others."""
+    place = () if offsets is UNSET or global_shape is UNSET else (global_shape, offsets)
+    return _with_lengths([dtype, *(",".join(map(str, numbers)) for numbers in (shape, *place))])
 
 
 def state_root(pieces: Iterable[tuple[Piece, str]]) -> str:

@@ -7,12 +7,16 @@ temporaries. Costs about a third of hashing.
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 
 import numpy as np
 
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
+
+_FEW_BYTES = 4096
+"""For so few, the calls into NumPy would take most of the time."""
 
 _BLOCK_BYTES = 1 << 20
 """Each block is read twice, so it must fit in the CPU's cache.
@@ -79,6 +83,8 @@ def fault(dtype: str, data: Buffer) -> str:
     kind = _TYPES.get(dtype)
     if kind is None or not len(data):
         return ""
+    if len(data) <= _FEW_BYTES and _has_small_exponents(bytes(data), kind):
+        return ""
     worst = _largest(data, kind.width)
     return "NaN" if worst >= kind.nan else "inf" if worst >= kind.infinity else ""
 
@@ -98,6 +104,18 @@ def poison(piece: Piece, data: Buffer) -> str:
         if found == "NaN" or (found and piece.kind in NUMBERS_ONLY)
         else ""
     )
+
+
+def _has_small_exponents(data: bytes, kind: _Bits) -> bool:
+    """Return True if the elements' highest bytes show that all are finite."""
+    highest = data[kind.width - 1 :: kind.width]
+    return not highest.translate(None, _bytes_below(kind.infinity >> 8 * (kind.width - 1)))
+
+
+@functools.cache
+def _bytes_below(limit: int) -> bytes:
+    """Return the bytes that are below `limit` without their sign bit."""
+    return bytes(value for value in range(256) if value & 0x7F < limit)
 
 
 def _largest(data: Buffer, width: int) -> int:

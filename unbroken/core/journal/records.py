@@ -43,7 +43,9 @@ STAGED_ONCE = ("frozen", CONSTANT)
 """The kinds of pieces that later snapshots refer to instead of copying them."""
 
 
-class Piece(Struct, frozen=True, kw_only=True, cache_hash=True):
+# A model can have 100,000s of pieces. Their records form no cycles, so `gc=False` hides them from
+# the garbage collector.
+class Piece(Struct, frozen=True, kw_only=True, cache_hash=True, gc=False):
     """The description of a piece, without its bytes.
 
     `dtype` is a torch dtype name ("float32") or a tag for a scalar or container ("py:int",
@@ -63,7 +65,7 @@ class Piece(Struct, frozen=True, kw_only=True, cache_hash=True):
     offsets: tuple[Count, ...] | UnsetType = UNSET
 
 
-class Placed(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Placed(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A piece and the position of its bytes in a slot's data area.
 
     If `is_stored` is False, the bytes are in another slot.
@@ -109,7 +111,7 @@ class ChunkRef(Struct, frozen=True, kw_only=True):
     base: Count | UnsetType = UNSET
 
 
-class Extent(Struct, frozen=True, array_like=True):
+class Extent(Struct, frozen=True, array_like=True, gc=False):
     """Bytes [offset, offset + length) of chunk number `chunk` of the same manifest."""
 
     chunk: Count
@@ -126,7 +128,7 @@ class Derivation(Struct, frozen=True, array_like=True):
     rule: str
 
 
-class StoredPiece(Struct, frozen=True, kw_only=True):
+class StoredPiece(Struct, frozen=True, kw_only=True, gc=False):
     """A piece with its digest and the extents that hold its bytes.
 
     `rank` is None for a logical piece.

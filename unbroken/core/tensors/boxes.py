@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -44,6 +45,11 @@ class Box(NamedTuple):
 
 def whole(shape: Sequence[int]) -> Box:
     """Return the box that covers a whole tensor of this shape."""
+    return _whole(tuple(shape))
+
+
+@functools.lru_cache(4096)
+def _whole(shape: tuple[int, ...]) -> Box:
     return Box((0,) * len(shape), tuple(shape))
 
 

@@ -28,12 +28,9 @@ from unbroken.snapshot.capture.device_copy import DeviceCopy
 from unbroken.snapshot.capture.reserve import ReservedCopy, copier
 from unbroken.snapshot.capture.row_sums import is_dense
 from unbroken.snapshot.capture.staging import CACHED_BYTES, copy_and_hash
-from unbroken.snapshot.slots import Hashes, slot_bytes
+from unbroken.snapshot.slots import LARGE_BYTES, Hashes, slot_bytes
 from unbroken.state.flatten import Item, sizes_of, view
 from unbroken.state.tensors import borrowed_bytes, borrowed_views
-
-LARGE_BYTES = 16 << 10
-"""Smaller pieces are stored by every rank in every snapshot."""
 
 _THREAD_BYTES = 16 << 20
 _MAX_THREADS = 8
@@ -148,7 +145,9 @@ def plan_slot(
     The pieces in `elsewhere` are listed but take no space. Reads no tensor data.
     """
     sizes = sizes_of(items)
-    are_stored = [item.piece not in elsewhere for item in items]
+    are_stored = (
+        [item.piece not in elsewhere for item in items] if elsewhere else [True] * len(items)
+    )
     *starts, _ = places(list(map(operator.mul, sizes, are_stored)))
     pieces = [
         Placed(piece=item.piece, offset=start, size_bytes=size_bytes, is_stored=is_stored)

@@ -28,7 +28,7 @@ from unbroken.snapshot.capture.slot_writer import SlotWriter, Target
 from unbroken.snapshot.capture.streams import beside_training, enter_side_thread
 from unbroken.snapshot.slots import Slot
 from unbroken.state.flatten import Item, view
-from unbroken.state.tensors import copied_bytes
+from unbroken.state.tensors import copied_values
 
 BLOCK_BYTES = 2 << 20
 
@@ -123,8 +123,10 @@ class Reading:
         return self._on_host | checksums, self._on_host | fingerprints
 
     def _read_small(self, items: Sequence[Item]) -> None:
+        tensors = [item.data for item in items if not isinstance(item.data, bytes)]
+        copies = iter(copied_values(tensors))
         for item in items:
-            value = item.data if isinstance(item.data, bytes) else copied_bytes(item.data)
+            value = item.data if isinstance(item.data, bytes) else next(copies)
             if self._writer is not None and (target := self._writer.memory(item.piece)) is not None:
                 target[:] = value
             self._on_host[item.piece] = xxh3_128_digest(value)

@@ -222,9 +222,9 @@ class Layout:
 
     def _share_chunk(self, rank: int | None, part: AnyPart, is_late: bool) -> Iterator[Chunk]:
         views, source = self._read(rank, part, is_late)
-        data = _joined([bytes_of(view) for view in views])
-        if len(data):
-            self.faults |= dict.fromkeys(self._inspect(rank, part.piece, data))
+        data = bytes_of(views[0]) if len(views) == 1 else _joined(list(map(bytes_of, views)))
+        if len(data) and (faults := self._inspect(rank, part.piece, data)):
+            self.faults |= dict.fromkeys(faults)
         if source or not len(data):
             self._add(rank, part.piece, len(data), digest(data), (), source=source)
             return

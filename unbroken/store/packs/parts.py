@@ -6,13 +6,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from unbroken.core.journal.records import Piece
 from unbroken.core.limits import CHUNK_BYTES, LEAF_BYTES, SMALL_PIECE_BYTES
 from unbroken.store.packs.packs import ALIGN_BYTES
 
 
-@dataclass(frozen=True)
-class Part:
+class Part(Struct, frozen=True):
     """A piece and its little-endian, contiguous bytes, which must not change during the write.
 
     If `ready` is set, it blocks until the bytes are available, or raises. Any thread may call it,
@@ -28,7 +29,8 @@ class Part:
 
     @property
     def size_bytes(self) -> int:
-        return memoryview(self.data).nbytes
+        data = self.data
+        return data.nbytes if type(data) is memoryview else memoryview(data).nbytes
 
     def slice(self, start: int, end: int) -> Part:
         """Return the bytes [start, end) as a part."""

@@ -74,7 +74,7 @@ def require_one_state(exchange: Exchange, held: Iterable[tuple[Piece, Data, str]
 def whole_digests(
     exchange: Exchange, held: Iterable[tuple[Piece, Data, str]]
 ) -> dict[str, tuple[Piece, str]]:
-    """Return the description and digest of every logical piece that any rank holds, by pointer.
+    """Return the description and digest of every piece of the state root, by pointer.
 
     Call on all ranks.
 
@@ -93,7 +93,9 @@ def whole_digests(
     }
     shards = require_one_state(exchange, own.values())
     joiner = {
-        pointer: number % exchange.world_size for number, pointer in enumerate(shards.tilings)
+        pointer: number % exchange.world_size
+        for number, (pointer, tiling) in enumerate(shards.tilings.items())
+        if _is_hashed(tiling)
     }
     outgoing: defaultdict[int, list[tuple[str, int, bytes]]] = defaultdict(list)
     ranges = _owned_ranges(exchange, shards, {key: data for key, (_, data, _) in own.items()})
@@ -110,6 +112,11 @@ def whole_digests(
     return {
         pointer: (shards.piece(pointer), tables[rank][pointer]) for pointer, rank in joiner.items()
     }
+
+
+def _is_hashed(tiling: Tiling) -> bool:
+    """The other pieces describe the model. They are the majority, and are only compared."""
+    return tiling.piece.role == "restored"
 
 
 def _shard_map(exchange: Exchange, own: Layout) -> ShardMap:
@@ -148,6 +155,8 @@ def _owned_ranges(
     local: list[tuple[ShardKey, int, range]] = []
     straddling: list[_Span] = []
     for pointer, tiling, span in shards.share(exchange.rank):
+        if not _is_hashed(tiling):
+            continue
         needed = needs(tiling, span) if tiling.is_sharded else {tiling.whole: span}
         remote = {
             box: part for box, part in needed.items() if exchange.rank not in tiling.holders[box]
@@ -225,4 +234,6 @@ def _slice(data: Data, start: int, end: int | None) -> memoryview:
         data = data.obj.tensor
     if not isinstance(data, torch.Tensor):
         return memoryview(data)[start:end]
+    if data.is_cpu and data.is_contiguous():
+        return host_bytes(data)[start:end]
     return host_bytes(host_range(data, start, data.nbytes if end is None else end))

@@ -15,7 +15,7 @@ import torch
 from msgspec import UNSET
 from torch.nn.parallel import DistributedDataParallel
 
-from unbroken.snapshot.capture.copying import LARGE_BYTES
+from unbroken.snapshot.slots import LARGE_BYTES
 from unbroken.state import sharded, wrappers
 from unbroken.state.flatten import Item
 from unbroken.state.training_state import TrainingState

@@ -20,8 +20,10 @@ from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import Plan
 from unbroken.data.split import SplitChange
+from unbroken.state import sharded
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
+from unbroken.state.walks import changing
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
 from unbroken.training.launches.recorded_launch import JobLogs
@@ -84,7 +86,9 @@ class LoopState:
         self._clock = clock
         self._has_begun = False
         self.findings = data.findings
-        adopt_engines(parts, wrapped)
+        with changing():
+            adopt_engines(parts, wrapped)
+            sharded.reshard(parts.models)
         self.device = device_of(parts.models)
         self._held = None if holds is None else self._track_held(holds)
         self.training = TrainingState(parts, RngState(config.seed or 0, self.device))

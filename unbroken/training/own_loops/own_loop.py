@@ -23,7 +23,7 @@ import enum
 import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import torch
@@ -31,6 +31,7 @@ from typing_extensions import Unpack
 
 from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import SaveWarning
+from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.interpreter.restore_parts import parts_run_by
 from unbroken.core.ports import COST_CLOCK, SystemClock, failpoint, position
@@ -40,6 +41,7 @@ from unbroken.diagnosis import batch
 from unbroken.state import sharded
 from unbroken.state.optimizer_state import unwrapped
 from unbroken.state.training_state import Parts
+from unbroken.state.walks import unchanging
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.batch_scaling import scale_learning_rates
 from unbroken.training.collectives.together import as_connection_lost
@@ -141,9 +143,10 @@ class OwnLoop:
         data.origin = dict(origin or {})
 
         # These look at the script's own values, so they come before the restore.
-        self.state = LoopState(parts, data, config, COST_CLOCK, wrapped=wrapped, holds=holds)
-        if job is not None:
-            self.state.identify(job, directory, has_loaded=has_loaded and bool(origin))
+        with unchanging():
+            self.state = LoopState(parts, data, config, COST_CLOCK, wrapped=wrapped, holds=holds)
+            if job is not None:
+                self.state.identify(job, directory, has_loaded=has_loaded and bool(origin))
         self.streams = self.state.training.streams
 
         self._phase = StepPhase.AT_BOUNDARY
@@ -290,6 +293,7 @@ class OwnLoop:
         """
         self.state.settle()
 
+    @without_collections()
     def enter(self) -> None:
         """Start the loop: save a new run's initial state, and defer stop requests to step
         boundaries from now on.
@@ -499,10 +503,13 @@ class OwnLoop:
             return
         self._catch_up()
         self.state.before_boundary(last=last)
-        self.checks.before_commit(last=last)
-        with Interrupt().waiting():  # or the agent's pending reply would answer the next request
-            stop = METER.stall(lambda: self.session.boundary(self.reports.flags, last=last))
-            self._move_to(StepPhase.AT_BOUNDARY)
+        # The last boundary reads the state for its checks, and then for its checkpoint.
+        with unchanging() if last else nullcontext():
+            self.checks.before_commit(last=last)
+            # Or the agent's pending reply would answer the next request.
+            with Interrupt().waiting():
+                stop = METER.stall(lambda: self.session.boundary(self.reports.flags, last=last))
+                self._move_to(StepPhase.AT_BOUNDARY)
         if stop:
             self.session.stop_and_exit()
 

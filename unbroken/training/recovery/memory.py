@@ -18,9 +18,9 @@ from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
 from unbroken.core.protocol.messages import OldSlots, Plan, Slots
 from unbroken.core.tensors.ownership import whole_piece
-from unbroken.snapshot.capture.copying import LARGE_BYTES, checksums, fingerprints
+from unbroken.snapshot.capture.copying import checksums, fingerprints
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
-from unbroken.snapshot.slots import Hashes, Slot
+from unbroken.snapshot.slots import LARGE_BYTES, Hashes, Slot
 from unbroken.state.flatten import Item
 from unbroken.store.packs.shards import box_of
 from unbroken.store.pipeline import on_own_cores

@@ -19,8 +19,7 @@ from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import CommitEntry, Piece
 from unbroken.core.ports import Buffer, Tier
 from unbroken.core.protocol.messages import Plan
-from unbroken.snapshot.capture.copying import LARGE_BYTES
-from unbroken.snapshot.slots import Hashes, checksum
+from unbroken.snapshot.slots import LARGE_BYTES, Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.per_rank import read_record
 from unbroken.state.rebuild import raw

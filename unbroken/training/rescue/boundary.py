@@ -22,13 +22,14 @@ from typing import Any
 
 import msgspec
 import torch
+import zstandard
 
 from unbroken.agent.rescue.record_file import Record, StepPart
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.records import Piece
-from unbroken.snapshot.capture.copying import LARGE_BYTES, Capture
+from unbroken.snapshot.capture.copying import Capture
 from unbroken.snapshot.capture.sampling import Sampler, window_of
-from unbroken.snapshot.slots import Hashes, checksum
+from unbroken.snapshot.slots import LARGE_BYTES, Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.flatten import Item
 from unbroken.training.progress import Counters
@@ -56,8 +57,9 @@ class Division:
         self.outline = outline
         self.rewritten = rewritten
         self.copied, self.watched = _divide(outline.model_tensors, rewritten)
-        self.encoded = msgspec.msgpack.encode(
-            [*_by_value(outline.fixed), *_by_reference(self.watched)]
+        # The names of 20,000 parameters take 28 MB, and a fiftieth of that when compressed.
+        self.encoded = zstandard.compress(
+            msgspec.msgpack.encode([*_by_value(outline.fixed), *_by_reference(self.watched)]), 1
         )
         self.tensors = _tensors_of(self.watched)
         self.sampler = Sampler(self.tensors)
@@ -224,7 +226,7 @@ def items_of(record: Record, live: Sequence[Item]) -> list[Item]:
     others = {item.piece.pointer: item for item in live}
     items = []
     for piece, data, is_partial in (
-        *_decode_entries(record.outline),
+        *_decode_entries(zstandard.decompress(record.outline)),
         *_decode_entries(record.step_part().pieces),
     ):
         if data is None:

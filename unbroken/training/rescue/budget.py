@@ -27,8 +27,8 @@ ALLOWANCE_S = 2.0
 """What records may cost beyond their share, before they pause."""
 
 LONG_STEP_S = 1.0
-TRIAL_STEPS = 25
-TRIAL_S = 0.2
+TRIAL_STEPS = 12
+TRIAL_S = 0.05
 """Shorter steps are judged after so many records, once these have overdrawn their share by so much.
 
 The first steps say little about the later ones.

@@ -27,10 +27,14 @@ class Recorder:
 
     Attributes:
         boundary: The last boundary, until the state is changed.
+        pause: Why `mark` has found the records paused, or "".
+        unpaid_s: What the last record during a pause has cost.
     """
 
     def __init__(self, live: LiveState, clock: Clock, budget: Budget) -> None:
         self.boundary: Boundary | None = None
+        self.pause = ""
+        self.unpaid_s = 0.0
         self.live = live
         self._clock = clock
         self._budget = budget
@@ -42,8 +46,13 @@ class Recorder:
         self._audit_s = 0.0
         self._audit_due_s = -math.inf
 
-    def mark(self, counters: Counters, *, may_audit: bool = True) -> Boundary:
+    def mark(
+        self, counters: Counters, *, may_audit: bool = True, for_snapshot: bool = False
+    ) -> Boundary:
         """Remember this boundary.
+
+        A record `for_snapshot` is made during a pause too, and that snapshot pays for it. With many
+        tensors, both together cost training far less than a copy at the boundary.
 
         Raises InDoubt if it cannot be rescued, and whatever reading the state raises.
         """
@@ -51,11 +60,14 @@ class Recorder:
         if self._is_auditing:  # no optimizer has run, so this audit is repeated
             self._is_auditing = False
             self._budget.spend(self._audit_s)
+        self.pause = ""
         if not self._budget.allows():
-            raise InDoubt(
+            self.pause = (
                 f"step records are paused, because they took more than {self._budget.share:.1%} "
                 "of the training time"
             )
+            if not for_snapshot:
+                raise InDoubt(self.pause)
         began_s = self._clock.monotonic()
         is_audit_due = may_audit and began_s >= self._audit_due_s
         if self._objection and not is_audit_due:
@@ -67,10 +79,13 @@ class Recorder:
                 boundary = self._read(counters)
         finally:
             marked_s = self._clock.monotonic()
-            if not (is_first and self._division):
+            if self.pause:
+                self.unpaid_s = marked_s - began_s
+            elif not (is_first and self._division):
                 self._budget.spend(marked_s - began_s)
         if is_audit_due:
-            self._audited = hash_items(list(boundary.audited().values()))
+            with without_collections():
+                self._audited = hash_items(list(boundary.audited().values()))
             self._is_auditing = True
             self._audit_s = self._clock.monotonic() - marked_s
         boundary.audit = self._audited
@@ -89,8 +104,9 @@ class Recorder:
         if boundary is None or not self._is_auditing:
             return
         began_s = self._clock.monotonic()
-        live = boundary.audited()
-        hashes = hash_items(list(live.values()))
+        with without_collections():
+            live = boundary.audited()
+            hashes = hash_items(list(live.values()))
         changed = {
             pointer
             for pointer in hashes.keys() | self._audited.keys()

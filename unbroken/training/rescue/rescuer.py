@@ -132,10 +132,12 @@ class Rescuer:
         is_resumable: bool,
         is_short: bool,
         early: bool,
+        for_snapshot: bool = False,
     ) -> Iterator[BoundaryRecord]:
         """Leave a step record, and keep a rescue away from the slots while the block uses them.
 
-        `is_short` is `Flags.steps_short`. A record is of no use unless every rank makes one.
+        `is_short` is `Flags.steps_short`. A rescue needs a record of every rank. For
+        `for_snapshot`, see `Recorder.mark`.
         """
         budget = self._budget
         with self._gate:
@@ -151,6 +153,7 @@ class Rescuer:
                     refusal if is_resumable else SKIPPED,
                     is_milestone=is_milestone,
                     early=early,
+                    for_snapshot=for_snapshot,
                 )
                 record = record._replace(
                     cost_s=budget.take_charge(), is_short=budget.are_steps_short
@@ -274,7 +277,13 @@ class _RescueClient:
                 self._has_guardian = True
 
     def record(
-        self, protected: Protected, refusal: str, *, is_milestone: bool, early: bool
+        self,
+        protected: Protected,
+        refusal: str,
+        *,
+        is_milestone: bool,
+        early: bool,
+        for_snapshot: bool,
     ) -> BoundaryRecord:
         """Write the step record, or only the `refusal` if there is one."""
         self._protected = protected
@@ -290,7 +299,9 @@ class _RescueClient:
                 self.reserve = reserve_of(self._settings.device)
             if not refusal:
                 # An audit ends with the next update.
-                boundary = self.recorder.mark(self._counters, may_audit=not early)
+                boundary = self.recorder.mark(
+                    self._counters, may_audit=not early, for_snapshot=for_snapshot
+                )
                 record = boundary.record(self._generation, milestone=is_milestone)
                 outline = boundary.outline
                 protected.flush_metrics()
@@ -309,7 +320,14 @@ class _RescueClient:
         to_trail = self.recorder.boundary if self._has_seen_update else None
         if not early:
             self._has_seen_update = False
-        return BoundaryRecord(outline, to_trail, self._refusal)
+        pause = "" if refusal else self.recorder.pause
+        return BoundaryRecord(
+            outline,
+            to_trail,
+            self._refusal or pause,
+            is_left_out=bool(pause) and not for_snapshot,
+            unpaid_s=self.recorder.unpaid_s if pause and for_snapshot else 0.0,
+        )
 
     def close(self, *, keeps_record: bool) -> None:
         self._is_closed = True

@@ -276,6 +276,10 @@ class Checkpointer:
             )
         self.journal.log(metrics)
 
+    def needs_record(self, flags: Flags) -> bool:
+        """See `MemoryPolicy.needs_record`."""
+        return self._memory.needs_record(flags)
+
     def before_evaluation(self, flags: Flags, record: BoundaryRecord) -> None:
         """Take an early snapshot if all ranks can afford one. Uses no collective."""
         self._take_in(flags, record)

@@ -18,8 +18,7 @@ from torch.distributed import distributed_c10d as c10d
 from unbroken.core.errors import StepLost
 from unbroken.core.journal.records import OPAQUE, Piece
 from unbroken.core.ports import Buffer
-from unbroken.snapshot.capture.copying import LARGE_BYTES
-from unbroken.snapshot.slots import Hashes, checksum
+from unbroken.snapshot.slots import LARGE_BYTES, Hashes, checksum
 from unbroken.state.flatten import Item, view
 from unbroken.state.tree import rebuild
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed

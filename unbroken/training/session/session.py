@@ -38,6 +38,7 @@ from unbroken.core.options.policy_options import WITHOUT_RUN
 from unbroken.core.ports import COST_CLOCK, environment, position
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.scheduler.scheduler_job import with_stop_cause
+from unbroken.state.walks import unchanging
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.collectives.together import as_step_lost, together
@@ -225,6 +226,7 @@ class Session:
             context.connections.launcher.on_notice = lambda notice: exchange.interrupt()
         context.connections.launcher.report("stays" if context.can_stay() else "leaves")
 
+    @unchanging()
     def open(self, join: Callable[[], None] | None = None) -> None:
         """Recover for the first time, and take over from an earlier session of the same run in this
         process.
@@ -351,6 +353,7 @@ class Session:
                 is_resumable=is_resumable,
                 is_short=flags.steps_short,
                 early=early,
+                for_snapshot=not early and checkpointer.needs_record(flags),
             ) as record:
                 yield record
 

@@ -15,7 +15,7 @@ from typing import Any
 from msgspec import structs
 
 from unbroken.core.errors import Fenced, NoCheckpoint, SaveFailed, UnbrokenError, describe
-from unbroken.core.interpreter.garbage import without_collections
+from unbroken.core.interpreter.garbage import with_collections, without_collections
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.limits import STAY_S
 from unbroken.core.ports import set_environment
@@ -23,6 +23,7 @@ from unbroken.core.protocol.messages import Begin, Failed, Opened, Plan
 from unbroken.health.doctor.capacity import look_around
 from unbroken.state.environment import nondeterminism
 from unbroken.state.finite import first_poison
+from unbroken.state.walks import changing
 from unbroken.store.heads import locate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
@@ -384,14 +385,15 @@ class Stages:
         context = self._context
         if (parked := parking()) is not None:
             folder, lineage = locate(context.settings.directory, context.config.lineage)
-            self._resident = follow_until_promoted(
-                parked,
-                folder,
-                lineage,
-                context.live.state,
-                device=context.settings.device,
-                clock=context.settings.clock,
-            )
+            with changing(), with_collections():
+                self._resident = follow_until_promoted(
+                    parked,
+                    folder,
+                    lineage,
+                    context.live.state,
+                    device=context.settings.device,
+                    clock=context.settings.clock,
+                )
             self._mark("process")
         end_set_up()
 

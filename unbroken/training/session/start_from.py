@@ -13,11 +13,13 @@ from unbroken.core.errors import NoCheckpoint
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import Plan
 from unbroken.state.training_state import TrainingState
+from unbroken.state.walks import changing
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.together import within_memory
 from unbroken.training.session.restore import Restorer
 
 
+@changing()
 def take_over(
     restorer: Restorer, plan: Plan, spec: StartFrom, clock: Clock, *, is_first: bool
 ) -> Plan:

@@ -10,6 +10,7 @@ from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.log import logger
 from unbroken.core.ports import COST_CLOCK
 from unbroken.core.protocol.lag import LagCause
+from unbroken.training.collectives.flags import Flags
 from unbroken.training.connections import Connections
 from unbroken.training.settings import RunSettings
 from unbroken.training.snapshots.free_cores import FreeCores
@@ -89,6 +90,7 @@ class MemoryPolicy:
         self._first_step = step
         self._was_recorded = settings.config.rescue  # a guess, until this process has made a step
         self._refusal = ""
+        self._record_s = 0.0  # of a record that was made only for the snapshot at its boundary
         self._start_s = 0.0  # what starting the last one has cost the training thread
         self._needs_slots = step == 0  # the optimizer has no state yet, so the slots are too small
         self._num_discards = 0
@@ -131,8 +133,9 @@ class MemoryPolicy:
         """Call at each boundary, before its snapshot. `is_short` is `Flags.steps_short`."""
         self.are_steps_short = record.is_short
         self.schedule.are_steps_short = is_short
-        if step > self._first_step:
+        if step > self._first_step and not record.is_left_out:
             self._was_recorded = record.recorded is not None
+        self._record_s = record.unpaid_s
         self._refusal = record.refusal
         # Snapshots that come as often as the user has asked never lag.
         is_as_requested = not self._is_automatic and not self.is_missing
@@ -144,6 +147,10 @@ class MemoryPolicy:
             refusal="" if is_short else record.refusal,
         )
         self.schedule.reached_boundary()
+
+    def needs_record(self, flags: Flags) -> bool:
+        """Return True if a snapshot of the coming boundary is going to trail its step record."""
+        return not flags.memory_deferred and self._was_recorded and self.prefers_trailing()
 
     def begin(self, point: StepPoint) -> None:
         """Note that all ranks try to take a snapshot."""
@@ -170,7 +177,7 @@ class MemoryPolicy:
 
     def began_trailing(self, stall_s: float) -> None:
         self._start_s = stall_s
-        self._charge(stall_s, trails=True)
+        self._charge(stall_s + self._record_s, trails=True)
 
     def could_not_trail(self, error: BaseException) -> None:
         self._note_failure(self.point.step, error)

@@ -26,9 +26,8 @@ RESERVED = 0.005
 With replicas it is half as much: only a kill during the update then needs a snapshot.
 """
 
-SHORT_STEPS_BUDGET = 0.02
 SHORT_STEPS_GAP_S = 3.8
-"""Short steps have no records, so their snapshots may take a larger share, but they are no more
+"""Short steps have no records, so their snapshots may take the whole budget, but they are no more
 frequent than a restart is long. With the wait for the next meeting, under 5 s are at risk.
 """
 
@@ -66,7 +65,6 @@ def is_affordable(
     trained_s: float,
     num_nodes: int = 1,
     spent_s: float = 0.0,
-    share: float = BUDGET,
 ) -> bool:
     """Return True if the training time since the last snapshot pays for another.
 
@@ -76,9 +74,8 @@ def is_affordable(
         trained_s: The time since the last snapshot ended.
         num_nodes: The size of the job.
         spent_s: What other protection has taken from the budget in that time.
-        share: The budget.
     """
-    needed_s = (statistics.median_low(costs_s) + spent_s) / share if costs_s else FIRST_AFTER_S
+    needed_s = (statistics.median_low(costs_s) + spent_s) / BUDGET if costs_s else FIRST_AFTER_S
     return trained_s >= max(needed_s, GAP_PER_NODE_S * (num_nodes - 1))
 
 
@@ -135,10 +132,6 @@ class MemorySchedule:
         self.are_steps_short = False
 
     @property
-    def _share(self) -> float:
-        return SHORT_STEPS_BUDGET if self.are_steps_short else BUDGET
-
-    @property
     def slowdown_s(self) -> float:
         """What a trailing snapshot has been shown to add to its step, on the device too."""
         return self._slowdown.seconds
@@ -179,18 +172,18 @@ class MemorySchedule:
             spent_s = 0.0  # only their first steps had records
         if not trails and trained_s >= FIRST_AFTER_S and _needs_more_samples(costs_s):
             costs_s = []
-        return is_affordable(costs_s, trained_s, self._num_nodes, spent_s, self._share)
+        return is_affordable(costs_s, trained_s, self._num_nodes, spent_s)
 
     def describe_cost(self, *, trails: bool) -> str:
         """Say why `can_afford` is False."""
         cost_s = statistics.median_low(self._expected_costs_s(trails) or [0.0])
-        if GAP_PER_NODE_S * (self._num_nodes - 1) > cost_s / self._share:
+        if GAP_PER_NODE_S * (self._num_nodes - 1) > cost_s / BUDGET:
             return (
                 f"{self._num_nodes} nodes take at most one every "
                 f"{GAP_PER_NODE_S * (self._num_nodes - 1):.2g} s"
             )
         return (
-            f"one costs {cost_s:.2f} s, and they may take {100 * self._share:.2g}% of the training "
+            f"one costs {cost_s:.2f} s, and they may take {100 * BUDGET:.2g}% of the training "
             "time unless UNBROKEN_SNAPSHOT_EVERY is set"
         )
 

@@ -352,7 +352,11 @@ class Snapshotter:
     ) -> None:
         copied = threading.Event()
         capture = writer.capture(
-            items, known, unique=layout.unique, overlap=overlap, copied=copied.set
+            writer.copy_small(items),
+            known,
+            unique=layout.unique,
+            overlap=overlap,
+            copied=copied.set,
         )
 
         def finish() -> None:
@@ -360,7 +364,7 @@ class Snapshotter:
             hashes = {piece: (checksums[piece], one) for piece, one in found.items()}
             writer.finish({**hashes, **known})
             found |= {piece: one.fingerprint for piece, one in known.items()}
-            self._publish(writer, found, memory_only=memory_only)
+            self._publish(writer, writer.small_fingerprints() | found, memory_only=memory_only)
 
         if overlap and self.slots.device is not None:
             self._overlapped = BackgroundCopy(writer.index.step, self.slots.device, finish, copied)

@@ -51,9 +51,11 @@ class BoundaryRecord(NamedTuple):
     Attributes:
         outline: Lists the pieces without a traversal, for as long as it is current.
         recorded: The record, if a snapshot may trail it.
-        refusal: Why there is no record although records are on, or "".
+        refusal: Why the steps cannot be rescued although records are on, or "".
         cost_s: What records have taken from the snapshots' budget since the last one.
         is_short: This rank's steps are too short to pay for their records.
+        is_left_out: There is no record, but a snapshot would have got one.
+        unpaid_s: The cost of a record that was made only for the snapshot.
     """
 
     outline: Outline | None = None
@@ -61,6 +63,8 @@ class BoundaryRecord(NamedTuple):
     refusal: str = ""
     cost_s: float = 0.0
     is_short: bool = False
+    is_left_out: bool = False
+    unpaid_s: float = 0.0
 
 
 NO_RECORD = BoundaryRecord()
@@ -149,7 +153,11 @@ class TrailingSnapshot:
         )
         self._pages.prepare()
 
+        began_s = COST_CLOCK.thread_time()
         writer = SlotWriter(self._slot, index, self._frozen.id)
+        items = writer.copy_small(items)
+        complete = writer.small_fingerprints()
+        self.python_s += COST_CLOCK.thread_time() - began_s
         reading = Reading(
             [item for item in items if item.piece not in staged and item.piece not in of_others],
             writer,
@@ -159,9 +167,11 @@ class TrailingSnapshot:
         )
         yield from self._read(reading)
         failpoint("trail.copied")
-        fingerprints = {
-            piece.pointer: found for piece, found in (reading.fingerprints | of_others).items()
-        }
+        complete |= reading.fingerprints | of_others
+        recorded = self._recorded
+        # Only an audit has more to say than about the watched tensors.
+        evidenced = complete if recorded.is_audited else [item.piece for item in recorded.watched]
+        fingerprints = {piece.pointer: complete[piece] for piece in evidenced if piece in complete}
         constant = {piece.pointer: one.fingerprint for piece, one in staged.items()}
         # A frozen weight that a replica stores needs no second reading while it has the value of
         # the audit.
@@ -178,12 +188,13 @@ class TrailingSnapshot:
         if self._device is not None:
             yield True  # the update need not wait while the slot is completed
 
-        checksums, complete = reading.listed()
+        checksums, listed = reading.listed()
         checksums |= dict.fromkeys(of_others, b"")
         checksums |= {piece: one.checksum for piece, one in staged.items()}
-        complete |= of_others | {piece: one.fingerprint for piece, one in staged.items()}
+        listed |= of_others | {piece: one.fingerprint for piece, one in staged.items()}
         # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
-        writer.finish({piece: (checksums[piece], found) for piece, found in complete.items()})
+        writer.finish({piece: (checksums[piece], found) for piece, found in listed.items()})
+        complete |= listed
         self._publish(writer, complete)
         self.capture_s = COST_CLOCK.monotonic() - self._began_s
         if not self.early:  # the ranks compare one snapshot of each step

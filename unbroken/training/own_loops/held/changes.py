@@ -19,8 +19,9 @@ import torch
 from xxhash import xxh3_64_hexdigest
 
 from unbroken.core.ports import Clock
-from unbroken.snapshot.capture.copying import LARGE_BYTES, fingerprints
+from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.snapshot.capture.sampling import Sampler
+from unbroken.snapshot.slots import LARGE_BYTES
 from unbroken.state.flatten import flatten
 from unbroken.state.tensors import host_bytes, unwritable
 from unbroken.training.rescue.boundary import sample_of, to_host

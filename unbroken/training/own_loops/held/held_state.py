@@ -33,6 +33,7 @@ from unbroken.state.discovery.tasks import mark_task_handles
 from unbroken.state.flatten import Item, flatten
 from unbroken.state.rebuild import Pieces
 from unbroken.state.training_state import HELD, RANK_HELD, Parts
+from unbroken.state.walks import unchanging
 from unbroken.training.own_loops.held import messages
 from unbroken.training.own_loops.held.changes import TensorChangeDetector, form_of, hashes_of
 from unbroken.training.own_loops.held.counters import LibraryCounters
@@ -152,6 +153,7 @@ class HeldState:
         self._counters = LibraryCounters({}, ())
         self._script_tensors.close()
 
+    @unchanging()
     def _walk(self) -> HeldGraph:
         """Return a new graph of the objects that the script has now."""
         return HeldGraph(self._parts, self._roots(), self.optimized)
