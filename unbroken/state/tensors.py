@@ -161,7 +161,7 @@ def borrowed_views(tensors: Sequence[torch.Tensor]) -> list[memoryview]:
 
 def _views_and_storages(tensors: Sequence[torch.Tensor]) -> tuple[list[memoryview], list[Any]]:
     """The views are valid while the storages are kept, whatever becomes of the tensors."""
-    if not set(map(type, tensors)).issubset(_PLAIN):
+    if not tensors or not set(map(type, tensors)).issubset(_PLAIN):
         return list(map(host_bytes, tensors)), []
     storages = list(map(torch.Tensor.untyped_storage, tensors))
     starts = _numbers(torch.Tensor.data_ptr, tensors)
@@ -177,13 +177,13 @@ def _views_and_storages(tensors: Sequence[torch.Tensor]) -> tuple[list[memoryvie
     # One view of the whole address space is sliced, which takes a third of the time of new views.
     space = _view_of_memory(1, sys.maxsize, _READ_ONLY)
     views = list(map(space.__getitem__, map(slice, (starts - 1).tolist(), (ends - 1).tolist())))
-    for number in np.flatnonzero(~is_direct).tolist():
+    for number in (~is_direct).nonzero()[0]:
         views[number] = host_bytes(tensors[number])
     return views, storages
 
 
 def _numbers(read: Callable[[Any], int], values: Sequence[Any]) -> np.ndarray[Any, Any]:
-    return np.fromiter(map(read, values), np.int64, len(values))
+    return np.fromiter(map(read, values), np.int64)
 
 
 def copied_values(tensors: Sequence[torch.Tensor]) -> list[bytes]:

@@ -34,13 +34,15 @@ def main() -> None:
         earlier = json.loads(options.host.read_text())
         ring = {int(key): host.RingRates(**one) for key, one in earlier["measured_ring"].items()}
         python = {key: host.PythonTimes(**one) for key, one in earlier["measured_python"].items()}
+        contention = host.Contention(**earlier["measured_contention"])
     else:
         ring = {threads: host.ring_rates(threads, trials=9) for threads in (1, 2)}
+        contention = host.contention(trials=5)
         python = {layout: host.python_times(layout) for layout in ("lora", "fsdp2")}
     threads = model.CORES_PER_RANK - 1
     rates = Rates(
         threads=threads,
-        ring_bytes_per_s=threads * ring[2].ring / 2,
+        ring_bytes_per_s=contention.ring_bytes_per_s(threads, ring[2].ring / 2),
         link_bytes_per_s=model.LINK_BYTES_PER_S,
         fingerprint_bytes_per_s=model.FINGERPRINT_BYTES_PER_S,
         launch_s=model.LAUNCH_S,
@@ -66,6 +68,7 @@ def main() -> None:
             }
     result = {
         "measured_ring": {threads: found._asdict() for threads, found in ring.items()},
+        "measured_contention": contention._asdict(),
         "measured_python": {layout: found._asdict() for layout, found in python.items()},
         "rates": msgspec.to_builtins(rates),
         "modelled_copy_of_14_gb_s": model.copy_s(14e9, rates),

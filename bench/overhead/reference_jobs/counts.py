@@ -62,16 +62,22 @@ def llama(layers, width, hidden, kv_width, vocabulary, dtype=torch.float32) -> M
 
 
 def reference_jobs() -> dict[str, Job]:
-    """The two largest are simplified: each rank has an equal shard of one pipeline stage."""
+    """The two largest are simplified: each rank has an equal shard of one pipeline stage.
+
+    The 30B mixture of experts has three weights for each expert, as under transformers 4.
+    """
     sides = [(4096, 4096)] * 4 + [(4096, 11008)] * 3
     adapters = [meta(*shape) for one, other in sides * 32 for shape in [(16, one), (other, 16)]]
     frozen = llama(32, 4096, 11008, 4096, 32000, torch.bfloat16)
     dense = llama(32, 4096, 14336, 1024, 128256)
     experts = [[meta(2048, 7168) for _ in range(96)] for _ in range(4)]
+    small_experts = [[meta(768, 2048) for _ in range(3 * 128)] for _ in range(48)]
+    mixture = [*llama(48, 2048, 128, 512, 151936), *small_experts]
     return {
         "LoRA 7B, DDP, 1 node": Job([*frozen, adapters], nodes=1, shards=1, step_s=0.4),
         "8B, FSDP2, 1 node": Job(dense, nodes=1, shards=8, step_s=3.0),
         "8B, FSDP2, 4 nodes": Job(dense, nodes=4, shards=32, step_s=3.0),
+        "30B, 19,000 weights, 4 nodes": Job(mixture, nodes=4, shards=32, step_s=10.0),
         "70B, 128 nodes": Job(llama(10, 8192, 28672, 1024, 16032), 128, shards=32, step_s=10.0),
         "1T, 12,500 nodes": Job(experts, nodes=12_500, shards=8, step_s=20.0),
     }

@@ -10,6 +10,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -17,6 +19,7 @@ from unittest import mock
 
 import numpy as np
 import torch
+from xxhash import xxh3_128
 
 from unbroken.core.journal.records import Piece
 from unbroken.snapshot.capture import staging
@@ -33,6 +36,25 @@ class RingRates(NamedTuple):
     ring: float
     bare: float
     ratio: float
+
+
+class Contention(NamedTuple):
+    """The bytes per second of one thread of the ring, by what the training thread does.
+
+    A forward pass gives up the GIL for each operator. Plain Python, such as a collator, never does.
+    """
+
+    alone: float
+    forward: float
+    python: float
+
+    def ring_bytes_per_s(self, threads: int, each_bytes_per_s: float) -> float:
+        """Return the rate of so many threads beside the worst of these, given that of one without.
+
+        All threads wait for one GIL, so their waits cannot overlap.
+        """
+        wait_s_per_byte = max(0.0, 1 / min(self.forward, self.python) - 1 / self.alone)
+        return 1 / max(wait_s_per_byte, (1 / each_bytes_per_s + wait_s_per_byte) / threads)
 
 
 class PythonTimes(NamedTuple):
@@ -85,6 +107,30 @@ def ring_rates(threads: int, trials: int) -> RingRates:
     ]
     ring, bare = map(statistics.median, zip(*pairs, strict=True))
     return RingRates(ring, bare, statistics.median(one / other for one, other in pairs))
+
+
+def contention(trials: int, seconds: float = 0.3) -> Contention:
+    """Time one thread's copies of whole buffers while this thread works. Needs two idle cores."""
+    source, slot = np.ones(BUFFER_BYTES, np.uint8), np.ones((32, BUFFER_BYTES), np.uint8)
+    layers = [torch.nn.Sequential(torch.nn.Linear(16, 16), torch.nn.ReLU()) for _ in range(100)]
+    forward = partial(torch.nn.Sequential(*layers), torch.ones(8, 16))
+
+    def copy() -> float:
+        began_s, num = time.perf_counter(), 0
+        while (passed_s := time.perf_counter() - began_s) < seconds:
+            staging.copy_and_hash(source.data, slot[num % len(slot)].data, xxh3_128())
+            num += 1
+        return num * BUFFER_BYTES / passed_s
+
+    def rate(work) -> float:
+        with ThreadPoolExecutor(1) as pool:
+            copying = pool.submit(copy)
+            while work and not copying.done():
+                work()
+            return copying.result()
+
+    works = (None, forward, lambda: sum(range(10_000)))
+    return Contention(*(statistics.median(rate(one) for _ in range(trials)) for one in works))
 
 
 def python_times(layout: str) -> PythonTimes:

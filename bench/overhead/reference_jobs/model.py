@@ -31,8 +31,10 @@ TURN_S = 0.25e-3
 MEMORY_BYTES_PER_S = 490e9
 """80 % of two sockets with eight channels of DDR5-4800 each."""
 
-MEMORY_PASSES = 3
-"""The device writes a buffer, and a core reads it and writes the slot."""
+MEMORY_PASSES = 4
+"""The device writes a buffer, and a core reads it and writes the slot. Beside the training thread,
+it reads the buffer a second time for the hash.
+"""
 
 UPDATE_SHARE = 0.05
 """Of a step, for the optimizer. A kill then cannot be rescued."""
@@ -155,9 +157,11 @@ def simulate(
         if step == WARM_STEPS + 1:
             began_s, lost, step_seconds, taken = clock.now_s, 0.0, 0.0, []
         budget.stepped()
-        is_recorded = not budget.are_steps_short and budget.allows()
-        if is_recorded:
-            pass_time(record_s)
+        is_paid = not budget.are_steps_short and budget.allows()
+        can_trail = not budget.are_steps_short
+        is_recorded = is_paid or (can_trail and is_due)
+        pass_time(record_s * is_recorded)
+        if is_paid:
             budget.spend(record_s)
         schedule.charge(budget.take_charge())
         schedule.are_steps_short = budget.are_steps_short
@@ -172,7 +176,8 @@ def simulate(
                 copies.append((copied_s, in_transit))
             newest, copying, ready_s = in_transit, step, clock.now_s + snapshot.capture_s
             pass_time(snapshot.stall_s)
-            schedule.took(step, snapshot.stall_s, trails=is_recorded)
+            unpaid_s = record_s if is_recorded and not is_paid else 0.0
+            schedule.took(step, snapshot.stall_s + unpaid_s, trails=is_recorded)
             backward_s += snapshot.device_s + GIL_SHARE * snapshot.python_s
             wait_s = max(0.0, ready_s - clock.now_s - backward_s)
             backward_s += wait_s
@@ -181,11 +186,11 @@ def simulate(
             schedule.add_hidden(wait_s + seen_s, 0.0)
         pass_time(backward_s, is_rescued=is_recorded and budget.has_replicas)
         pass_time(UPDATE_SHARE * job.step_s + REPORT_S * (not budget.are_steps_short))
-        is_due = clock.now_s >= ready_s and schedule.can_afford(trails=is_recorded)
+        is_due = clock.now_s >= ready_s and schedule.can_afford(trails=can_trail)
 
     total_s, num_steps = clock.now_s - began_s, NUM_STEPS - WARM_STEPS
     result = {
-        "record_s": record_s * is_recorded,
+        "record_s": record_s * can_trail,
         "capture_s": max((one.capture_s for one in taken), default=math.nan),
         "steps_between_snapshots": num_steps / max(1, len(taken)),
         "overhead": total_s / (num_steps * job.step_s) - 1,

@@ -297,8 +297,10 @@ class Capture:
     def _copy_small_items(self, items: Sequence[Item]) -> list[Item]:
         """Copy and hash the bytes and the small host tensors together, and return the other items.
 
-        These are most pieces, so there is no Python call for each.
+        These are most pieces of a check, so there is no Python call for each.
         """
+        if not items:  # `SlotWriter.copy_small` has left nothing
+            return []
         values = {item.piece: item.data for item in items if type(item.data) is bytes}
         tensors: list[Any] = [item for item in items if type(item.data) is not bytes]
         small = {

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from tests.rigs.simulated_job import simulated, ticks
+from unbroken.cluster.launcher.spare_core import SpareCore
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.worker.link import Occupied, SetUpEnded
@@ -18,17 +19,35 @@ def test_what_hot_standbys_wait_for_comes_first(tmp_path, monkeypatch, num_hot):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
     with simulated(tmp_path, lambda worker: ticks(1000), "--nproc-per-node 2", "a") as job:
         job.run(1)
-        node, server = job.launchers["a"], mock.Mock(ForkServer)
+        node, server = job.launchers["a"], mock.Mock(ForkServer, has_importing_standbys=False)
+        node.launcher._idle.standbys._standbys = mock.Mock(HotStandbys, count=num_hot)
+        monkeypatch.setattr(node.launcher, "_keep_standbys", lambda: None)
         standbys = HotStandbys(server, num_hot, (), node.links, print, fits_job=bool(num_hot))
         node.pool.setup = dataclasses.replace(node.pool.setup, server=server, hot_standbys=standbys)
         node.launcher._wait()
-        assert server.learn.called == bool(num_hot), "the imports, during the workers' set-up"
+        may_import = server.learn.call_args.kwargs["may_import"]
+        assert may_import == bool(num_hot), "the imports, during the workers' set-up"
         assert server.stand_by.called != bool(num_hot)
         assert node.links.launch.standbys == ("starting" if num_hot else "none")
         standbys.report_no_room("memory")
         node.launcher._wait()
         assert node.links.launch.standbys == ("ready" if num_hot else "none")
         assert server.stand_by.called
+
+
+@pytest.mark.usefixtures("runtime")
+@pytest.mark.parametrize("has_spare_core", [False, True])
+def test_imports_and_standbys_that_import_wait_for_a_spare_core(
+    tmp_path, monkeypatch, has_spare_core
+):
+    monkeypatch.setattr(SpareCore, "allows", lambda *_, **__: has_spare_core)
+    with simulated(tmp_path, lambda worker: ticks(1000), "--nproc-per-node 2", "a") as job:
+        job.run(1)
+        node, server = job.launchers["a"], mock.Mock(ForkServer, has_importing_standbys=True)
+        node.pool.setup = dataclasses.replace(node.pool.setup, server=server)
+        node.launcher._wait()
+        assert server.learn.call_args.kwargs["may_import"] == has_spare_core
+        assert server.stand_by.called == has_spare_core
 
 
 def give_standbys(job):

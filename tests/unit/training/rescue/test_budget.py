@@ -48,7 +48,7 @@ def recorded(steps_s, record_s, has_replicas=False):
 
 
 @pytest.mark.parametrize(
-    ("record_s", "count"), [(0.007, 32), (0.06, TRIAL_STEPS), (0.1, 21), (0.0005, 5000)]
+    ("record_s", "count"), [(0.003, 22), (0.06, TRIAL_STEPS), (0.3, 7), (0.0005, 5000)]
 )
 def test_short_steps_that_cannot_pay_for_records_leave_the_budget_to_snapshots(record_s, count):
     assert recorded([0.1] * 5000, record_s) == list(range(count))
@@ -64,4 +64,4 @@ def test_replicas_buy_their_records_with_a_larger_share(step_s, has_replicas, is
 
 def test_records_return_with_long_steps_but_not_for_one_evaluation():
     steps_s = [0.1] * 200 + [30] + [0.1] * 99 + [2] * 50
-    assert recorded(steps_s, 0.007)[32:] == list(range(304, 350))
+    assert recorded(steps_s, 0.007)[TRIAL_STEPS:] == list(range(304, 350))

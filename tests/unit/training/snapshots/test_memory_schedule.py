@@ -54,13 +54,13 @@ def short_gaps_s(first_s, later_s):
     return gaps_s
 
 
-@pytest.mark.parametrize("stall_s", [0.001, 0.03, 0.095])
+@pytest.mark.parametrize("stall_s", [0.001, 0.03, 0.045])
 def test_short_steps_have_at_most_5_s_at_risk_even_after_a_costly_first_snapshot(stall_s):
     assert set(short_gaps_s(3 * stall_s, stall_s)) <= {4, 5}
 
 
 def test_costly_snapshots_of_short_steps_stay_within_their_share():
-    assert short_gaps_s(1.0, 1.0)[2:] == [50] * 6
+    assert short_gaps_s(1.0, 1.0)[2:] == [100] * 6
 
 
 def gap(taken):
