@@ -177,7 +177,7 @@ def _views_and_storages(tensors: Sequence[torch.Tensor]) -> tuple[list[memoryvie
     # One view of the whole address space is sliced, which takes a third of the time of new views.
     space = _view_of_memory(1, sys.maxsize, _READ_ONLY)
     views = list(map(space.__getitem__, map(slice, (starts - 1).tolist(), (ends - 1).tolist())))
-    for number in (~is_direct).nonzero()[0]:
+    for number in map(int, (~is_direct).nonzero()[0]):
         views[number] = host_bytes(tensors[number])
     return views, storages
 
