@@ -14,6 +14,7 @@ from unbroken.core.host.usage import peak_private_bytes
 from unbroken.core.ports import COST_CLOCK, environment
 from unbroken.worker.link import Occupied, SetUpEnded, tell
 from unbroken.worker.standby.allocations import free_share, reservation
+from unbroken.worker.standby.parking import parking
 
 PERIOD_S = 5.0
 MIN_CHANGE = 0.01
@@ -22,7 +23,8 @@ MIN_CHANGE = 0.01
 
 def report_set_up() -> None:
     """Call before the slots are mapped, which would hide the set-up's peak."""
-    tell(SetUpEnded(environment("LOCAL_RANK"), peak_private_bytes(os.getpid())))
+    if parking() is None:  # a hot standby that has read its rank could replace no other
+        tell(SetUpEnded(environment("LOCAL_RANK"), peak_private_bytes(os.getpid())))
 
 
 class DeviceReports:
