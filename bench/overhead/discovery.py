@@ -22,7 +22,7 @@ import transformers
 from torch import nn
 
 from unbroken.core.ports import SystemClock
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held.held_state import HeldState
 from unbroken.training.own_loops.held.roots import Roots
 

@@ -20,7 +20,7 @@ from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held.held_state import HeldState
 from unbroken.training.own_loops.held.roots import Roots
 

@@ -17,7 +17,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import SystemClock
 from unbroken.state.flatten import flatten, view
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held.held_state import HeldState
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Identity, Job, JobCheck

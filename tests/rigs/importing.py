@@ -8,8 +8,9 @@ import torch
 from tests.rigs.paths import ROOT
 from unbroken.checkpoint.importing.live import StartReport, start_from
 from unbroken.checkpoint.importing.spec import check_start_from
+from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState, keyed_parts
+from unbroken.state.training_state import TrainingState
 
 DEEPSPEED_CHECKPOINTS = ROOT / "tests/golden/deepspeed"
 

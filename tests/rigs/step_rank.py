@@ -12,8 +12,9 @@ from torch import nn
 
 from unbroken.core.journal.records import Piece
 from unbroken.core.order.units import blocks
+from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState, keyed_parts
+from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import Item, write_item
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.flags import Flags

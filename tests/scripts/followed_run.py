@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tests.rigs.tiny_run import Tiny, samples
 from unbroken.core.ports import environment
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.own_loop import OwnLoop, OwnLoopData, content_digest
 
 BATCH = 4

@@ -35,7 +35,7 @@ from unbroken.integrations.hooks import length_of
 from unbroken.integrations.library_changes import fits_libraries, live_objects
 from unbroken.integrations.unprotected_run import UnprotectedRun
 from unbroken.integrations.versions import require, require_attributes
-from unbroken.state.training_state import keyed_parts
+from unbroken.state.parts import keyed_parts
 from unbroken.training.config import Options
 from unbroken.training.own_loops.controls import Controls
 from unbroken.training.own_loops.held.roots import calling_code

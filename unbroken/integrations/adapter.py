@@ -57,9 +57,9 @@ from unbroken.integrations.versions import check_version, require_attributes
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Declaration, Patch
 from unbroken.state.engine import Engine
+from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.settings import hyperparameters
 from unbroken.state.stages import Stages, undo_shape_inference, unpack_stages
-from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.own_loops.batch_digest import PendingDigest, digest_later, thinned
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job

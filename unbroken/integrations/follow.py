@@ -39,8 +39,8 @@ from unbroken.diagnosis.batch import current as current_batch
 from unbroken.integrations.adapter import Adapter, Roots, TrainingSetup
 from unbroken.integrations.library_changes import fits_libraries, live_objects
 from unbroken.integrations.unprotected_run import UnprotectedRun
+from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.stages import undo_shape_inference, unpack_stages
-from unbroken.state.training_state import Parts, keyed_parts
 from unbroken.training.config import Options
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.carried import CarriedVariables

@@ -24,9 +24,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 import torch
@@ -34,7 +33,6 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import Damaged
 from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.journal.records import Piece
@@ -52,17 +50,17 @@ from unbroken.state import (
 from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit
 from unbroken.state.constants import ConstantTensors, label_token_shards
-from unbroken.state.engine import Engine
 from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import DICTS, OBJECT, has_state
-from unbroken.state.model_state import ModelState, Option, folded
+from unbroken.state.model_state import ModelState, folded
+from unbroken.state.naming import Naming, Origin, read_naming
 from unbroken.state.optimizer_pieces import optimizer_items
-from unbroken.state.optimizer_state import OptimizerState, members, unwrapped
+from unbroken.state.optimizer_state import OptimizerState
+from unbroken.state.parts import Parts, check_optimizers, check_schedulers, unknown_schedule
 from unbroken.state.precision import PrecisionChange
 from unbroken.state.rebuild import Builder
 from unbroken.state.restore import build_for, warn_of_lost_types
 from unbroken.state.rng import RngState
-from unbroken.state.stages import Stages
 from unbroken.state.tree import Item, flatten, load_into, rebuild, view
 from unbroken.state.walks import changing, unchanging, walked_once
 
@@ -76,119 +74,8 @@ LOOP_POINTERS = (
 """How the pointers of `TrainingState.loop_items` begin."""
 
 
-class Held(Protocol):
-    """State that a trainer holds without having registered it.
-
-    `training.own_loops.held` implements this.
-    """
-
-    optimized: dict[str, torch.Tensor]
-
-    def items(self) -> list[Item]: ...
-
-    def shard_items(self) -> list[Item]: ...
-
-    def restore(self, pieces: Pieces) -> None: ...
-
-
-@dataclass
-class Parts:
-    """The user's objects, by key. A single object has the key ""."""
-
-    models: dict[str, nn.Module]
-    optimizers: dict[str, torch.optim.Optimizer]
-    schedulers: dict[str, Any] = field(default_factory=dict)
-    scaler: Any = None
-    extras: dict[str, Any] = field(default_factory=dict)
-    rank_extras: dict[str, Any] = field(default_factory=dict)
-    scheduler_interval: str = "step"
-    stages: Stages | None = None
-    engines: dict[str, Engine] = field(default_factory=dict)
-    """The libraries that keep shards of their own, by the key of their optimizer."""
-    held: Held | None = None
-
-    @property
-    def divider(self) -> Engine | None:
-        """The engine that divides the model among the ranks, if there is one.
-
-        It holds the optimizers itself.
-        """
-        return next((engine for engine in self.engines.values() if engine.divides_model), None)
-
-    def schedulers_per(self, interval: str) -> list[Any]:
-        """Return the schedulers that `Run` steps after each "step" or each "epoch"."""
-        return list(self.schedulers.values()) if interval == self.scheduler_interval else []
-
-
-def keyed_parts(value: Any, what: str) -> dict[str, Any]:
-    """Normalise one object, a list or a dict to a dict.
-
-    Raises ValueError for a key that cannot be part of a name.
-    """
-    if value is None:
-        return {}
-    if isinstance(value, Mapping):
-        for key in value:
-            if not isinstance(key, str) or not key or "." in key:
-                raise ValueError(f"{what}: key {key!r} must be a non-empty string without dots")
-        return dict(value)
-    if isinstance(value, list | tuple):
-        return {str(i): item for i, item in enumerate(value)} if len(value) != 1 else {"": value[0]}
-    return {"": value}
-
-
 def _load(scheduler: Any, pieces: Pieces, pointer: str) -> None:
     scheduler.load_state_dict(build_for(pieces, pointer, scheduler.state_dict()))
-
-
-def _unknown_schedule(parts: Parts) -> list[str]:
-    """Return a note if an optimizer seems to have a scheduler that would not be saved."""
-    is_known = bool(parts.schedulers) or any(
-        has_state(extra) and hasattr(extra, "optimizer") for extra in parts.extras.values()
-    )
-    if is_known or not any(
-        "initial_lr" in group
-        for optimizer in parts.optimizers.values()
-        for group in optimizer.param_groups
-    ):
-        return []
-    return [
-        "the optimizer has an initial_lr. If a scheduler set it, pass it as scheduler=, or it "
-        "starts over at each restart"
-    ]
-
-
-class _Origin(msgspec.Struct):
-    """What the script built when the run was created.
-
-    Carried unchanged from checkpoint to checkpoint.
-
-    Attributes:
-        capture: Version 1 leaves out wrapped optimizers, custom module state and resized
-            parameters, and has no per-rank caches. A run keeps its version, and so its state roots.
-        settings: See `state.settings`.
-        layouts: A digest of the layout of each optimizer and extra. If a script still builds the
-            same layout, any difference from the checkpoint was made by training and is restored.
-        is_imported: The weights came from `start_from`, so the models' load code has run before
-            step 1.
-    """
-
-    capture: int = 1
-    settings: dict[str, str] = {}
-    layouts: dict[str, str] = {}
-    is_imported: bool = False
-
-
-class _Naming(msgspec.Struct):
-    """The recorded piece /naming. It is not part of the state root."""
-
-    transient_buffers: list[str] | None = None
-    optimizer_order: dict[str, list[list[str]]] = {}
-    origin: _Origin = msgspec.field(default_factory=_Origin)
-    strides: dict[str, tuple[int, ...]] = {}
-    module_options: dict[str, Option] | msgspec.UnsetType = msgspec.UNSET
-    # Of the parameters whose state DeepSpeed flattens.
-    shapes: dict[str, tuple[int, ...]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class TrainingState:
@@ -218,9 +105,9 @@ class TrainingState:
         self._divider = parts.divider
         of_engine = None if self._divider is None else self._divider.model_state(streams.device)
         self.models = of_engine or ModelState(parts.models, streams.device)
-        self._check_optimizers()
-        self._check_schedulers()
-        self.notes = _unknown_schedule(parts)
+        check_optimizers(parts)
+        check_schedulers(parts)
+        self.notes = unknown_schedule(parts)
         for optimizer in self.optimizer_views().values():
             optimizer.groups()  # raises for a parameter that belongs to no model
         is_partitioned = any(
@@ -236,12 +123,12 @@ class TrainingState:
         self.edits: list[settings.Edit] = []
         self._unreadable: Exception | None = None
         try:
-            self._script = _Origin(
+            self._script = Origin(
                 capture=2, layouts=self._layouts(), settings=self.current_settings()
             )
         except Exception as error:  # noqa: BLE001
             # `collect` raises it, once the ranks have met and can all fail together.
-            self._script = _Origin()
+            self._script = Origin()
             self._unreadable = error
         self._origin = self._script
 
@@ -437,7 +324,7 @@ class TrainingState:
         transient = [name for name in names.transient_buffers(self.parts.models) if name in shared]
         options, shapes = self.models.changed_options(), self._flat_shapes()
         return msgspec.json.encode(
-            _Naming(
+            Naming(
                 transient,
                 order,
                 self._origin,
@@ -484,7 +371,7 @@ class TrainingState:
                 nothing has been changed.
         """
         pieces = self._to_local(pieces) if self.is_staged or self._flat else pieces
-        parts, naming = self.parts, _read_naming(pieces)
+        parts, naming = self.parts, read_naming(pieces)
         origin = naming.origin
         sharded.reshard(parts.models)
         self.models.extended = origin.capture > 1
@@ -565,7 +452,7 @@ class TrainingState:
             else msgspec.structs.replace(self._script, capture=origin.capture)
         )
 
-    def _restore_models(self, pieces: Pieces, naming: _Naming) -> dict[str, OptimizerState]:
+    def _restore_models(self, pieces: Pieces, naming: Naming) -> dict[str, OptimizerState]:
         """Load the models and the optimizers, and return the optimizers' views."""
         # A layer that initializes itself from its first batch unless it was loaded must still do so
         # when step 0 is restored.
@@ -730,44 +617,6 @@ class TrainingState:
             for name in lost
         ]
 
-    def _check_schedulers(self) -> None:
-        known = {
-            id(member)
-            for optimizer in self.parts.optimizers.values()
-            for member in members(optimizer).values()
-        }
-        for scheduler in self.parts.schedulers.values():
-            if isinstance(scheduler, type) or not all(
-                hasattr(scheduler, name) for name in ("step", "state_dict", "load_state_dict")
-            ):
-                raise TypeError(
-                    f"scheduler= got {scheduler!r:.100}: pass a torch.optim.lr_scheduler, made "
-                    "from the optimizer"
-                )
-            owner = unwrapped(getattr(scheduler, "optimizer", None))
-            if (
-                isinstance(owner, torch.optim.Optimizer)
-                and id(owner) not in known
-                and not self.parts.engines
-            ):
-                raise ValueError(
-                    f"scheduler {type(scheduler).__name__} belongs to an optimizer that is not in "
-                    "optimizer=: pass that optimizer too"
-                )
-
-    def _check_optimizers(self) -> None:
-        if not self.parts.optimizers and self._divider is None:
-            raise TypeError(
-                "optimizer= is empty: pass the torch.optim.Optimizer (or a list or dict of them) "
-                "that trains the model"
-            )
-        for optimizer in self.parts.optimizers.values():
-            if not isinstance(optimizer, torch.optim.Optimizer):
-                raise TypeError(
-                    f"optimizer= got {optimizer!r:.100}: pass a torch.optim.Optimizer, made from "
-                    "the model's parameters"
-                )
-
     @unchanging()
     def _compare(
         self,
@@ -836,14 +685,3 @@ def _resizable_rank_extras(pieces: Pieces, live: Mapping[str, Any]) -> set[str]:
     """
     entries = {f"/rank_extras/{pointers.token(key)}" for key in live}
     return {"/rank_extras"} if entries <= pieces.keys() else entries
-
-
-def _read_naming(pieces: Pieces) -> _Naming:
-    try:
-        return (
-            msgspec.json.decode(bytes(pieces["/naming"][1]), type=_Naming)
-            if "/naming" in pieces
-            else _Naming()
-        )
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Damaged("/naming", f"is not valid: {error}") from error

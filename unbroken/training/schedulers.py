@@ -9,7 +9,7 @@ from typing import Any
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from unbroken.core.log import logger
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 
 INTERVALS = {
     "step": "stepped after each step",

@@ -14,7 +14,7 @@ from tests.rigs.rescues import restarts
 from tests.rigs.tiny_run import end_agent
 from tests.scripts import held_state as scripts
 from unbroken.core.ports import SystemClock
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.check import check
 from unbroken.training.own_loops.held import held_state
 from unbroken.training.own_loops.held.changes import TensorChangeDetector

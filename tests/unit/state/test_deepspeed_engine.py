@@ -18,7 +18,7 @@ from unbroken.core.tensors.boxes import Box, misfit, whole
 from unbroken.state import zero3
 from unbroken.state.deepspeed import partitions
 from unbroken.state.deepspeed.engine import DeepSpeedView
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.deepspeed_engines import adopt_engines
 from unbroken.training.snapshots.memory_plan import future_moments
 

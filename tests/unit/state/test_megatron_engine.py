@@ -14,8 +14,9 @@ from unbroken.core.errors import LayoutMismatch, Refused
 from unbroken.state.flatten import flatten, view
 from unbroken.state.megatron.engine import MegatronEngine
 from unbroken.state.megatron.records import Parallel
+from unbroken.state.parts import Parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.training_state import TrainingState
 
 GATE, UP = "/model/parameters/fc1[1,0]", "/model/parameters/fc1[1,2]"
 

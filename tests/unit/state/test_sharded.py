@@ -19,8 +19,9 @@ from unbroken.core.errors import LayoutMismatch
 from unbroken.core.journal.records import Piece
 from unbroken.core.tensors.boxes import Box
 from unbroken.state import sharded
+from unbroken.state.parts import Parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import flatten
 
 

@@ -7,10 +7,11 @@ from torch import nn
 from unbroken.checkpoint.importing.live import start_from
 from unbroken.checkpoint.importing.spec import StartFrom
 from unbroken.core.errors import LayoutMismatch
+from unbroken.state.parts import Parts
 from unbroken.state.portable import state_dicts, write_torch
 from unbroken.state.rng import RngState
 from unbroken.state.stages import Stages, undo_shape_inference
-from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import flatten, view
 
 

@@ -17,8 +17,9 @@ from torch import nn
 from tests.rigs.step_rank import CPU, pieces_of, same_bits, stack_of, tensors_of
 from unbroken.core.errors import LayoutMismatch
 from unbroken.state.optimizer_state import OptimizerState
+from unbroken.state.parts import keyed_parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import TrainingState, keyed_parts
+from unbroken.state.training_state import TrainingState
 
 
 @pytest.fixture(autouse=True)

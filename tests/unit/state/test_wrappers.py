@@ -19,8 +19,9 @@ from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.errors import LayoutMismatch
 from unbroken.integrations.dcp import StorageReader, StorageWriter
 from unbroken.state import portable, tensors
+from unbroken.state.parts import Parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.training_state import TrainingState
 from unbroken.state.tree import flatten, load_into, rebuild
 
 

@@ -13,8 +13,9 @@ from unbroken.core.errors import LayoutMismatch
 from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state import per_rank
 from unbroken.state.flatten import flatten
+from unbroken.state.parts import Parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.training_state import TrainingState
 from unbroken.training.differences.comparison import Differences
 
 RANKS = 3

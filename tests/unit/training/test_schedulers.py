@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.schedulers import warn_of_unsaved_plateau
 
 

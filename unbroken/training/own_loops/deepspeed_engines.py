@@ -12,7 +12,7 @@ from torch import nn
 
 from unbroken.state import names
 from unbroken.state.deepspeed.engine import EXTRAS_KEY, DeepSpeedView, is_engine
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.state.zero3 import is_partitioned
 
 _MAX_WRAPPERS = 4

@@ -21,8 +21,9 @@ from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import Plan
 from unbroken.data.split import SplitChange
 from unbroken.state import sharded
+from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState, keyed_parts
+from unbroken.state.training_state import TrainingState
 from unbroken.state.walks import changing
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig

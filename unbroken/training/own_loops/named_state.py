@@ -22,7 +22,7 @@ from unbroken.state.discovery import entries
 from unbroken.state.discovery.decoder import Missing
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
 from unbroken.state.discovery.in_place import content_of, has_content, restore_content
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.ddp_buckets import can_replay, hook_states
 from unbroken.worker.attach.wrapping import process_rank
 

@@ -26,8 +26,8 @@ from unbroken.data.split import SplitChange, split_of, with_split
 from unbroken.same_training.settings import BATCH_FACTORS
 from unbroken.state import sharded
 from unbroken.state.flatten import flatten, view
+from unbroken.state.parts import Parts
 from unbroken.state.rebuild import rebuild
-from unbroken.state.training_state import Parts
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.external_source import ExternalSource

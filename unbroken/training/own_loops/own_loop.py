@@ -40,7 +40,7 @@ from unbroken.data.foreign import num_samples
 from unbroken.diagnosis import batch
 from unbroken.state import sharded
 from unbroken.state.optimizer_state import unwrapped
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.state.walks import unchanging
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.batch_scaling import scale_learning_rates

@@ -31,8 +31,9 @@ from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock
 from unbroken.data.foreign import IndexedLoader
 from unbroken.data.loader import OrderedSource, as_source
+from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState, keyed_parts
+from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.choose import absolute
 from unbroken.training.config import Options, configure
 from unbroken.training.live_state import LiveState, device_of

@@ -24,7 +24,7 @@ from tests.scripts.state_kinds import KINDS
 from unbroken.core.ports import SystemClock
 from unbroken.state.discovery import decoder, graph
 from unbroken.state.flatten import view
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held import held_state
 from unbroken.training.own_loops.held.record import decode_record
 from unbroken.training.own_loops.held.roots import Roots

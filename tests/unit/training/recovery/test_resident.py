@@ -10,8 +10,9 @@ import unbroken
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol.messages import Plan
 from unbroken.state import tensors
+from unbroken.state.parts import Parts
 from unbroken.state.rng import RngState
-from unbroken.state.training_state import Parts, TrainingState
+from unbroken.state.training_state import TrainingState
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.recovery.rank_reader import RankReader

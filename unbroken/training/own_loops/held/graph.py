@@ -47,7 +47,7 @@ from unbroken.state.discovery.graph import MAX_ITEMS, MAX_TENSORS, Holder, Objec
 from unbroken.state.discovery.kinds import DICTS, SEQUENCES, Kind, kind_of, tensor_of
 from unbroken.state.optimizer_state import members
 from unbroken.state.packing import SCALARS
-from unbroken.state.training_state import Parts
+from unbroken.state.parts import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
 from unbroken.training.own_loops.held.code_follower import CodeFollower
 from unbroken.training.own_loops.held.counters import plain_counting_objects

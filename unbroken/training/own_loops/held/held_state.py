@@ -31,8 +31,9 @@ from unbroken.state import names, sharded, tensors
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.tasks import mark_task_handles
 from unbroken.state.flatten import Item, flatten
+from unbroken.state.parts import Parts
 from unbroken.state.rebuild import Pieces
-from unbroken.state.training_state import HELD, RANK_HELD, Parts
+from unbroken.state.training_state import HELD, RANK_HELD
 from unbroken.state.walks import unchanging
 from unbroken.training.own_loops.held import messages
 from unbroken.training.own_loops.held.changes import TensorChangeDetector, form_of, hashes_of
