@@ -93,6 +93,7 @@ class Layout:
         self._grain = grain or Grain()
         self._look = look
         self._derive = derive
+        self._copies: Copies | None = None
         self.size_bytes = sum(
             part.size_bytes for parts in (logical, *per_rank.values()) for part in parts
         )
@@ -114,7 +115,7 @@ class Layout:
         With 1, a piece is read only after the chunks of the one before were taken.
         """
         self._reset()
-        copies = self._copies
+        copies = self._copies = Copies(self._parts) if self._derive else None
         yield from self._lay_out(
             self._parts if copies is None else copies.early, threads, are_late=False
         )
@@ -130,7 +131,6 @@ class Layout:
         self.faults: dict[str, None] = {}
         self.pieces: list[StoredPiece] = []
         self.num_chunks = 0
-        self._copies = Copies(self._parts) if self._derive else None
         self._numbers: dict[str, int] = {}
         self._shared = bytearray()
         self._sharing: list[tuple[int | None, Piece, int, int, str]] = []
