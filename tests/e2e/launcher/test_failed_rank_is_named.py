@@ -14,6 +14,39 @@ SCRIPT = UNMODIFIED / "own_ranks.py"
 ERRORS = {"kill": "SIGKILL", "raise": "exit code 1: KeyError: 'label'"}
 
 
+LATE_LAUNCHER = """
+import os, signal, subprocess, sys, time
+
+if "RANK" in os.environ:
+    import torch
+
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters())
+    for step in range(3):
+        if step == 2:
+            open("waits-" + os.environ["RANK"], "w").close()
+            signal.pause()
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+
+ranks = [
+    subprocess.Popen([sys.executable, *sys.argv], env=os.environ | {"RANK": n, "WORLD_SIZE": "2"})
+    for n in "01"
+]
+while not (os.path.exists("waits-0") and os.path.exists("waits-1")):
+    time.sleep(0.05)  # polls for the files
+time.sleep(2)  # the launcher looks for new ranks once a second
+os.kill(os.getppid(), signal.SIGSTOP)
+for rank in reversed(ranks):
+    rank.kill()
+    os.waitid(os.P_PID, rank.pid, os.WEXITED | os.WNOWAIT)
+os.kill(os.getppid(), signal.SIGCONT)
+time.sleep(2)  # until it has looked again
+sys.exit(1)
+"""
+
+
 def failure_of(folder, command, *, ranks=2, loops=True, **env):
     env |= {"RANKS": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     flags = ["--max-restarts", "0", *["--loops"] * loops]
@@ -45,6 +78,15 @@ def test_a_rank_that_the_script_has_started_is_named_with_its_error(tmp_path, st
     assert (failure["rank"], failure["error"]) == (1, ERRORS[fault.split()[0]])
     assert failure["line"].endswith("(strike)") == fault.startswith("raise")
     assert (failure["moment"] == "between_steps") == fault.endswith("epoch_end")
+
+
+def test_a_launcher_that_sees_all_exits_at_once_names_the_first(tmp_path):
+    """The parent ends rank 0 with SIGKILL too, so only the order tells them apart."""
+    env = {"RANKS": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
+    (tmp_path / "train.py").write_text(LATE_LAUNCHER)
+    job = Job(tmp_path, ["python", "train.py"], attach=["--max-restarts=0", "--loops"], env=env)
+    (failure,) = job.finish(5, timeout_s=300).outcome["failures"]
+    assert (failure["rank"], failure["error"]) == (1, "SIGKILL")
 
 
 @pytest.mark.warm

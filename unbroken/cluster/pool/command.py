@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import shutil
 import signal
 from collections.abc import Callable, Mapping, Sequence
@@ -61,6 +62,7 @@ class CommandPool(WorkerPool):
         self._idle_since_s: float | None = None
         """When the command's own process, or its last training after that, was seen to end."""
         self._pidfds: dict[int, int] = {}
+        self._exits = select.epoll()  # unlike `poll`, it lists them in the order of the exits
         """Those of the living members, by pid."""
         self._has_helpers = True
         self._grace_s = setup.grace_s
@@ -205,9 +207,12 @@ class CommandPool(WorkerPool):
         for pid in set(living) - self._pidfds.keys():
             with contextlib.suppress(ProcessLookupError):  # a pool reaps its workers at once
                 self._pidfds[pid] = pidfd(pid)
-        ended = wait_any(list(self._pidfds.values()), 0)
-        self._note_lost_ranks({pid: fd for pid, fd in self._pidfds.items() if fd in ended})
-        for pid in [pid for pid, fd in self._pidfds.items() if fd in ended or pid not in living]:
+                self._exits.register(self._pidfds[pid], select.EPOLLIN)
+        pids = {fd: pid for pid, fd in self._pidfds.items()}
+        ended = {pids[fd]: fd for fd, _ in self._exits.poll(0)}
+        self._note_lost_ranks(ended)
+        for pid in [pid for pid in self._pidfds if pid in ended or pid not in living]:
+            self._exits.unregister(self._pidfds[pid])
             os.close(self._pidfds.pop(pid))
         for pid in set(living) - self._pidfds.keys():
             staged = self.links.stages.get(pid)
@@ -217,11 +222,14 @@ class CommandPool(WorkerPool):
                 self._apply(ev.MemberExited(pid))
 
     def _note_lost_ranks(self, pidfds: Mapping[int, int]) -> None:
-        """Record the first ranks that exit with a failure. Their parent then ends the others."""
+        """Record the first ranks that exit with a failure. Their parent then ends the others.
+
+        `pidfds` has the processes that have just exited, in that order.
+        """
         links, lost = self.links, []
         if any(end.pid in links.ranks.keys() - self._pidfds.keys() for end in links.attempt.ends):
             return
-        for pid in links.ranks.keys() & pidfds.keys():
+        for pid in filter(links.ranks.__contains__, pidfds):
             code = exiting_code(pid)
             code = reaped_code(pidfds[pid]) if code is None else code
             staged = links.stages.get(pid)
@@ -229,7 +237,7 @@ class CommandPool(WorkerPool):
                 lost.append(RankEnd(pid, links.ranks[pid], code=code or 0))
         # Of exits that are seen together, the parent has probably caused those by SIGTERM.
         first = [end for end in lost if end.code not in (-signal.SIGTERM, 128 + signal.SIGTERM)]
-        for end in sorted(first or lost, key=lambda end: (end.code >= 0, end.rank)):
+        for end in sorted(first or lost, key=lambda end: end.code >= 0):
             links.note_exit(end)
 
     def _observe_placeholders(self) -> None:
