@@ -8,6 +8,7 @@ from unbroken.training.snapshots import memory_schedule
 
 def count_as_short(monkeypatch):
     limits = {"TRIAL_STEPS": 1, "TRIAL_S": 0, "RECORD_SHARE": 1e-9, "LONG_STEP_S": 99}
+    limits |= {"REPLICATED_TRIAL_STEPS": 1, "REPLICATED_TRIAL_S": 0}
     limits["REPLICATED_SHARE"] = limits["RECORD_SHARE"]
     for name, value in limits.items():
         monkeypatch.setattr(budget, name, value)

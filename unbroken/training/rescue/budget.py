@@ -34,6 +34,10 @@ TRIAL_S = 0.05
 The first steps say little about the later ones.
 """
 
+REPLICATED_TRIAL_STEPS = 25
+REPLICATED_TRIAL_S = 0.2
+"""With replicas, the trial's records also save the steps of a killed rank, so it may cost more."""
+
 _NUM_RECENT = 9
 
 REPORT_S = 0.002
@@ -97,7 +101,10 @@ class Budget:
         self._charge_s += seconds
         self._costs_s.append(seconds)
         self._num_records += 1
-        limit_s = TRIAL_S if self._num_records >= TRIAL_STEPS else ALLOWANCE_S
+        num_steps, trial_s = TRIAL_STEPS, TRIAL_S
+        if self.has_replicas:
+            num_steps, trial_s = REPLICATED_TRIAL_STEPS, REPLICATED_TRIAL_S
+        limit_s = trial_s if self._num_records >= num_steps else ALLOWANCE_S
         if ALLOWANCE_S - self._left_s > limit_s:
             self._is_on_trial = False
 

@@ -62,6 +62,11 @@ def test_replicas_buy_their_records_with_a_larger_share(step_s, has_replicas, is
     assert (len(recorded([step_s] * 5000, 0.018 * step_s, has_replicas)) == 5000) == is_recorded
 
 
+@pytest.mark.parametrize(("record_s", "count"), [(0.007, 32), (0.06, 25), (0.1, 21)])
+def test_replicas_keep_their_records_for_longer_before_their_steps_count_as_short(record_s, count):
+    assert recorded([0.1] * 5000, record_s, has_replicas=True) == list(range(count))
+
+
 def test_records_return_with_long_steps_but_not_for_one_evaluation():
     steps_s = [0.1] * 200 + [30] + [0.1] * 99 + [2] * 50
     assert recorded(steps_s, 0.007)[TRIAL_STEPS:] == list(range(304, 350))
