@@ -117,6 +117,9 @@ def run(argv, env, cwd, is_warm, title):
     os.environ.update(env)
     tempfile.tempdir = None
     random.seed()
+    # A new process would not remember a test's file server that was mounted when this one began.
+    if module := sys.modules.get("unbroken.core.host.mounts"):
+        module.mounts.__init__()
     if numpy := sys.modules.get("numpy.random"):
         numpy.seed()
     if (torch := sys.modules.get("torch")) and env.get("OMP_NUM_THREADS", "").isdigit():
