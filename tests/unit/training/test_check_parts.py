@@ -53,7 +53,7 @@ def test_long_epochs_are_cut_and_the_trial_ends_in_time(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.nn.Module, "eval", torch.nn.Module.eval)
     monkeypatch.setattr(PROGRESS, "cuts", set())
     step = 0
-    trial = Trial(directory="", kill_step=4, last_step=8, is_open_ended=True)
+    trial = Trial(directory=str(tmp_path / "trial"), kill_step=4, last_step=8, is_open_ended=True)
     course = TrialCourse(trial, SimpleNamespace(monotonic=lambda: 10.0 * step))
     while not course.ends_at(step):
         step += 1
