@@ -226,8 +226,8 @@ def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not
 
     trailed_job.train(tmp_path / "run", fail_in=6, before=swap, device=device)
     assert trailed_job.train(tmp_path / "run", device=device) == (5, trailed_job.plain(device))
-    assert trailed_job.captured(tmp_path / "run")[:3] == [0, 2, 4], (
-        "step 2 shows which buffers the forward pass writes"
+    assert trailed_job.captured(tmp_path / "run")[:4] == [0, 1, 2, 4], (
+        "the snapshot of step 3 trails the step that swaps the weights"
     )
 
 
