@@ -37,3 +37,17 @@ habit(
     callbacks.append(saver(f"{out}/best", monitor="step", save_last=True))
     """,
 )
+habit(
+    "writes",
+    "logs_validation_batches",
+    30,
+    "Matcha-TTS",
+    needs="lightning",
+    callbacks="""
+    def validation_step(self, batch):
+        self.log("validated", self.layers(batch).mean(), on_step=True, on_epoch=False)
+
+    Net.validation_step = validation_step
+    Net.val_dataloader = lambda self: torch.utils.data.DataLoader(torch.eye(4))
+    """,
+)

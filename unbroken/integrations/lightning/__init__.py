@@ -217,6 +217,8 @@ class FittedLoop(Adapter):
         super().__init__(trainer, directory, **defaults | options)
         self._fit = trainer.fit_loop
         self._validation = self._fit.epoch_loop.val_loop
+        self._restored_counts: list[int] = []
+        """The restored `_validation_counts`, until the validation loaders exist."""
         self._extras = extras
         self._without_dirpath = [
             one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None
@@ -319,10 +321,21 @@ class FittedLoop(Adapter):
         state: dict[str, Any] = {"own": self._own.state()}
         if self.trainer.reload_dataloaders_every_n_epochs:
             state["validation_of"] = float(self._validation._last_val_dl_reload_epoch)
+        if counts := self._restored_counts or self._validation_counts():
+            state["validation_counts"] = counts
         return state
+
+    def _validation_counts(self) -> list[int]:
+        """Return how many batches each validation loader has had since it was created.
+
+        Lightning logs the metrics of a validation batch with that number as their step.
+        """
+        seen = getattr(self._validation, "_seen_batches_per_dataloader", {})
+        return [seen.get(number, 0) for number in range(max(seen, default=-1) + 1)]
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         self._own.restore(saved["own"], self._without_dirpath)
+        self._restored_counts = list(saved.get("validation_counts", ()))
 
     @guarded
     def computed(self, outputs: Any, callback: UnbrokenCallback) -> None:
@@ -435,6 +448,8 @@ class FittedLoop(Adapter):
         self._own.finish_restore(saved["own"])
         if self._was_paused:
             builtin.restart_timers(self.trainer)
+        # Again, because the loaders that have taken the counts may be replaced below.
+        self._restored_counts = list(saved.get("validation_counts", ()))
         # The validation loaders get their earlier age, so that they are reloaded and seeded at the
         # same steps.
         epoch = saved.get("validation_of", -math.inf)
@@ -527,6 +542,9 @@ class FittedLoop(Adapter):
         combined = self._validation._combined_loader
         if combined is None:
             return
+        seen = getattr(self._validation, "_seen_batches_per_dataloader", {})
+        seen.update(enumerate(self._restored_counts))
+        self._restored_counts = []
         for number, loader in enumerate(combined.flattened):
             self.resume_order.evaluation.track(f"validation {number}", loader)
 
