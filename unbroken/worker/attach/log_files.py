@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from unbroken.core.codec.digest import digest
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
@@ -24,7 +25,8 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker.attach.remembered import choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
-from unbroken.worker.job_files.current import put_back_log, show_output
+from unbroken.worker.job_files.current import job_files, put_back_log, show_output
+from unbroken.worker.job_files.phase import REPEATED_CODE
 from unbroken.worker.standby.parking import parking
 
 _logs = OptionalPart("the continuation of log files")
@@ -158,13 +160,19 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
     if not hasattr(writer, _LOGGED):
         setattr(writer, _LOGGED, _earlier_events(os.fspath(writer.get_logdir()), event_class))
     logged = getattr(writer, _LOGGED)
-    if step is None or not (logged and summary.value):  # values without a step cannot be told apart
+    if not (logged and summary.value):
         return False
+    if step is None:
+        # In a training, an equal value may be that of a new step.
+        files = job_files()
+        is_repeated = files is not None and files.phase in REPEATED_CODE
+        return is_repeated and digest(summary.SerializeToString()) in logged
     return all((value.tag, int(step)) in logged for value in summary.value)
 
 
-def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int]]:
-    """Return the tags and steps that earlier starts have logged.
+def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int] | str]:
+    """Return the tags and steps that earlier starts have logged, and a digest of each summary that
+    may have had no step.
 
     The folder may also hold the files of other jobs.
     """
@@ -175,10 +183,13 @@ def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int]]:
         made.keep([path.name for path in paths if _has_summaries(path, event_class)])
         return set()
     ours = [path for path in paths if path.name not in made.earlier]
-    events = (
-        event_class.FromString(data) for path in ours for data, _ in tf_records(str(path), None)
-    )
-    return {(value.tag, event.step) for event in events for value in event.summary.value}
+    logged: set[tuple[str, int] | str] = set()
+    for data, _ in (record for path in ours for record in tf_records(str(path), None)):
+        event = event_class.FromString(data)
+        logged.update((value.tag, event.step) for value in event.summary.value)
+        if event.step == 0 and event.summary.value:
+            logged.add(digest(event.summary.SerializeToString()))
+    return logged
 
 
 def _has_summaries(path: Path, event_class: Any) -> bool:

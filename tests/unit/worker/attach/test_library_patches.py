@@ -15,7 +15,8 @@ from unbroken.core.launch.attachment import ATTACHMENT, Attachment
 from unbroken.core.ports import SystemClock
 from unbroken.integrations import verl, without_trainer
 from unbroken.patching.patch import applied_patches
-from unbroken.worker.attach import import_hooks, remembered, trackers, trainings
+from unbroken.patching.phase import ProcessPhase
+from unbroken.worker.attach import import_hooks, log_files, remembered, trackers, trainings
 from unbroken.worker.link import ATTEMPT_VARIABLE
 
 
@@ -191,6 +192,32 @@ def test_tensorboard_gets_each_step_once(tmp_path, start, name):
             log.add_summary(summary.scalar("loss", 0.5), step)
         log.close()
     assert added == [1, 2, 3]
+
+
+def test_tensorboard_gets_a_set_ups_values_without_a_step_once(tmp_path, start, monkeypatch):
+    """Lightning logs `hp_metric` in this way. A step's values without a number are all new."""
+    from torch.utils.tensorboard import summary, writer
+
+    added = []
+
+    class FileWriter(writer.FileWriter):
+        def add_summary(self, values, step):
+            added.append((values.value[0].tag, values.value[0].simple_value))
+            super().add_summary(values, step)
+
+    imported("torch.utils.tensorboard.writer", FileWriter=FileWriter, event_pb2=writer.event_pb2)
+    files = SimpleNamespace()
+    monkeypatch.setattr(log_files, "job_files", lambda: files)
+    for has_run, epochs in ((False, 3), (True, 5)):
+        start(has_run=has_run)
+        log = FileWriter(tmp_path / "events")
+        files.phase = ProcessPhase.REPEATED_SET_UP if has_run else ProcessPhase.FIRST_SET_UP
+        log.add_summary(summary.scalar("hp_metric", -1))
+        log.add_summary(summary.scalar("epochs", epochs))
+        files.phase = ProcessPhase.TRAINING
+        log.add_summary(summary.scalar("rate", 0.5))
+        log.close()
+    assert added == [("hp_metric", -1), ("epochs", 3), ("rate", 0.5), ("epochs", 5), ("rate", 0.5)]
 
 
 @pytest.mark.parametrize("package", ["lightning.fabric", "lightning_fabric"])
