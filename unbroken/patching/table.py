@@ -500,6 +500,14 @@ LOADER_POSITIONS = Declaration(
     ALWAYS,
 )
 
+LATE_ITERATOR = Declaration(
+    Feature.LOOPS,
+    "<loader_class>.__getattribute__ <loader>.{dataset,collate_fn,worker_init_fn}",
+    "While a restart makes a loader's iterator, show the values that the loader had inside its own "
+    "`__iter__`.",
+    ALWAYS,
+)
+
 MEGATRON_CORE_STEP = Declaration(
     Feature.LOOPS,
     "<optimizer>.step",

@@ -34,6 +34,28 @@ habit(
 )
 habit(
     "loader",
+    "loader_prepares_its_iterator",
+    0.5,
+    "RecBole",
+    tags="loader",
+    top="""
+    class Loader(torch.utils.data.DataLoader):
+        is_starting = False
+
+        def __iter__(self):
+            Loader.is_starting = True
+            batches = super().__iter__()
+            Loader.is_starting = False
+            return batches
+
+        def __getattribute__(self, name):
+            found = super().__getattribute__(name)
+            return range(len(found)) if name == "dataset" and not Loader.is_starting else found
+    """,
+    build="loader = Loader(data[rank::world], 8, shuffle=True)",
+)
+habit(
+    "loader",
     "shared_epoch_counter",
     0.5,
     "MosaicML Streaming",

@@ -11,10 +11,12 @@ from __future__ import annotations
 import inspect
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.discovery.origins import LIBRARIES
 
 ORIGINAL_ITERS: dict[Any, Any] = {}
@@ -33,6 +35,39 @@ def plain_iter(loader: Any) -> Any:
         return ORIGINAL_ITERS[kind](loader)
     finally:
         _in_plain_iter.remove(call)
+
+
+def iterator_settings(loader: Any) -> dict[str, Any]:
+    """Return the attributes from which an iterator that is made now would build its batches."""
+    return {name: getattr(loader, name) for name in ("dataset", "collate_fn", "worker_init_fn")}
+
+
+def late_iter(loader: Any, settings: Mapping[str, Any]) -> Any:
+    """Return the iterator that `plain_iter` would have made when `iterator_settings` was called.
+
+    A replay makes its iterator at the first fetch. By then, a subclass's `__iter__` has undone what
+    it had set up around `super().__iter__()`, such as another `collate_fn`.
+    """
+    changed = {name: one for name, one in settings.items() if getattr(loader, name) is not one}
+    if not changed:
+        return plain_iter(loader)
+    attributes = vars(loader)
+    own = {name: attributes.pop(name) for name in changed if name in attributes}
+    own_lookup = type(loader).__getattribute__
+
+    # A property or the subclass's `__getattribute__` would hide the instance's attributes.
+    def lookup(instance: Any, name: str) -> Any:
+        is_changed = instance is loader and name in changed
+        return attributes[name] if is_changed else own_lookup(instance, name)
+
+    attributes.update(changed)
+    try:
+        with Patch(declared.LATE_ITERATOR, type(loader), __getattribute__=lookup):
+            return plain_iter(loader)
+    finally:
+        for name in changed:
+            del attributes[name]
+        attributes.update(own)
 
 
 def is_in_plain_iter(loader: Any) -> bool:

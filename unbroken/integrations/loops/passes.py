@@ -48,6 +48,8 @@ from unbroken.integrations.loops.frames import is_under_construction
 from unbroken.integrations.loops.loader_methods import (
     ORIGINAL_ITERS,
     TrackedGetIterator,
+    iterator_settings,
+    late_iter,
     plain_iter,
 )
 from unbroken.patching import table as declared
@@ -241,6 +243,8 @@ class LoaderRegistry:
         is_in_use = tracker.open_pass() is not None and (tracker.owners or not tracker.keeps_pass)
         if not self.active_cursors and not self.is_replaying and is_in_use:
             return plain_iter(loader)
+        is_late = self.is_replaying and tracker.has_own_iter
+        tracker.settings = iterator_settings(loader) if is_late else {}
         return Pass(tracker)
 
     def _is_prepared(self, loader: Any) -> bool:
@@ -279,6 +283,7 @@ class LoaderTracker:
         length: The number of batches in the last pass that reached its end, or 0.
         owners: The cursors that were active when the newest pass began or was last fetched from.
         replay: During a restart, the replay of the saved pass.
+        settings: What `late_iter` needs for a pass that has begun during a replay.
         is_dropped: Tracking has been given up, and this loader's passes act as plain iterators.
     """
 
@@ -289,6 +294,7 @@ class LoaderTracker:
         self.positioner = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
         self.positioner.show_sampler_state()
         self.is_dropped = False
+        self.settings: dict[str, Any] = {}
         self.fetched = self.length = self._num_passes = 0
         self.owners: list[weakref.ref[Any]] = []
         self._pass: weakref.ref[Pass] | None = None
@@ -472,7 +478,7 @@ class LoaderTracker:
             self.positioner.tolerate_errors()
         self.positioner.restore(saved["place"], is_resplit=self.loaders.is_resplit)
         self.positioner.enter(self._num_passes - 1, streams, saved["place"], skip)
-        return _RemainingBatches(plain_iter(self.loader), self.positioner.unskipped)
+        return _RemainingBatches(late_iter(self.loader, self.settings), self.positioner.unskipped)
 
 
 class _RemainingBatches:
@@ -686,7 +692,7 @@ class Pass:
             self._enter_kept(tracker.kept_pass)
         # This pass was created during the replay, but has turned out not to be the saved one.
         if self._batches is None:
-            self._batches = plain_iter(tracker.loader)
+            self._batches = late_iter(tracker.loader, tracker.settings)
         if self._replay is not None:
             # Refresh the shared state. See `_SharedRngState`.
             self._replay.streams.read()
@@ -759,7 +765,7 @@ class Pass:
         if self._placeholder is _END:
             self._placeholder = None if replay is None else replay.placeholder
         if self._placeholder is None:
-            self._placeholder = next(plain_iter(self._tracker.loader))
+            self._placeholder = next(late_iter(self._tracker.loader, self._tracker.settings))
         return copy_containers(self._placeholder)
 
     def _length(self, replay: PassReplay | None) -> float:

@@ -318,6 +318,34 @@ SHAPES["loader that traces its methods"] = """
         for batch in loader:
             update(batch)
     """
+SHAPES["loader that shows its data set only to its iterator"] = """
+    class Loader(DataLoader):
+        is_starting = False
+        def __iter__(self):
+            Loader.is_starting = True
+            batches = super().__iter__()
+            Loader.is_starting = False
+            return batches
+        def __getattribute__(self, name):
+            is_hidden = name == "dataset" and not Loader.is_starting
+            return range(20) if is_hidden else super().__getattribute__(name)
+    loader = Loader(Noisy(20), batch_size=4, shuffle=True)
+    for epoch in range(3):
+        for batch in loader:
+            update(batch)
+    """
+SHAPES["loader that lends its iterator a collate function"] = """
+    class Loader(DataLoader):
+        def __iter__(self):
+            own, self.collate_fn = self.collate_fn, lambda rows: torch.stack(rows) / 2
+            batches = super().__iter__()
+            self.collate_fn = own
+            return batches
+    loader = Loader(Noisy(20), batch_size=4, shuffle=True)
+    for epoch in range(3):
+        for batch in loader:
+            update(batch)
+    """
 SHAPES["endless pass from a helper of the constructor"] = SHAPES[
     "endless pass from the constructor"
 ].replace(
@@ -347,6 +375,9 @@ WITH_WORKERS = {
     "steered sampler of workers": SHAPES["sampler that the loop steers"].replace(
         "batch_size=4", "batch_size=4, num_workers=1"
     ),
+    "workers of a loader that hides its data set": SHAPES[
+        "loader that shows its data set only to its iterator"
+    ].replace("batch_size=4", "batch_size=4, num_workers=1"),
     "stateful workers": with_loader("stateful loader", "shuffle=True, num_workers=2"),
     "stateful persistent workers": with_loader(
         "stateful loader", "sampler=sampler, num_workers=2, persistent_workers=True"
