@@ -112,3 +112,17 @@ habit(
         sys.exit(0)
     """,
 )
+habit(
+    "state",
+    "caches_constants",
+    4,
+    "edm",
+    top="""
+    made = {}
+
+    def constant(value):
+        key = value, np.dtype("float32"), torch.contiguous_format
+        return made.setdefault(key, torch.tensor(value))
+    """,
+    batch="batch = batch * constant(1.0 + step % 2)",
+)

@@ -213,10 +213,13 @@ class Restorer(InitialEntriesDecoder):
         found: dict[Any, Any] = {}
         restored = []
         is_whole = True
-        for key_node, node in pairs:
+        for position, (key_node, node) in enumerate(pairs):
+            if type(key_node) is list:  # an encoded key means nothing to a reader
+                name = path + label_of(key_node, position)
+            else:
+                name = f"{path}.{key_node}" if path else key_node
             try:
                 key = self.value(key_node, ABSENT)
-                name = f"{path}.{key_node}" if path else key_node
                 # The user may have excluded this entry in `UNBROKEN_VARIABLES`.
                 if self._is_excluded(name) or self._is_excluded(path + label_of(key, 0)):
                     found |= {key: live[key]} if key in live else {}
@@ -233,7 +236,7 @@ class Restorer(InitialEntriesDecoder):
             except Missing as missing:
                 is_whole = False
                 if not missing.is_harmless:
-                    self.missing.append(f"{path}.{key_node}" if path else key_node)
+                    self.missing.append(name)
         if path and not is_whole:
             # Restore no flags of an incomplete object. A flag such as `is_open` may refer to the
             # file or client that is missing.

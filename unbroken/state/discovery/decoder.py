@@ -9,11 +9,14 @@ import os
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -274,8 +277,20 @@ def _immutable(node: list[Any]) -> Any:
             return complex(*numbers)
         case ["device", name]:
             return torch.device(name)
-        case ["dtype", name]:
+        case ["dtype" | "torch constant", name]:
             return getattr(torch, name.removeprefix("torch."))
+        case ["numpy dtype", code]:
+            return np.dtype(code)
+        case ["slice", *parts]:
+            return slice(*parts)
+        case ["ellipsis"]:
+            return ...
+        case ["Fraction", text]:
+            return Fraction(text)
+        case ["Decimal", text]:
+            return Decimal(text)
+        case ["date", text]:
+            return date.fromisoformat(text)
         case ["path", text]:
             return Path(text)
         case ["datetime", text]:

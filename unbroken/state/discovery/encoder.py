@@ -12,11 +12,14 @@ import functools
 import operator
 import os
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from fractions import Fraction
 from pathlib import PurePath
 from types import FunctionType, GeneratorType
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -294,6 +297,17 @@ def _immutable(value: Any) -> list[Any] | None:
     if kind is complex:
         return ["complex", value.real, value.imag]
     if kind is torch.device or kind is torch.dtype:
+        return [kind.__name__, str(value)]
+    if kind in (torch.layout, torch.memory_format, torch.qscheme):
+        return ["torch constant", str(value)]
+    # The code of a dtype leaves out a record's fields.
+    if issubclass(kind, np.dtype) and value.kind in "biufcSUmM":
+        return ["numpy dtype", value.str]
+    if kind is slice and are_plain(parts := [value.start, value.stop, value.step]):
+        return ["slice", *parts]
+    if value is Ellipsis:
+        return ["ellipsis"]
+    if kind in (Fraction, Decimal, date):
         return [kind.__name__, str(value)]
     if issubclass(kind, PurePath):
         return ["path", str(value)]

@@ -87,6 +87,16 @@ for _ in range(3):
 """
 
 PROGRAMS = {
+    "a cache has the libraries' constants in its keys": """
+import datetime, decimal, fractions, numpy
+cache = {}
+def constant(step):
+    of_torch = torch.channels_last, torch.strided, torch.per_tensor_affine
+    numbers = fractions.Fraction(1, 3), decimal.Decimal("0.1"), datetime.date(2020, 1, 2)
+    key = *of_torch, numpy.dtype("float32"), *numbers
+    return cache.setdefault(key, [step, slice(1, None), ...])
+"""
+    + STEPS.format(body="constant(step)", result="repr(cache)"),
     "a dict takes pairs": RANKED.format(base="dict")
     + STEPS.format(
         body="scores[str(step)] = -step, step", result="[*scores.items()], scores.ranks"
@@ -292,6 +302,16 @@ def test_I24_the_use_of_a_dropped_iterators_unsaved_part_is_named(close, tmp_pat
     assert script.attached() == expected
     assert "epochs.batches.queue could not be restored" in capsys.readouterr().err
     assert script.verdict() == "not verified"
+
+
+def test_I24_an_entry_whose_key_cannot_be_saved_is_named_by_its_place(tmp_path, runtime, capsys):
+    body = "waiting.setdefault((step, queue.Queue()), step)"
+    text = "import queue\nwaiting = {}" + STEPS.format(body=body, result="0")
+    script = Script(tmp_path, text)
+    script.attached(fail_after=2, every=1)
+    script.attached()
+    said = capsys.readouterr().err
+    assert "not verified: waiting[#0]" in said and "sequence" not in said
 
 
 def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
