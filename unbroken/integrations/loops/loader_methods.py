@@ -53,7 +53,7 @@ def late_iter(loader: Any, settings: Mapping[str, Any]) -> Any:
         return plain_iter(loader)
     attributes = vars(loader)
     own = {name: attributes.pop(name) for name in changed if name in attributes}
-    own_lookup = type(loader).__getattribute__
+    own_lookup: Any = type(loader).__getattribute__
 
     # A property or the subclass's `__getattribute__` would hide the instance's attributes.
     def lookup(instance: Any, name: str) -> Any:
