@@ -1,12 +1,14 @@
 """I33: a job goes on without each part of a restore that raises, and says what it has lost."""
 
 import pytest
+from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 import unbroken
-from tests.rigs.stepping_down import Launch
+from tests.rigs.stepping_down import Killed, Launch
 from unbroken.core.interpreter.restore_parts import TRAINING_DATA
 from unbroken.core.restarts.step_down import StepDown
 from unbroken.integrations.loops.cursors import Cursor
+from unbroken.training.own_loops.restore_errors import RestoreErrors
 
 pytestmark = [pytest.mark.usefixtures("runtime"), pytest.mark.filterwarnings("ignore")]
 
@@ -70,6 +72,40 @@ def test_a_loops_epoch_begins_again_if_its_loader_cannot_be_replayed(tmp_path, m
     assert [part.level for part in launch.in_force] == ["data"]
     (resume,) = unbroken.open(tmp_path / "run").certify().resumes
     assert resume.verdict == "inexact" and "repeats about 4 samples" in resume.reasons[0]
+
+
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_no_sample_is_blamed_that_an_epoch_reads_for_the_second_time(tmp_path, monkeypatch, driver):
+    launch = Launch(tmp_path, driver)
+    with pytest.raises(Killed):
+        launch.start(KILL_AT, [])
+
+    is_left_out, begin_epoch_again = RestoreErrors.is_left_out, RestoreErrors.begin_epoch_again
+
+    class Broken:
+        def __getitem__(self, index):
+            raise KeyError("a dataset that the restart has set up in another way")
+
+    def begin_with_broken_dataset(*args):
+        begin_epoch_again(*args)
+        fetch = _MapDatasetFetcher.fetch
+
+        def fetch_from_broken(fetcher, index):
+            fetcher.dataset = Broken()
+            return fetch(fetcher, index)
+
+        monkeypatch.setattr(_MapDatasetFetcher, "fetch", fetch_from_broken)
+
+    monkeypatch.setattr(RestoreErrors, "begin_epoch_again", begin_with_broken_dataset)
+    monkeypatch.setattr(
+        RestoreErrors,
+        "is_left_out",
+        lambda own, part: part.level == "data" or is_left_out(own, part),
+    )
+    with pytest.raises(KeyError):
+        launch.start(reports=(reports := []))
+    assert [report.suspect.part.level for report in reports] == ["snapshots"]
 
 
 def test_further_values_that_raise_cost_no_further_restart(tmp_path):

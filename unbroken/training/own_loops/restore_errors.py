@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from unbroken.core.errors import UnbrokenError, describe
@@ -44,6 +45,8 @@ class RestoreErrors:
         self._findings = findings
         self._left_out = set(step_downs())
         self._has_lost_values = any(part.level == "value" for part in self._left_out)
+        self._last_reread_step = 0
+        """Up to this step, the loop gets samples that an earlier start has trained on."""
 
     def note_missing_hooks(self) -> None:
         """Call after a restore. It may have depended on a hook that the job runs without."""
@@ -82,6 +85,7 @@ class RestoreErrors:
     def begin_epoch_again(self, data: StepDown, session: Session, num_steps: float) -> None:
         """Record that the data of the epoch's first steps is read a second time."""
         counters = session.counters
+        self._last_reread_step = counters.step + math.floor(num_steps)
         num_samples = round(num_steps * counters.samples / max(1, counters.step))
         what = f"about {num_samples:,} samples" if num_samples else f"{num_steps:g} steps"
         reason = f"{data.name} is read from the start of the epoch, which repeats {what}"
@@ -113,10 +117,11 @@ class RestoreErrors:
         # Our own search for the origin of a NaN raises FloatingPointError.
         if not plan.step or isinstance(error, FloatingPointError):
             return False
-        is_new = completed < max(plan.step + 1, plan.last_step) or self.is_untried()
+        is_repeated = completed < max(plan.last_step, self._last_reread_step)
+        is_new = is_repeated or completed <= plan.step or self.is_untried()
         if not is_new or not suspects.may_be_ours(error):
             return False
-        if completed < plan.last_step or self.at_work is not None:
+        if is_repeated or self.at_work is not None:
             return True  # an earlier start has got past this point
         is_computing = bool(session.context.bad_steps.computing)
         may_be_batch = completed > plan.step and is_computing and not isinstance(error, NameError)
