@@ -22,3 +22,10 @@ def test_a_stored_board_stays_readable_and_its_step_downs_outlast_the_launcher()
         lacks_coordinator=True,
     )
     assert read_board(tier, WRITTEN_S + 3600) == Board(time_s=WRITTEN_S, step_downs=step_downs)
+
+
+def test_a_stored_stop_outlasts_the_launcher():
+    tier = MemoryTier()
+    stored = Path(__file__).with_name("board_stopped.json").read_bytes()
+    tier.create(".launcher/000000000001", [stored])
+    assert read_board(tier, WRITTEN_S + 3600) == Board(time_s=WRITTEN_S, stopped_by="SIGTERM")

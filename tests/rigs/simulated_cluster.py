@@ -92,7 +92,7 @@ class AttachedNode(Node):
             self.bulletin.tick()
         elif self.node.status != "left":
             self.set(status="left")
-            self.bulletin.close()
+            self.bulletin.close(self.launcher.stopped_by(self.end))
         elif not (
             self.membership and self.job.phase == "ended" and not self.membership.others_have_left
         ):
@@ -133,7 +133,7 @@ class SimulatedCluster(SimulatedJob):
         if self._coordinator is None:
             return self.earlier and with_board(self.earlier, board), board
         worker = self._coordinator.monitor.worker
-        if worker is None or self.now_s - self._renewed_s > EXPIRY_S:
+        if worker is None or self._coordinator.end or self.now_s - self._renewed_s > EXPIRY_S:
             state = "dead"
         else:
             state = "running" if worker.code is None and worker.step > worker.base else "recovering"

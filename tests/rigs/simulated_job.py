@@ -217,6 +217,7 @@ class Node(virtual_job.Launcher):
                 try:
                     self.end = self.launcher.step()
                 except Interrupted as error:
+                    self.launcher.end_signal = error.signal
                     self.end = JobState(phase="ended", exit_code=128 + error.signal)
         if self.budget:
             self.budget.wait()

@@ -19,6 +19,7 @@ from unbroken.core.host.hosts import Timeouts
 from unbroken.core.limits import GRACE_S
 from unbroken.core.restarts.board import Board
 from unbroken.reporting.status import Status
+from unbroken.store.logs.lease import EXPIRY_S
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -200,6 +201,11 @@ def check_stops(job, signalled):
     job.run(1)
     board = job.status()[1]
     assert job.frozen | job.exited - {node.name for node in nodes} or board.waiting is None
+    # A node 0 that is lost just before the stop leaves nobody in charge of the board.
+    if job.state.reporter in {node.node.id for node in nodes}:
+        job.now_s += EXPIRY_S
+        status = job.status()[0]
+        assert status is None or status.state == "stopped"
 
 
 @each(STATES + MOVES)
@@ -234,6 +240,8 @@ def test_a_stop_does_not_wait_for_a_node_that_is_known_to_be_silent(tmp_path, lo
         node.signal(signal.SIGTERM)
         run_until(job, lambda: node.end, 1)
         assert node.monitor.held == job.finished == 2
+        job.now_s += EXPIRY_S
+        assert job.status()[0].detail == "stopped by SIGTERM"
 
 
 def test_workers_whose_step_outlasts_the_grace_period_are_rescued(tmp_path):

@@ -106,7 +106,7 @@ class Node:
             unprotected = around.monitor.progress().unprotected
             around.monitor.close()
             if around.bulletin is not None:
-                around.bulletin.close()
+                around.bulletin.close(self._launcher.stopped_by(self._job))
             if around.budget is not None:
                 around.budget.close(is_stopped=bool(self._over_budget()))
         if is_replaced:
@@ -169,8 +169,7 @@ class Node:
     def _report_giving_up(self, job: JobState) -> GiveUpReport | None:
         """Describe the failure that has ended the job. Node 0 also journals it and alerts."""
         launcher, health = self._launcher, self._command.health
-        was_stopped = launcher.end_signal is not None or job.was_asked_to_end
-        if not job.exit_code or was_stopped or not launcher.history:
+        if not job.exit_code or launcher.stopped_by(job) or not launcher.history:
             return None
         gave_up = GiveUpReport.of(job.reason, launcher.history[-1], launcher.meeting.node.host)
         if launcher.meeting.node.index == 0:

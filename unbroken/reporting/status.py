@@ -171,6 +171,9 @@ def read_status(
         and _is_live(lease, now_s)
     ):
         board = msgspec.structs.replace(board, waiting=_posted(lease.status, now_s).waiting)
+    # Only our launcher replaces the board, and the run may have gone on under torchrun.
+    if status.step_age_s is not None and now_s - status.step_age_s > board.time_s:
+        board = msgspec.structs.replace(board, stopped_by="")
     # No worker reports to the agent then, which only stays for as long as the launcher does.
     if status.gave_up is None and any(part.level == "snapshots" for part in board.step_downs):
         is_live = lease is not None and _is_live(lease, now_s)
@@ -211,6 +214,10 @@ def status_before_run(tier: Tier, now_s: float) -> Status | None:
 def with_board(status: Status, board: Board) -> Status:
     """Add what the launcher says. While it waits or restarts, the job is alive without an agent."""
     status = msgspec.structs.replace(status, excluded=board.excluded, step_downs=board.step_downs)
+    if status.state == "dead" and board.stopped_by and not status.gave_up:
+        return msgspec.structs.replace(
+            status, state="stopped", detail=f"stopped by {board.stopped_by}"
+        )
     has_no_writer = status.state in ("stopped", "dead") and not (status.finished or status.gave_up)
     is_outdated = board.lacks_coordinator and not status.finished
     if board.waiting is None and not is_outdated and not (board.is_restarting and has_no_writer):

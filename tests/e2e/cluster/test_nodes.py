@@ -5,9 +5,11 @@ Each run must end in the bits of one uninterrupted process.
 
 from __future__ import annotations
 
+import json
 import signal
 
 import pytest
+from typer.testing import CliRunner
 
 import unbroken
 from tests.rigs.journals import journal
@@ -25,6 +27,7 @@ from tests.rigs.torture_nodes import (
     whole,  # noqa: F401
 )
 from tests.rigs.torture_runs import SCRIPT
+from unbroken.cli.app import app
 from unbroken.reporting.ledger import read_ledger
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
@@ -79,6 +82,8 @@ def test_I13_a_stop_after_the_loss_of_a_node_commits_the_last_step(tmp_path, who
             node.process.send_signal(signal.SIGTERM)
         assert {node.wait() for node in nodes} == {128 + signal.SIGTERM}
         assert unbroken.open(tmp_path / "run").steps()[-1].step == 7
+        status = CliRunner().invoke(app, ["status", str(tmp_path / "run"), "--json"])
+        assert json.loads(status.stdout)["state"] == "stopped"
         assert cluster.start(0, nodes=1).wait() == 0
     assert_exact(tmp_path, whole)
 

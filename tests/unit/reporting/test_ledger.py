@@ -9,6 +9,7 @@ import pytest
 
 from tests.rigs.timed_run import EPOCH_S, TimedRun
 from unbroken.core.errors import Damaged
+from unbroken.core.restarts.board import Board
 from unbroken.planner.quantities import Money
 from unbroken.reporting.budget import cost_of
 from unbroken.reporting.calibration import calibrate
@@ -16,6 +17,7 @@ from unbroken.reporting.launches import Launch, Round, ledger_of, read_launches
 from unbroken.reporting.ledger import read_ledger
 from unbroken.reporting.status import TierStatus, read_status
 from unbroken.reporting.summaries import incident_rows, pause_lines
+from unbroken.store.logs.board import write_board
 from unbroken.store.logs.lease import LeaseRecord
 
 
@@ -235,3 +237,17 @@ def test_a_link_that_was_down_is_an_outage_and_no_incident(tmp_path: Path, order
     assert [note for note in ledger.notes if "link" in note] == [
         "After step 10, the link between a and b was down for 45 s. No worker was restarted."
     ]
+
+
+def test_a_stop_that_finds_no_worker_counts_until_the_run_trains_again(run: TimedRun) -> None:
+    def status_a_day_later():
+        status = read_status(run.repository, None, EPOCH_S + run.now_s + 86400)
+        return status.state, status.detail
+
+    stop = Board(time_s=EPOCH_S + run.now_s + 5, stopped_by="SIGTERM")
+    write_board(run.repository.tier, stop)
+    assert status_a_day_later() == ("stopped", "stopped by SIGTERM")
+
+    run.start(100, after_s=600)  # under torchrun, which leaves the board as it is
+    run.train(3)
+    assert status_a_day_later() == ("dead", "its processes ended without closing the run")

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import Clock, Tier, unix_time
@@ -60,11 +61,12 @@ class Bulletin:
         if board is not None and self._thread.ident is None:
             self._thread.start()
 
-    def close(self) -> None:
-        """End the wait. The parts that were left out stay listed until the next launch."""
-        self._is_closed = True
+    def close(self, stopped_by: str = "") -> None:
+        """End the wait. The stop and the parts that were left out stay until the next launch."""
         if self._board is not None:
-            self._board = self._board.lasting
+            now_s = unix_time(self._clock)
+            self._board = replace(self._board.lasting, time_s=now_s, stopped_by=stopped_by)
+        self._is_closed = True
         self._news.set()
         if self._thread.ident is not None:
             self._thread.join(CLOSE_S)

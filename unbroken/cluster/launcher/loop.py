@@ -125,6 +125,12 @@ class Launcher:
     def end_signal(self, sig: signal.Signals | None) -> None:
         self._stop.end_signal = sig
 
+    def stopped_by(self, last: JobState | None) -> str:
+        """Name the request that has ended the job, or return "" if there was none."""
+        if self.end_signal is not None:
+            return self.end_signal.name
+        return "a signal to another node" if last is not None and last.was_asked_to_end else ""
+
     def run(self, until: Callable[[], bool] = bool) -> JobState | None:
         """Return the job's last state, or None once `until` says that another job takes its place.
 

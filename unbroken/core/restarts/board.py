@@ -47,6 +47,8 @@ class Board(Struct, frozen=True, kw_only=True):
     nodes with ranks that are silent or have exited, by index. A job `is_restarting` from the end of
     a round until the next one's training loop. While it `lacks_coordinator`, the run's lease and
     journal are those of an earlier launch, or of a node 0 that has lost its ranks.
+    `stopped_by` names the signal that has ended the launch, because the journal has a stop only if
+    workers were training then.
     """
 
     time_s: float = 0.0
@@ -56,6 +58,7 @@ class Board(Struct, frozen=True, kw_only=True):
     missing: dict[int, str] = {}
     is_restarting: bool = False
     lacks_coordinator: bool = False
+    stopped_by: str = ""
 
     @property
     def lasting(self) -> Board:
