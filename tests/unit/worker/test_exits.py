@@ -10,6 +10,7 @@ import pytest
 from tests.rigs.paths import SCRIPTS
 from unbroken.core.errors import Refused, SaveFailed, StepLost
 from unbroken.core.ports import SystemClock
+from unbroken.training.own_loops import own_loop
 from unbroken.worker import exits, preempt, stages
 from unbroken.worker.link import LAUNCH_FILE
 
@@ -41,6 +42,15 @@ def test_a_planned_restart_exits_in_place(monkeypatch):
     with pytest.raises(Exited), exits.uncatchable():
         preempt.StopRequest(SystemClock()).exit(None, 1)
     exits.exit_without_unwinding.assert_called_once_with(0)
+
+
+def test_I28_a_refusal_at_the_end_of_the_repeated_code_exits_in_place(monkeypatch):
+    monkeypatch.setattr(own_loop, "has_trained", lambda: True)
+    monkeypatch.setattr(exits, "report_error", mock.Mock())
+    loop = mock.Mock(**{"state.settle.side_effect": Refused("a result is lost")})
+    with pytest.raises(Exited):
+        own_loop.OwnLoop.settle(loop)
+    exits.exit_without_unwinding.assert_called_once_with(4)
 
 
 @pytest.mark.long

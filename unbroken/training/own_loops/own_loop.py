@@ -68,7 +68,9 @@ from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.snapshots.decision import SaveRequest
+from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.exitcode import use_exit_codes
+from unbroken.worker.exits import uncatchable
 from unbroken.worker.interrupt import Interrupt
 from unbroken.worker.link import Blamed, tell
 from unbroken.worker.start_reason import StartReason, reason_after
@@ -291,7 +293,9 @@ class OwnLoop:
 
         Call once the start-up hooks have created it, unless `enter` comes next.
         """
-        self.state.settle()
+        # The launcher compares the job's files here, and may refuse to go on.
+        with uncatchable(has_trained(), self.session.leave):
+            self.state.settle()
 
     @without_collections()
     def enter(self) -> None:
