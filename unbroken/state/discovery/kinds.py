@@ -66,7 +66,9 @@ def _subclass_of(*bases: type) -> Callable[[type], bool]:
 
 
 def _is_external(cls: type) -> bool:
-    modules = ("multiprocessing.queues", "sqlite3", "shelve", "_hashlib", "_blake2", "mmap")
+    # A pipe leads to another process's state, such as that of a worker with an environment.
+    channels = ("multiprocessing.connection", "multiprocessing.queues")
+    modules = (*channels, "sqlite3", "shelve", "_hashlib", "_blake2", "mmap")
     return issubclass(cls, queue.Queue | queue.SimpleQueue) or cls.__module__ in modules
 
 

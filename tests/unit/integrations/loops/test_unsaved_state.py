@@ -56,6 +56,12 @@ HIDDEN = {
         "ready.get()",
         "ready",
     ),
+    "pipe to another process": (
+        "import multiprocessing; ours, theirs = multiprocessing.Pipe(); "
+        "[theirs.send(n) for n in range(20)]",
+        "ours.recv()",
+        "ours",
+    ),
     "lines of a text file": (
         "(folder / 'lines').write_text('\\n'.join(map(str, range(20)))); lines = open(folder / "
         "'lines')",
@@ -69,7 +75,7 @@ HIDDEN = {
         "numbers",
     ),
 }
-UNWATCHED = {"running", "base", "cells", "ready", "advance.__self__"}
+UNWATCHED = {"running", "base", "cells", "ready", "ours", "advance.__self__"}
 """Only their type is known, so they cause no warning."""
 
 
