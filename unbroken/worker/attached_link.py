@@ -130,6 +130,12 @@ class Clearing(_Request, frozen=True):
     path: str
 
 
+class Updating(_Request, frozen=True):
+    """Repeated code is about to open a file in a mode that keeps its bytes, and can change them."""
+
+    path: str
+
+
 class Overwriting(_Request, frozen=True):
     """Python is about to replace a file.
 
@@ -161,7 +167,15 @@ class Disowning(_Request, frozen=True):
 
 AboutTraining = Starting | Recording | Training | TrainingEnded
 AboutFiles = (
-    Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Clearing | Overwriting
+    Repeating
+    | RunOpened
+    | Resumed
+    | RunFinished
+    | HandedOver
+    | Continuing
+    | Clearing
+    | Updating
+    | Overwriting
 )
 Request = Exited | MayTrain | Waiting | Disowning | AboutTraining | AboutFiles
 

@@ -406,3 +406,16 @@ habit(
     """,
     compare={"answers.jsonl": Compare(matches(rb"\w{64}"), may_repeat=True, is_precious=True)},
 )
+habit(
+    "writes",
+    "maps_its_buffer",
+    6,
+    "sheeprl",
+    needs="epochs",
+    epoch_start="""
+    Path(out, "buffer").touch()
+    buffer = np.memmap(f"{out}/buffer", dtype="float64", shape=8)
+    buffer[epoch % 8] = score(model)
+    del buffer
+    """,
+)

@@ -291,6 +291,8 @@ class AttachedCommand:
                 self._keeper.put_back_log(request.path)
             case messages.Clearing() if self._runs.notes():
                 self._keeper.remove_new(request.path)
+            case messages.Updating() if self._runs.notes():
+                self._keeper.before_update(request.path)
             case messages.Disowning():
                 self._skipped.add(os.path.realpath(request.path))
             case messages.Overwriting():

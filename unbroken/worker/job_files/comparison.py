@@ -43,6 +43,7 @@ class Comparison:
         is_job_running: Other nodes have trained meanwhile, so most changes are theirs.
         open_files: The files that the job's processes are writing.
         seekable: The open files whose writer can be told to continue at the end.
+        updated: The results that the job's Python code has opened for an update in place.
         put_back: The files that have their old version again.
         joined: The logs that have their old rows in front again.
         set_aside: For each of the job's paths, where its other version is.
@@ -58,6 +59,7 @@ class Comparison:
     is_job_running: bool = False
     open_files: Collection[str] = ()
     seekable: Collection[str] = ()
+    updated: Collection[str] = ()
     put_back: list[str] = field(default_factory=list)
     joined: list[str] = field(default_factory=list)
     set_aside: dict[str, str] = field(default_factory=dict)
@@ -89,7 +91,7 @@ class Comparison:
         repair = repair_for(
             kept,
             change,
-            is_open=kept.path in self.open_files,
+            is_open=is_ours and not self._can_refill(kept),
             is_repeat=self.is_repeat,
             is_same_code=self.is_same_code and not (kept.is_input and self.may_convert_twice),
         )
@@ -115,10 +117,22 @@ class Comparison:
 
     def _put_back(self, kept: Kept, change: Change) -> None:
         """Put the old version back. A new version with bytes of its own is set aside first."""
-        if change is Change.REWRITTEN:
-            self.set_aside[kept.path] = set_aside(kept, kept.path)
-        put_back(kept)
+        if self._can_refill(kept):
+            new = f"{kept.copy}.new"
+            shutil.copy2(kept.path, new)
+            self.set_aside[kept.path] = set_aside(kept, new)
+            _write_in_place(kept.copy, kept.path)
+            _restore_time(kept)
+        else:
+            if change is Change.REWRITTEN:
+                self.set_aside[kept.path] = set_aside(kept, kept.path)
+            put_back(kept)
         self.put_back.append(kept.path)
+
+    def _can_refill(self, kept: Kept) -> bool:
+        """Return True if the old bytes can go into the same inode, where a mapping sees them."""
+        status = status_of(kept.path)
+        return kept.path in self.updated and status is not None and status.st_size == kept.size
 
 
 def change_of(kept: Kept) -> Change:
@@ -150,11 +164,15 @@ def join(old: str, path: str) -> bool:
                 if joined.read(1) != b"\n" and _is_text(old):
                     joined.write(b"\n")
                 shutil.copyfileobj(new, joined)
-        with open(old, "rb") as joined, open(path, "rb+") as file:
-            shutil.copyfileobj(joined, file)
+        _write_in_place(old, path)
         remove(old)
         return True
     return False
+
+
+def _write_in_place(source: str, path: str) -> None:
+    with open(source, "rb") as content, open(path, "rb+") as file:
+        shutil.copyfileobj(content, file)
 
 
 def has_successor(kept: Kept) -> bool:

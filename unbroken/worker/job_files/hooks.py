@@ -128,7 +128,7 @@ class FileHooks(ExitStack):
 
         is_updating = "+" in mode
         if is_updating:
-            self.view.hold_standby(file)
+            self._before_update(file)
         file = self.view.resolve_for_open(file)
         if "/site-packages/" in os.fsdecode(file):  # transformers reads thousands of its own files
             return original(file, mode, *args, **kwargs)
@@ -163,10 +163,16 @@ class FileHooks(ExitStack):
             plain = functools.partial(original, path, flags, *args, **kwargs)
             return self._create(path, plain, recorded, is_listed=True)
         if flags & (os.O_WRONLY | os.O_RDWR):
-            self.view.hold_standby(path, dir_fd)
+            self._before_update(path, dir_fd)
         elif dir_fd is None and self._files.outputs.hidden:
             self.view.resolve(path, Operation.READ)  # raises if the file is hidden
         return original(path, flags, *args, **kwargs)
+
+    def _before_update(self, file: Any, dir_fd: int | None = None) -> None:
+        """Call before an existing file is opened for writing in place, as by `np.memmap`."""
+        self.view.hold_standby(file, dir_fd)
+        if self._files.is_replaying:
+            self._record.call(self._files.announce_update, self.view.path_of(file, dir_fd))
 
     # Folders and links
 

@@ -59,6 +59,7 @@ from unbroken.worker.job_files.versions import (
     INDEX,
     OTHER_VERSION,
     SMALL_BYTES,
+    STREAM_BYTES,
     Displaced,
     Kept,
     VersionStore,
@@ -119,6 +120,8 @@ class FileKeeper:
         """For each log that was begun anew and is still open, the file with its old rows."""
         self._restored: set[str] = set()
         """The files that were put back before `settle`, which reports them."""
+        self._updated: set[str] = set()
+        """The results that repeated code has opened for an update in place."""
         self._training_outputs = {
             os.path.basename(folder): VersionStore(folder) for folder in self._folders("after-*")
         }
@@ -151,7 +154,8 @@ class FileKeeper:
         self._is_full = True
         self._in_use = in_use
         self._lock_backup(backup)
-        # No set-up overwrites a checkpoint that only the steps create, so a link is enough.
+        # A link is enough for what only the steps create. The start of an epoch may write such a
+        # file again, and `before_overwrite` or `before_update` then secures it.
         only_linked = [
             path
             for path in found
@@ -219,6 +223,7 @@ class FileKeeper:
             return
         self._backup = None
         comparison.is_repeat &= self._is_full
+        comparison.updated, self._updated = self._updated, set()
         # First take back `restore_training_outputs`. If the backup lacks such a path, later code
         # had removed the file before the failure, so it is removed again.
         for path, shown in self._in_place.items():
@@ -257,6 +262,22 @@ class FileKeeper:
                 link(path, kept.copy)
         if in_place and any(kept.is_linked for kept in versions):
             detach(path)
+
+    def before_update(self, path: str) -> None:
+        """Copy a result that repeated code is about to change in place, such as a mapped buffer.
+
+        The backup may have only a hard link, which would change with the file.
+        """
+        kept = None if self._backup is None else self._backup.files.get(path)
+        if kept is None or not kept.is_result:
+            return
+        if not kept.is_stream:  # other jobs may share a stream, so it is never rolled back
+            self._updated.add(path)
+        has_room = kept.size <= min(STREAM_BYTES, spare_bytes(os.path.dirname(kept.copy)))
+        if kept.is_linked and kept.is_whole and has_room:
+            private = replace(kept, copy=f"{kept.copy}.partial")
+            if keep_copy(private):
+                os.replace(private.copy, kept.copy)
 
     def note_input(self, path: str) -> None:
         """Note that the repeated set-up has read the user's file, and is about to write it anew.

@@ -24,7 +24,7 @@ from unbroken.core.launch.permissions import Permission
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.patching.phase import ProcessPhase
-from unbroken.worker.attached_link import Continuing, HandedOver, Overwriting, Repeating
+from unbroken.worker.attached_link import Continuing, HandedOver, Overwriting, Repeating, Updating
 from unbroken.worker.job_files.background import BackgroundSaves
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
 from unbroken.worker.job_files.locks import Locks
@@ -321,6 +321,10 @@ class JobFiles:
             is_unseen=path in self.unseen and not is_of_kind(path, Kind.CHECKPOINT),
         )
         record.process.ask(overwriting)
+
+    def announce_update(self, path: str) -> None:
+        """Let the launcher copy a file that repeated code opens with a mode such as "r+"."""
+        self.record.process.ask(Updating(os.path.realpath(path)))
 
     def announce_removal(self, path: str) -> None:
         """Let the launcher keep a file that the code after a training has read and now removes.

@@ -5,6 +5,7 @@
 
 import errno
 import gzip
+import mmap
 import os
 import shutil
 import tempfile
@@ -614,3 +615,30 @@ def test_the_open_lease_of_another_run_is_not_the_jobs(job):
         natively(job, Path("run-2/writer.json").write_text, "second")
         job.train()
     assert Path("run-2/writer.json").read_text() == "second" and not job.said
+
+
+def opened_by_name(path, mode):
+    Path(path).touch()  # the set-up does not find a result otherwise
+    return Path(path).open(mode)
+
+
+def opened_by_descriptor(path, mode):
+    return os.fdopen(os.open(path, os.O_RDWR), mode)
+
+
+@pytest.mark.parametrize("opener", [opened_by_name, opened_by_descriptor])
+@pytest.mark.parametrize("stays_open", [True, False])
+def test_I27_a_result_that_repeated_code_updates_in_place_is_put_back(
+    job, any_size, opener, stays_open
+):
+    with job.start():
+        job.train()
+        for _ in job.steps(2):
+            Path("buffer").write_bytes(b"\0first")
+    with job.start(), opener("buffer", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        mapped[1:] = b"again"
+        if not stays_open:
+            mapped.close(), file.close()
+        job.train(2)
+        assert not stays_open or mapped[:] == b"\0first"
+    assert files() == {"buffer": b"\0first"} and named(job) == {b"\0again"}
