@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -15,7 +16,13 @@ from unbroken.agent.hang import RankStall
 from unbroken.agent.heartbeat import HeartbeatPage, Phase
 from unbroken.core.host.os import ask_for_stacks, descendants, process_facts
 from unbroken.core.host.traffic import unanswering_peer
-from unbroken.core.host.usage import TransferMeter, cpu_seconds, moved_bytes, waits_for_file_server
+from unbroken.core.host.usage import (
+    TransferMeter,
+    cpu_seconds,
+    moved_bytes,
+    queued_seconds,
+    waits_for_file_server,
+)
 from unbroken.core.limits import FIRST_STEPS
 from unbroken.core.protocol.messages import Hello, Watch
 from unbroken.diagnosis.evidence import Evidence, Sample, Task, examine
@@ -43,22 +50,36 @@ _TASKS: dict[Phase, Task] = {Phase.EVAL: "evaluating", Phase.SAVE: "saving"}
 class Usage(NamedTuple):
     """What a rank has used so far: the CPU time of its main thread, of its process and of its
     children, and the bytes of its files.
+
+    `queued_s` and `children_queued_s` say how long each thread has waited for a core.
     """
 
     own_s: float = 0.0
     process_s: float = 0.0
     children_s: float = 0.0
     moved_bytes: int = 0
+    queued_s: Mapping[int, float] = {}
+    children_queued_s: Mapping[int, float] = {}
+
+
+def _longest_wait(before: Mapping[int, float], now: Mapping[int, float]) -> float:
+    return max((now[thread] - before.get(thread, 0.0) for thread in now), default=0.0)
 
 
 def is_busy(before: Usage, now: Usage, seconds: float, *, may_await_child: bool) -> bool:
-    """Return True if a rank has worked during the `seconds` between two readings."""
+    """Return True if a rank has worked during the `seconds` between two readings.
+
+    The helpers' share leaves out the time spent waiting for a core. On a crowded host, a
+    DataLoader's worker that computes without a pause gets only a small part of one.
+    """
     helpers_s = now.process_s - before.process_s
+    queued_s = _longest_wait(before.queued_s, now.queued_s)
     if may_await_child:
+        queued_s = max(queued_s, _longest_wait(before.children_queued_s, now.children_queued_s))
         helpers_s += max(0.0, now.children_s - before.children_s)
     return (
         now.own_s - before.own_s > max(OWN_SHARE * seconds, MIN_CPU_S)
-        or helpers_s > max(HELPERS_SHARE * seconds, 2 * MIN_CPU_S)
+        or helpers_s > max(HELPERS_SHARE * (seconds - queued_s), 2 * MIN_CPU_S)
         or now.moved_bytes - before.moved_bytes > MIN_BYTES_PER_S * max(seconds, 1.0)
     )
 
@@ -221,9 +242,12 @@ class WatchedRank:
         return sample
 
     def _read_usage(self) -> Usage:
+        children = descendants(self.pid)
         return Usage(
             own_s=cpu_seconds(self.pid, thread=self.pid),
             process_s=cpu_seconds(self.pid) - self._overhead_s,
-            children_s=sum(cpu_seconds(child) for child in descendants(self.pid)),
+            children_s=sum(map(cpu_seconds, children)),
             moved_bytes=moved_bytes(self.pid),
+            queued_s=queued_seconds([self.pid]),
+            children_queued_s=queued_seconds(children),
         )

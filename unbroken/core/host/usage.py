@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Sequence
@@ -35,6 +36,17 @@ def cpu_seconds(pid: int, *, thread: int | None = None) -> float:
     except (OSError, ValueError):
         return 0.0
     return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def queued_seconds(pids: Sequence[int]) -> dict[int, float]:
+    """Return how long each thread of these processes has been ready to run without a core."""
+    queued: dict[int, float] = {}
+    for pid in pids:
+        with contextlib.suppress(OSError, ValueError, LookupError):
+            for thread in os.listdir(f"/proc/{pid}/task"):
+                with open(f"/proc/{pid}/task/{thread}/schedstat", "rb") as file:
+                    queued[int(thread)] = int(file.read().split()[1]) / 1e9
+    return queued
 
 
 def moved_bytes(pid: int) -> int:
