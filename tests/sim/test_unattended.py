@@ -13,13 +13,16 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tests.rigs.simulated_job import simulated, ticks
 from unbroken.cluster.launcher import idle_workers
+from unbroken.cluster.launcher.progress import Progress, ProgressMonitor
 from unbroken.core.errors import NoCheckpoint, Transient
 from unbroken.core.host import mounts
+from unbroken.core.restarts.step_down import StepDown, Suspect
 from unbroken.diagnosis.evidence import Evidence, Sample, examine
 from unbroken.diagnosis.stacks import Frame
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.collectives.connection import new_group
-from unbroken.worker.link import Blamed, Sampled, Staged
+from unbroken.worker.link import Blamed, Sampled, Staged, Suspected, tell
+from unbroken.worker.stepped_down import step_downs
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -208,6 +211,25 @@ def test_an_error_about_a_lost_mount_is_waited_out(tmp_path, mounted, kind):
         assert node.links.launch.needed_mount == point
         mounted.add(point)
         assert job.finish().exit_code == 0
+
+
+def test_an_error_of_a_restore_is_not_blamed_on_another_mount(tmp_path, mounted, monkeypatch):
+    part = StepDown("value", "the callback Tally")
+    opened_once = Progress(run="run", generation=0)
+    monkeypatch.setattr(ProgressMonitor, "progress", lambda monitor: opened_once)
+
+    def script(worker):
+        if worker.attempt and part not in step_downs():
+            tell(Suspected(Suspect(part=part), "no such count", ""))
+            raise KeyError("no such count")
+        yield from ticks(8)
+        if not worker.attempt:
+            raise RuntimeError("once")
+
+    with simulated(tmp_path, script, "") as job:
+        mounted.pop()
+        assert job.finish().exit_code == 0
+    assert [kind for kind, _ in history(job)] == 3 * ["script"]
 
 
 def test_a_full_log_folder_neither_ends_the_launcher_nor_hides_errors(tmp_path, monkeypatch):

@@ -172,10 +172,12 @@ class Evidence:
             owns_world=pool.links.owns_world,
         )
         failure = self._with_early_exit(failure)
+        is_before_opening = not is_new and self._before.generation is not None
         failure = self.paths.explain(
             failure,
             self._monitor.directory,
-            is_repeated_setup=not is_new and self._before.generation is not None,
+            # An error with a suspect is from our own code, which no earlier attempt may have run.
+            is_repeated_setup=is_before_opening and not pool.links.attempt.suspected,
             lacks_file=code == 1 and is_mistake(code, error_file, frozenset({"FileNotFoundError"})),
         )
         if failure.kind == "storage" and re.search(NO_SPACE, failure.summary):
