@@ -61,6 +61,7 @@ out = <out>
 torch.manual_seed(seed)
 np.random.seed(seed)
 model = net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
+<model>
 data = torch.randn(8 * BATCHES * world, 5)
 <setup>
 mark("setup")

@@ -540,7 +540,10 @@ class ModelState:
             first, piece, _ = builder.target(pointer)
             if first not in created:
                 created[first] = self._resized(
-                    registry.get(attribute), kind, piece.shape, tensors.DTYPES[piece.dtype]
+                    names.member(registry, attribute),
+                    kind,
+                    piece.shape,
+                    tensors.DTYPES[piece.dtype],
                 )
             if kind == "buffers" and (
                 attribute not in registry if transient is None else name in transient
@@ -566,7 +569,7 @@ class ModelState:
                 registry = module._parameters
                 stored = {
                     name: position[_join(prefix, name)]
-                    for name in registry
+                    for name in dict(registry)  # TorchScript's registry cannot be iterated
                     if _join(prefix, name) in position
                 }
                 if (ordered := sorted(stored, key=stored.__getitem__)) != list(stored):

@@ -8,6 +8,7 @@ it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import nn
@@ -62,6 +63,14 @@ def _add_modules(module: nn.Module, prefix: str, found: list[tuple[str, nn.Modul
     for name, child in module._modules.items():
         if child is not None:
             _add_modules(child, f"{prefix}.{name}" if prefix else name, found)
+
+
+def member(registry: Any, name: str) -> Any:
+    """Return an entry of a module's `_parameters`, `_buffers` or `_modules`, or None.
+
+    A TorchScript module's registries are no dicts: they have neither `get` nor `__iter__`.
+    """
+    return registry[name] if name in registry else None  # noqa: SIM401
 
 
 def parameters(model: nn.Module) -> dict[str, nn.Parameter]:

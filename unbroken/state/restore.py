@@ -35,6 +35,7 @@ from unbroken.state import (
     wrappers,
 )
 from unbroken.state.flatten import OBJECT, flatten, has_state
+from unbroken.state.names import member
 from unbroken.state.rebuild import DICT_LIKE, LIST_LIKE, Builder, Pieces
 
 _WRAPPERS = ("module.", "_orig_mod.")
@@ -119,7 +120,7 @@ def _registered(module: torch.nn.Module, key: str) -> tuple[dict[str, Any], str]
     *path, name = key.split(".")
     owner: Any = module
     for part in path:
-        owner = getattr(owner, "_modules", {}).get(part)
+        owner = member(getattr(owner, "_modules", {}), part)
     return getattr(owner, "_buffers", {}), name
 
 

@@ -89,3 +89,16 @@ habit(
     needs="lightning",
     step="self.trainer.callback_metrics.update(by_class=np.arange(3) * value, scorer=score)",
 )
+habit(
+    "state",
+    "scripted_layer",
+    6,
+    "mace",
+    needs="own_loop",
+    # After a few calls, TorchScript would change to a graph that may round differently.
+    top="torch._C._set_graph_executor_optimize(False)",
+    model="""
+    model[0].register_buffer("spare", torch.ones(2))
+    model[0] = torch.jit.script(model[0])
+    """,
+)

@@ -321,7 +321,7 @@ def _covering_modules(modules: dict[str, nn.Module], optimized: set[int]) -> dic
 
 def _without_fabric(module: Any) -> Any:
     """Return the module inside Lightning Fabric's wrapper, or else `module` itself."""
-    return module._modules.get("_forward_module", module)
+    return dict(module._modules).get("_forward_module", module)
 
 
 def _is_still_at(holder: Any, key: Any, value: torch.Tensor | np.ndarray[Any, Any]) -> bool:

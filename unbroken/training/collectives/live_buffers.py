@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from unbroken.state import tensors
 from unbroken.state.model_state import ModelState, Slot, form_of
+from unbroken.state.names import member
 from unbroken.state.tensors import host_bytes
 from unbroken.training.collectives.exchange import Exchange
 
@@ -127,7 +128,7 @@ class LiveBuffers:
     def settle(self) -> None:
         """Turn the binding of a new tensor of the same form into a write to the tracked tensor."""
         for _, _, module, attribute, buffer in self._slots.values():
-            now = module._buffers.get(attribute)
+            now = member(module._buffers, attribute)
             if now is buffer:
                 continue
             if now is not None and form_of(now) == form_of(buffer):

@@ -255,7 +255,7 @@ class HeldGraph(ObjectGraph):
             return value
         if kind is Kind.TUPLE and SCALARS.issuperset(map(type, value)):
             return value
-        if kind is Kind.TENSOR and not value.is_leaf:  # an activation
+        if kind is Kind.TENSOR and _is_activation(value):
             return value
         return super().add(path, value, parent, key)
 
@@ -545,7 +545,7 @@ class HeldGraph(ObjectGraph):
         """Return True for a wrapper such as DDP, which has a trained module as `module`."""
         return (
             path not in self._trained_modules
-            and self.path_of(module._modules.get("module")) in self._trained_modules
+            and self.path_of(dict(module._modules).get("module")) in self._trained_modules
         )
 
     def _visit_untrained_module(self, path: str, module: Any) -> None:
@@ -636,6 +636,18 @@ class HeldGraph(ObjectGraph):
         """Watch these globals of a Python module for assignments."""
         self._only_names[id(module)] = global_names
         self.holders[self.add_namespace(module)] = Holder(module, self.entries_of(module) or {})
+
+
+def _is_activation(tensor: Any) -> bool:
+    """Return True for the result of a computation that needs gradients.
+
+    A mere copy of a parameter is none. A moving average may begin as `parameter.clone()`, and so do
+    the parameters in a deep copy of a TorchScript module.
+    """
+    node = tensor.grad_fn
+    while type(node).__name__ in ("CloneBackward0", "ToCopyBackward0"):
+        node = node.next_functions[0][0]
+    return node is not None and type(node).__name__ != "AccumulateGrad"
 
 
 def _is_visited_later(value: Any) -> bool:

@@ -180,8 +180,7 @@ class Selection:
         """Return the fate that the value itself decides, or None for a plain value."""
         kind = kind_of(one.value)
         is_activation = kind is Kind.TENSOR and not one.value.is_leaf
-        is_new_code = kind is Kind.CODE and self.graph.path_of(one.value) is None
-        if is_activation or is_new_code:
+        if (is_activation or kind is Kind.CODE) and self.graph.path_of(one.value) is None:
             return Fate.IGNORED
         # Such as a variable `losses = []`, which a script that calls unbroken fills for a plot.
         collects_outputs = owner.is_container and not (
