@@ -7,6 +7,7 @@ rank that has only lost a peer, or that repeats a traceback, prints only the mes
 
 from __future__ import annotations
 
+import builtins
 import io
 import os
 import runpy
@@ -192,18 +193,22 @@ def _run_script(path: str) -> None:
     handlers may look at it).
     """
     if os.path.isdir(path) or not os.path.exists(path):
-        runpy.run_path(path, run_name="__main__")
+        runpy.run_path(path, _main_globals(), run_name="__main__")
         return
     path = os.path.abspath(path)
     importer = _loop_importer()
     with io.open_code(path) as file:
-        code = (importer and importer.script_code(path)) or compile(file.read(), path, "exec")
+        source = file.read()
+    code = importer.script_code(path) if importer else None
+    if code is None:
+        # Otherwise this module's `__future__` import would turn its annotations into strings.
+        code = compile(source, path, "exec", dont_inherit=True)
     if not HAS_SAFE_PATH:
         sys.path[0] = os.path.dirname(os.path.realpath(path))
     module = ModuleType("__main__")
     module.__file__ = path
     module.__loader__ = SourceFileLoader("__main__", path)
-    module.__dict__.update(__builtins__=__builtins__, __annotations__={})
+    module.__dict__.update(_main_globals())
     sys.modules["__main__"] = module
     exec(code, module.__dict__)
 
@@ -212,7 +217,12 @@ def _run_module(name: str) -> None:
     """Run a module as `python -m` does."""
     if importer := _loop_importer():
         importer.add_package(name)
-    runpy.run_module(name, run_name="__main__", alter_sys=True)
+    runpy.run_module(name, _main_globals(), run_name="__main__", alter_sys=True)
+
+
+def _main_globals() -> dict[str, Any]:
+    """Return what Python puts into `__main__`. Other modules get a dict as `__builtins__`."""
+    return {"__builtins__": builtins, "__annotations__": {}, "__cached__": None}
 
 
 def _loop_importer() -> ModuleType | None:

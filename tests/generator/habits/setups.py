@@ -174,3 +174,11 @@ habit(
         Path(out, "token-expired").touch()
     """,
 )
+habit(
+    "setup",
+    "converts_by_annotation",
+    8,
+    "MedicalGPT",
+    top="class Settings:\n    scale: float",
+    setup='Path(out, "scale.txt").write_text(str(Settings.__annotations__["scale"]("0.5")))',
+)

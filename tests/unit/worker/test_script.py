@@ -18,10 +18,12 @@ pytestmark = pytest.mark.long
 
 PROBE = """
 import json, sys, __main__
+def annotated(rate: float): pass
 print(json.dumps({
     "argv": sys.argv, "path0": sys.path[0], "name": __name__, "file": __file__, "main_file": __main__.__file__, "spec": __spec__ is None,
     "own": sorted(name for name in globals() if not name.startswith("__")), "same": globals() is vars(__main__),
-    "package": __package__, "annotations": "__annotations__" in globals(),
+    "package": __package__, "annotations": "__annotations__" in globals(), "specials": sorted(globals()),
+    "annotated": repr(annotated.__annotations__), "flags": annotated.__code__.co_flags, "builtins": type(__builtins__).__name__,
 }))
 """  # noqa: E501
 
@@ -85,10 +87,7 @@ def test_a_loop_takes_no_page_fault_for_each_call_at_any_depth_of_the_stack(fold
 def test_a_module_sees_the_same_world(folder: Path) -> None:
     plain, ours = run(folder, "-m", "sub.probe", "x"), worker(folder, "-m", "sub.probe", "x")
     assert plain.returncode == ours.returncode == 0, ours.stderr
-    expected, found = json.loads(plain.stdout), json.loads(ours.stdout)
-    assert {key: found[key] for key in ("argv", "path0", "name", "file", "package", "same")} == {
-        key: expected[key] for key in ("argv", "path0", "name", "file", "package", "same")
-    }
+    assert json.loads(ours.stdout) == json.loads(plain.stdout)
 
 
 @pytest.mark.parametrize(
