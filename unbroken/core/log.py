@@ -14,7 +14,29 @@ import threading
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
+
+class _AlwaysEnabled(logging.Logger):
+    """A logger that only its level can silence.
+
+    `dictConfig` and `fileConfig` disable all existing loggers by default, and `logging.disable`
+    does so for the whole process. A script that quiets its libraries in these ways must still learn
+    that it is not protected.
+    """
+
+    @property
+    def disabled(self) -> bool:
+        return False
+
+    @disabled.setter
+    def disabled(self, value: bool) -> None:
+        pass
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        return level >= self.getEffectiveLevel()
+
+
 logger = logging.getLogger("unbroken")
+logger.__class__ = _AlwaysEnabled  # the application may have created this logger before us
 
 # Control characters except tab and newline, bidirectional overrides, and the surrogates of
 # undecodable file names.

@@ -181,16 +181,18 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
     if own_placeholder() and (index := ask(link, Recording(command)).index):
         command = short_digest(f"{command} {index}")
     folder = Path(link).with_name("record")
-    program, command, seed = _shared_with_children(
-        folder, [program, command, seed], is_child=is_child
+    first_program, command, seed, *first_arguments = _shared_with_children(
+        folder, [program, command, seed, *map(short_digest, arguments)], is_child=is_child
     )
+    if first_program == program:
+        arguments = _without_additions(arguments, first_arguments)
     num_trained = _num_trained(link)
     exists = ("://" in directory or os.path.isdir(directory)) and has_run(directory)
     # Below a shell, the unfinished run may be another program's.
     awaited = "" if own_placeholder() and not has_launcher_rank and not exists else launch.awaited
     return Process(
         private=folder / command,
-        program=program,
+        program=first_program,
         arguments=arguments,
         launch=launch.id,
         round=launch.round,
@@ -237,6 +239,18 @@ def _shared_with_children(folder: Path, own: list[str], *, is_child: bool) -> li
         folder.mkdir(exist_ok=True)
         (folder / f"process-{os.getpid()}").write_text("\n".join(own))
     return own
+
+
+def _without_additions(arguments: list[str], parent_digests: Sequence[str]) -> list[str]:
+    """Return the parent's arguments, if a script has started itself with those and further ones.
+
+    Under Hydra, Lightning adds `hydra.job.name=train_ddp_process_1`. That rank would take every
+    later launch for an edited one, and would see the checkpoints that are hidden from rank 0.
+    """
+    by_digest = {short_digest(word): word for word in arguments}
+    if by_digest.keys() >= set(parent_digests):
+        return [by_digest[digest] for digest in parent_digests]
+    return arguments
 
 
 def _num_trained(link: str) -> int:

@@ -255,6 +255,38 @@ habit(
         torch.multiprocessing.spawn(worker, args=(seed + member,), nprocs=1)
     """,
 )
+habit(
+    "layout",
+    "starts_its_second_rank",
+    2,
+    "solo-learn",
+    tags="spawned ranks",
+    needs="python own_loop",
+    excludes="person",
+    values={"ranks": 2},
+    layout=FUNCTIONS,
+    imports="import logging.config",
+    top="""
+    logging.config.dictConfig({"version": 1})  # it disables the existing loggers
+
+    def start_second_rank():
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=os.environ["FREE_PORT"])
+        os.environ.update(WORLD_SIZE="2", RANK="0", LOCAL_RANK="0")
+        # As Lightning does under Hydra.
+        command = [sys.executable, *sys.argv, "job.name=rank_1"]
+        return subprocess.Popen(command, env=os.environ | {"RANK": "1", "LOCAL_RANK": "1"})
+    """,
+    main="""
+    second = None if "job.name=rank_1" in sys.argv else start_second_rank()
+    train(seed)
+    if second:
+        second.wait()
+    """,
+    # The ranks part if only one of them finds the file.
+    setup="os.makedirs(out + '/own', exist_ok=True)",
+    build="data += len(glob.glob(out + '/own/*.ckpt'))",
+    step="Path(out, 'own', 'last.ckpt').write_text('weights')",
+)
 
 PRINTS = {
     "needs": "shell",
