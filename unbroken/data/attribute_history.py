@@ -55,6 +55,8 @@ class AttributeHistory:
         files: For a container, some files of the fetches in which it has grown.
         caches: The checks of the tables that are left to the script.
         overwritten: What each was before a restore, and its content.
+        at_opening: The summaries after the first fetch that opened a handle, such as a client.
+        expected: The fingerprints that attributes must have from that fetch on, after a restore.
     """
 
     def __init__(self, attributes: Mapping[str, Any], whole_bytes: int, *, is_worker: bool) -> None:
@@ -69,6 +71,8 @@ class AttributeHistory:
         self.files: dict[str, set[str]] = {}
         self.caches: dict[str, CacheCheck] = {}
         self.overwritten: dict[str, tuple[Any, bytes | None]] = {}
+        self.at_opening: dict[str, Any] = {}
+        self.expected: dict[str, str] = {}
         # One entry more in a long list of empty slots would go unseen.
         self.slots = {
             name
@@ -99,6 +103,12 @@ class AttributeHistory:
             self._summary(name, value) == self._initial.get(name, ABSENT)
         )
 
+    def is_as_opened(self, name: str, value: Any) -> bool:
+        """Return True if a small attribute has not changed since a fetch opened a handle."""
+        if name not in self.at_opening or name in self.unsavable:
+            return False
+        return is_data(value) and bool(self._summary(name, value) == self.at_opening[name])
+
     def find_changes(self, attributes: Mapping[str, Any]) -> None:
         """Bring `changed` and `replaced` up to date."""
         for name in attributes.keys() | self._ids.keys():
@@ -121,7 +131,7 @@ class AttributeHistory:
         Returns:
             The scalars that it has changed, and whether it has replaced another object.
         """
-        scalars, has_loaded = [], False
+        scalars, has_loaded, has_opened = [], False, False
         for name, (value, length, first) in marks_of(attributes).items():
             old, old_length, old_first = before.get(name, (ABSENT, 0, None))
             if type(value) in SCALARS:
@@ -131,10 +141,13 @@ class AttributeHistory:
                 self.fetched.add(name)
                 self.replaced.add(name)
                 has_loaded |= type(value) not in KINDS
+                has_opened |= type(value) not in KINDS and not is_data(value)
             elif length != old_length or first is not old_first:
                 self._note_resize(name, has_grown=length > old_length)
                 if old_length and first is not old_first:
                     self.evicting.add(name)
+        if has_opened and not self.at_opening:
+            self.at_opening = self.summaries(attributes)
         self.fetched.update(scalars)
         self.no_keys.update(
             name
@@ -184,6 +197,12 @@ def cost_bytes(value: Any, *, is_worker: bool) -> float:
     if isinstance(value, torch.Tensor) and (value.layout is not torch.strided or value.is_nested):
         return np.inf  # it has no `nbytes`
     return size_bytes(value) * (WORKER_SHARE if is_slow else 1)
+
+
+def is_data(value: Any) -> bool:
+    """Return False for an object that nothing looks into, such as a function or a client."""
+    is_array = isinstance(value, np.ndarray | torch.Tensor)
+    return is_array or is_collection(value) or type(value) in SCALARS
 
 
 def is_key(scalar: Any, attributes: Mapping[str, Any]) -> bool:

@@ -12,6 +12,9 @@ other, so an attribute that cannot be saved takes some others with it:
 A cache is left to the script, and `CacheCheck` tests that it is one. So is a loaded shard, with
 what changes only along with it. Of all else that is left out, a snapshot has a fingerprint, and a
 restart names the attributes that differ.
+
+A fetch that opens a handle may change a setting too, as in `Client(self.options.pop("type"))`. Each
+process does that once, so such a fingerprint is compared after the restart has opened its handle.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from unbroken.data.attribute_history import (
     AttributeHistory,
     Mark,
     cost_bytes,
+    is_data,
     is_key,
     marks_of,
 )
@@ -89,6 +93,8 @@ class _Outcome(Enum):
     CACHE = auto()
     LEFT = auto()
     """The next fetch makes it again."""
+    REOPENED = auto()
+    """The fetch that opens a handle changes it again, which the restart checks."""
     NAMED = auto()
 
 
@@ -194,6 +200,8 @@ class DatasetState:
                 history.fetched.update(name for name in now if now[name] != before.get(name))
             if history.caches:
                 self._check_caches(key)
+            if history.expected and history.at_opening:
+                self._check_reopened(key)
 
     def copy_attributes(self) -> Attributes:
         """Return a cheap copy of the attributes, for a later `read`."""
@@ -213,10 +221,17 @@ class DatasetState:
             for key, history in self._histories.items()
             for name in sorted(history.changed)
         }
-        if not encoded:
+        # A snapshot before the restart's first fetch passes the check on.
+        unchecked = {
+            (key, name): digest
+            for key, history in self._histories.items()
+            for name, digest in history.expected.items()
+            if not history.at_opening
+        }
+        if not encoded and not unchecked:
             return b""
 
-        stored: dict[str, Any] = {}
+        stored: dict[str, Any] = {"reopened": unchecked} if unchecked else {}
         outcomes = self._outcomes(encoded)
         for (key, name), outcome in outcomes.items():
             history, live = self._histories[key], vars(self._objects[key])
@@ -228,6 +243,8 @@ class DatasetState:
             elif outcome is _Outcome.NAMED:
                 digest = fingerprint(live.get(name), 0 if self._is_worker else MAX_BYTES)
                 stored.setdefault("fingerprints", {})[key, name] = digest
+            elif outcome is _Outcome.REOPENED:
+                stored.setdefault("reopened", {})[key, name] = fingerprint(live[name], MAX_BYTES)
             elif outcome is _Outcome.CACHE:
                 stored.setdefault("caches", {})[key, name] = history.caches[name].digests
             if outcome in (_Outcome.CACHE, _Outcome.LEFT) and name in history.unsavable:
@@ -266,6 +283,9 @@ class DatasetState:
                 cached.caches[name] = CacheCheck(digests)
                 for names in (cached.changed, cached.fetched, cached.unsavable):
                     names.add(name)
+        for (key, name), digest in stored.get("reopened", {}).items():
+            if key in self._histories:
+                self._histories[key].expected[name] = digest
         self.losses.add(name for name in stale if not self._checks_as_cache(*name, stored))
 
     def compare(self, saved: bytes, *, has_gone_on: bool = False) -> None:
@@ -283,7 +303,7 @@ class DatasetState:
             is_set = not self._histories[key].is_initial(name, value)
             is_same = digest in (fingerprint(value, MAX_BYTES), sample_fingerprint(value))
             # The fingerprint of a function or a transform is only its type.
-            is_same &= is_set or _is_data(value)
+            is_same &= is_set or is_data(value)
             if not is_same and not (has_gone_on and is_set):
                 lost.append((key, name))
         for key, name in stored.get("guards", ()) if has_gone_on else ():
@@ -365,8 +385,16 @@ class DatasetState:
             else:
                 grows_less = 0 < history.growths[name] < most_growths
                 is_saved = not obstacles or grows_less or name in history.independent
-            outcomes[key, name] = _Outcome.SAVED if is_saved else self._without(key, name)
+            outcome = _Outcome.SAVED if is_saved else self._without(key, name)
+            is_reopened = outcome is _Outcome.NAMED and self._is_changed_by_opening(key, name)
+            outcomes[key, name] = _Outcome.REOPENED if is_reopened else outcome
         return outcomes
+
+    def _is_changed_by_opening(self, key: str, name: str) -> bool:
+        # A stream is compared after it has been read again.
+        if self._is_stream or not self._is_fetched(key, name):
+            return False
+        return self._histories[key].is_as_opened(name, vars(self._objects[key]).get(name, ABSENT))
 
     def _without(self, key: str, name: str) -> _Outcome:
         """Decide what a restart does about an attribute that is not saved."""
@@ -393,6 +421,14 @@ class DatasetState:
         live, caches = vars(self._objects[key]), self._histories[key].caches
         names = [name for name, one in caches.items() if one.finds_other_entry(live.get(name))]
         self.losses.add(refilled=[(key, name) for name in names])
+
+    def _check_reopened(self, key: str) -> None:
+        """Call after each fetch: a counter, too, has its first value once in every process."""
+        live, expected = vars(self._objects[key]), self._histories[key].expected
+        for name, digest in list(expected.items()):
+            if fingerprint(live.get(name), MAX_BYTES) != digest:
+                del expected[name]
+                self.losses.add([(key, name)])
 
     def _guards(self, outcomes: Mapping[Name, _Outcome]) -> list[Name]:
         """Return the script's integers and texts beside something of its own that is not saved.
@@ -481,11 +517,6 @@ def _is_watched(owner: Any) -> bool:
 def _is_loaded(history: AttributeHistory, name: str) -> bool:
     """Return True for what fetches replace as a whole, such as a shard."""
     return name in history.replaced and not history.growths[name] and name not in history.caches
-
-
-def _is_data(value: Any) -> bool:
-    is_array = isinstance(value, np.ndarray | torch.Tensor)
-    return is_array or is_collection(value) or type(value) in SCALARS
 
 
 def _folders_of(files: Collection[str], attributes: Mapping[str, Any]) -> list[str]:

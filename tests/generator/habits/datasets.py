@@ -69,6 +69,20 @@ class Staged(torch.utils.data.Dataset):
             self.staged.add(shard)
         return torch.from_numpy(np.load(self.disk / f"{shard}.npy")[row])
 """
+CONNECTING = """
+class Connected(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows, self.client = rows, None
+        self.options = {"backend": {"type": "memory"}, "scale": 2}
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        if self.client is None:
+            self.client = {"memory": self.rows.__getitem__}[self.options["backend"].pop("type")]
+        return self.client(index) / self.options["scale"]
+"""
 
 for suffix, (weight, options) in WORKERS.items():
     for name, kind, parts in (
@@ -80,6 +94,7 @@ for suffix, (weight, options) in WORKERS.items():
         ("tokenizer_cache", "Sentences", {"top": SPLITTING}),
         ("growing_vocabulary", "Numbered", {"top": NUMBERING}),
         ("staged_shards", "Staged", {"top": STAGING}),
+        ("lazy_client", "Connected", {"top": CONNECTING}),
     ):
         habit(
             "loader",

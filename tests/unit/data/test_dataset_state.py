@@ -523,6 +523,50 @@ def test_a_worker_reports_a_table_that_is_no_cache(kind):
     assert kind.__name__ in named
 
 
+class OpensAClient(Rows):
+    """The first fetch of each process uses up a setting, as in BasicSR."""
+
+    def __init__(self):
+        self.options, self.client = {"backend": {"type": "disk"}, "scale": 4}, None
+
+    def __getitem__(self, index):
+        if self.client is None:
+            self.options["backend"].pop("type")
+            self.client = object()
+        return index * self.options["scale"]
+
+
+class CountsBesideAClient(OpensAClient):
+    def __getitem__(self, index):
+        self.options["scale"] += 1
+        return super().__getitem__(index)
+
+
+class DrawsWithItsClient(OpensAClient):
+    def __getitem__(self, index):
+        if self.client is None:
+            self.options["scale"] = torch.rand(()).item()
+        return super().__getitem__(index)
+
+
+WORKERS = pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytest.mark.long)])
+
+
+@WORKERS
+def test_what_each_process_changes_as_it_opens_a_client_is_not_named(num_workers):
+    steps = [1, 2, BATCHES, BATCHES + 1]
+    assert set(resumes(OpensAClient, iter, steps, num_workers=num_workers)) == {(True, "")}
+
+
+@WORKERS
+@pytest.mark.parametrize("step", [1, 2])
+@pytest.mark.parametrize("kind", [CountsBesideAClient, DrawsWithItsClient])
+def test_a_setting_beside_a_client_is_named_if_it_comes_back_otherwise(kind, step, num_workers):
+    ((is_right, named),) = resumes(kind, iter, [step], num_workers=num_workers)
+    assert not is_right
+    assert f"{kind.__name__}.options" in named
+
+
 def test_a_cache_is_named_once(caplog):
     class Once(FadesItsNoise):
         pass
