@@ -38,6 +38,8 @@ CASES = {
     "fabric": (2, [EPOCHS, "out", "fabric", 0]),
     "zero2": (2, [EPOCHS, "out", "zero2", 0]),
     "zero3": (3, [EPOCHS, "out", "zero3", 0]),
+    "zero2 in modules": (2, [LOOPS / "held_engines.py", "out", 2]),
+    "zero3 in modules": (2, [LOOPS / "held_engines.py", "out", 3]),
 }
 
 

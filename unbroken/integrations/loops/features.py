@@ -19,6 +19,8 @@ class LoopFeature(enum.Enum):
     """The loop trains through a callback or a hook of the backward pass."""
     MEGATRON_CORE = "engine"
     """Megatron-Core is treated as a library, and not as a part of the user's project."""
+    HELD_ENGINES = "held_engines"
+    """A DeepSpeed engine is a submodule of another module."""
 
     @property
     def setting(self) -> dict[str, str]:
@@ -30,4 +32,5 @@ _STORED_VALUES = {
     LoopFeature.WIDE_SEARCH: "wide",
     LoopFeature.INDIRECT_LOOPS: "indirectly",
     LoopFeature.MEGATRON_CORE: "megatron",
+    LoopFeature.HELD_ENGINES: "in modules",
 }

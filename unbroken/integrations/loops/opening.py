@@ -123,13 +123,16 @@ def _find_objects(
             graph.add_enclosed(unknown)
     megatron = megatron_core.CoreTraining.find_in(graph) if engine_classes else None
     trained = TrainedObjects(graph, megatron=megatron)
+    finds_held = not (trained.held_engines and _run_predates(LoopFeature.HELD_ENGINES))
+    if not finds_held:
+        trained = TrainedObjects(graph, megatron=megatron, finds_held_engines=False)
     if not trained.models:
         # Search more widely. For example, the optimizer may be an attribute of the model.
         enclosed = graph.find_enclosed()
         has_optimizer = any(issubclass(type(one), Optimizer) for one in enclosed.values())
         if (has_optimizer or trained.optimizers) and not _run_predates(LoopFeature.WIDE_SEARCH):
             graph.add_enclosed(enclosed)
-            trained = TrainedObjects(graph, is_wide_search=True)
+            trained = TrainedObjects(graph, is_wide_search=True, finds_held_engines=finds_held)
     return graph, trained
 
 

@@ -200,6 +200,8 @@ class LoopRun(Adapter):
         settings: dict[str, Any] = {"loader": "loops", "world_size": world_size}
         if trained.is_wide_search:
             settings |= LoopFeature.WIDE_SEARCH.setting
+        if trained.held_engines:
+            settings |= LoopFeature.HELD_ENGINES.setting
         if self._bindings:
             settings |= LoopFeature.INDIRECT_LOOPS.setting
         if megatron_core.is_left_out_of_project():

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.megatron_core import CoreTraining
 from unbroken.state import sharded
-from unbroken.state.deepspeed.engine import is_engine
+from unbroken.state.deepspeed.engine import is_training_engine
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.flatten import has_state
@@ -46,10 +46,12 @@ class TrainedObjects:
             graph was extended with `find_enclosed`. Optimized tensors without a module then count
             as a model.
         megatron: The objects of Megatron-Core, if the loop uses it. Nothing else is trained then.
+        finds_held_engines: Look for DeepSpeed engines among the submodules too.
 
     Attributes:
         engines: The DeepSpeed engines among the models. Each has its own optimizer and scheduler,
             which are not in `optimizers` and `schedulers`.
+        held_engines: The engines that are submodules of other modules, by path.
         parameters: The parameters of all `optimizers`.
         wrappers: The DDP wrappers.
         scaler, other_scalers: The first enabled `GradScaler`, and any further ones.
@@ -62,6 +64,7 @@ class TrainedObjects:
         *,
         is_wide_search: bool = False,
         megatron: CoreTraining | None = None,
+        finds_held_engines: bool = True,
     ) -> None:
         self._graph = graph
         self.megatron = megatron
@@ -70,11 +73,9 @@ class TrainedObjects:
             (path, _without_fabric(module)) for path, module in graph.of_type(nn.Module)
         )
         sharded.reshard(modules)
-        engines = {
-            path: module
-            for path, module in modules.items()
-            if is_engine(module) and module.optimizer is not None
-        }
+        self.held_engines = _engines_inside(modules) if finds_held_engines else {}
+        engines = {path: module for path, module in modules.items() if is_training_engine(module)}
+        engines = _first_path_of_each([*engines.items(), *self.held_engines.items()])
         self.engines = list(engines.values())
         optimizers = {} if megatron else self._find_optimizers()
         self.optimizers = _with_stored_keys(optimizers)
@@ -221,7 +222,12 @@ class TrainedObjects:
         return is_in_place and not graph.is_container_dropped(path, referenced)
 
     def _is_trained(self, module: nn.Module) -> bool:
-        """Return True for a model, or for a wrapper of one that adds no parameters."""
+        """Return True for a model, or for a wrapper of one that adds no parameters.
+
+        A module that holds an engine is no part of a model, so its buffers must be watched.
+        """
+        if self.held_engines and _engines_inside({"": module}):
+            return False
         parameters = set(map(id, module.parameters()))
         is_wrapper = any(model in set(module.modules()) for model in self.models.values())
         return is_wrapper and parameters <= self._trained_parameter_ids
@@ -276,6 +282,16 @@ class TrainedObjects:
             ):
                 found[path] = value
         return found
+
+
+def _engines_inside(modules: dict[str, nn.Module]) -> dict[str, Any]:
+    """Return the DeepSpeed engines that train and are submodules of these modules, by path."""
+    return _first_path_of_each(
+        (f"{path}.{name}", member)
+        for path, module in modules.items()
+        for name, member in module.named_modules()
+        if name and is_training_engine(member)
+    )
 
 
 def _module_of(tensors: Iterable[Any]) -> nn.Module:

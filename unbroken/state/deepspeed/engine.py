@@ -38,6 +38,14 @@ def is_engine(model: object) -> bool:
     return any(kind.__name__ == "DeepSpeedEngine" for kind in type(model).__mro__)
 
 
+def is_training_engine(model: Any) -> bool:
+    """Return True for a DeepSpeedEngine that updates its model, unlike that of a frozen teacher."""
+    if not is_engine(model) or not _trains(model):
+        return False
+    # In bf16, DeepSpeed wraps its placeholder for a missing optimizer.
+    return type(getattr(model.optimizer, "optimizer", None)).__name__ != "DummyOptim"
+
+
 class DeepSpeedView(Engine):
     """A view of a live DeepSpeedEngine. Raises Refused for one whose state it cannot describe.
 
