@@ -105,9 +105,10 @@ class AttributeHistory:
 
     def is_as_opened(self, name: str, value: Any) -> bool:
         """Return True if a small attribute has not changed since a fetch opened a handle."""
-        if name not in self.at_opening or name in self.unsavable:
+        if name not in self.at_opening or name not in self._whole:
             return False
-        return is_data(value) and bool(self._summary(name, value) == self.at_opening[name])
+        is_small = is_data(value) and size_bytes(value) <= self._whole_bytes
+        return is_small and bool(self._summary(name, value) == self.at_opening[name])
 
     def find_changes(self, attributes: Mapping[str, Any]) -> None:
         """Bring `changed` and `replaced` up to date."""

@@ -3,6 +3,7 @@
 import io
 import time
 import warnings
+from collections import OrderedDict
 
 import numpy as np
 import pytest
@@ -536,6 +537,14 @@ class OpensAClient(Rows):
         return index * self.options["scale"]
 
 
+class HasOrderedOptions(OpensAClient):
+    """Its options are small, but cannot be saved."""
+
+    def __init__(self):
+        self.options, self.client = OrderedDict(backend=OrderedDict(type="disk"), scale=4), None
+        self.backend = self.options["backend"]
+
+
 class CountsBesideAClient(OpensAClient):
     def __getitem__(self, index):
         self.options["scale"] += 1
@@ -553,9 +562,10 @@ WORKERS = pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytes
 
 
 @WORKERS
-def test_what_each_process_changes_as_it_opens_a_client_is_not_named(num_workers):
+@pytest.mark.parametrize("kind", [OpensAClient, HasOrderedOptions])
+def test_what_each_process_changes_as_it_opens_a_client_is_not_named(kind, num_workers):
     steps = [1, 2, BATCHES, BATCHES + 1]
-    assert set(resumes(OpensAClient, iter, steps, num_workers=num_workers)) == {(True, "")}
+    assert set(resumes(kind, iter, steps, num_workers=num_workers)) == {(True, "")}
 
 
 @WORKERS
