@@ -447,3 +447,10 @@ habit(
     needs="trainer",
     values={"resume": 'bool(glob.glob(f"{out}/trainer/checkpoint-*"))'},
 )
+habit(
+    "state",
+    "imports_in_the_loop",
+    6,
+    needs="own_loop",
+    batch="import statistics as stats\nbatch = batch * stats.fmean([1, 1])",
+)

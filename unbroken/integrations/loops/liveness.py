@@ -113,6 +113,8 @@ class Liveness:
                 return (live - assigned_names([node.target])) | _reads(node)
             case ast.FunctionDef() | ast.ClassDef():
                 return (live - {node.name}) | _reads(node)
+            case ast.Import() | ast.ImportFrom():
+                return live - {(one.asname or one.name).partition(".")[0] for one in node.names}
             case ast.Match():
                 return _reads(node).union(
                     live, *(self._block(case.body, live, jumps) for case in node.cases)

@@ -180,6 +180,26 @@ def test_a_variable_that_no_restart_can_bind_is_named_early(tmp_path, capsys, va
     assert said.count("cannot resume from step 4: the loop reads helper") == (not is_made_again)
 
 
+def test_an_import_in_the_loop_is_an_assignment(tmp_path, capsys):
+    text = """
+        def main():
+            for step in range(6):
+                if step % 2 == 0:
+                    import os.path
+                    import math as maths
+                    from statistics import fmean
+
+                    update(torch.randn(4, 8) * maths.sqrt(fmean([1, len(os.path.sep)])))
+                else:
+                    update(torch.randn(4, 8))
+        main()
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=4)
+    assert script.attached() == script.plain()
+    assert "WARNING" not in capsys.readouterr().err
+
+
 def test_a_batch_from_before_the_loop_is_not_compared_with_the_first_step(tmp_path, capsys):
     text = """
         batches = iter(DataLoader(Noisy(20), 2))
