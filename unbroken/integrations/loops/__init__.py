@@ -121,6 +121,7 @@ Warnings and advice:
 
     setup_check              the script or its set-up has changed since the snapshot
     unrestorable_variables   no restart could assign a variable
+    late_modules             a module that is first imported during the training has state
     reread_warning           a restart would have to read an iterator again
     resume_option            how the program resumes from its own checkpoint, for a remedy
     flag_advice              which flags would protect a loop that has no protection

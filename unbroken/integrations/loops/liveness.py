@@ -111,10 +111,12 @@ class Liveness:
                 return (live - assigned_names(node.targets)) | _reads(node)
             case ast.AnnAssign() if node.value is not None:
                 return (live - assigned_names([node.target])) | _reads(node)
-            case ast.FunctionDef() | ast.ClassDef():
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 return (live - {node.name}) | _reads(node)
             case ast.Import() | ast.ImportFrom():
-                return live - {(one.asname or one.name).partition(".")[0] for one in node.names}
+                # `import a.b` binds `a`. What `import *` binds is not known, and stays live.
+                bound = {one.asname or one.name.partition(".")[0] for one in node.names}
+                return live - (bound - {ALL_VARIABLES})
             case ast.Match():
                 return _reads(node).union(
                     live, *(self._block(case.body, live, jumps) for case in node.cases)

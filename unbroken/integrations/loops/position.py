@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from types import FrameType
 from typing import Any, cast
@@ -101,11 +101,17 @@ class Position(msgspec.Struct):
 
 
 def position_of(
-    graph: LoopGraph, levels: list[Level], now: Capture, *, is_finished: bool
+    graph: LoopGraph,
+    levels: list[Level],
+    now: Capture,
+    *,
+    is_finished: bool,
+    also_lost: Iterable[str],
 ) -> tuple[Position, list[torch.Tensor]]:
     """Return the current position, and the tensors that it refers to.
 
     Call it between two iterations of the innermost level. `now` has the variables at this moment.
+    `also_lost` has the paths of unsaved state that neither `graph` nor `now` knows of.
     """
     cursors: dict[Cursor, int] = {}
     tensors: list[torch.Tensor] = []
@@ -117,7 +123,7 @@ def position_of(
             capture.data, numbers, (len(tensors) - len(capture.tensors), len(tensors))
         )
 
-    saved_levels, lost = [], list(graph.lost)
+    saved_levels, lost = [], [*graph.lost, *also_lost]
     remade: set[int] = set()
     for level in levels:
         # A restart evaluates the `for` statement's iterable again, so the iterators in it are not

@@ -56,6 +56,7 @@ from unbroken.integrations.loops.indirect_loops import (
     training_bindings,
 )
 from unbroken.integrations.loops.iterator_factory import factory_of
+from unbroken.integrations.loops.late_modules import LateModules
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.losses import StepLoss
@@ -169,6 +170,7 @@ class LoopRun(Adapter):
         self._loss = StepLoss()
         self._reread_warning = RereadWarning()
         self._unrestorable = UnrestorableVariableWarning()
+        self._late_modules = LateModules(graph)
         self._setup_cursors = dict(graph.of_type(Cursor))
 
         # For skipping a bad step
@@ -254,12 +256,16 @@ class LoopRun(Adapter):
         now = self._capture(self._live_names)
         self._referenced = now.referenced
         levels = self._levels if self._has_begun and not self._is_finished else []
-        position, tensors = position_of(self._graph, levels, now, is_finished=self._is_finished)
+        self._late_modules.check()
+        late = self._late_modules.changed
+        position, tensors = position_of(
+            self._graph, levels, now, is_finished=self._is_finished, also_lost=late
+        )
         if levels:
             self._unrestorable.check(now, self._graph.variables, levels, self.own_loop.completed)
         # These have just had a stronger warning, so the general one leaves them out.
-        unrestorable = [path for path in position.lost if path in self._unrestorable.names]
-        self._setup_check.report_lost(unrestorable, is_silent=True)
+        warned = [path for path in position.lost if path in self._unrestorable.names | late]
+        self._setup_check.report_lost(warned, is_silent=True)
         self._setup_check.note_unwatched([one for one in position.lost if one in self._graph.lost])
         self._setup_check.report_lost(position.lost)
         gradients = gradient_state(self._trained.optimizers.values(), self._stepped_optimizer_ids)
