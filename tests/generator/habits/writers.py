@@ -419,3 +419,24 @@ habit(
     del buffer
     """,
 )
+habit(
+    "writes",
+    "tensorboard_on_all_ranks",
+    2,
+    needs="epochs",
+    imports="""
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+    from torch.utils.tensorboard import SummaryWriter
+    """,
+    # Each start adds event files. The oracle passes over `runs`, and compares their summary.
+    model='board = SummaryWriter(f"runs/board-{seed}")',
+    batch="""
+    time.sleep(0.05 * rank)
+    board.add_scalar("rank", rank, step)
+    board.flush()
+    """,
+    after="""
+    events = EventAccumulator(board.log_dir, purge_orphaned_data=False).Reload().Scalars("rank")
+    Path(out, "points.txt").write_text(str(sorted((one.step, one.value) for one in events)))
+    """,
+)

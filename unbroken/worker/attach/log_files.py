@@ -23,7 +23,7 @@ from unbroken.core.launch.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
-from unbroken.worker.attach.remembered import choice, own_rank
+from unbroken.worker.attach.remembered import choice, only_choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.job_files.current import job_files, put_back_log, show_output
 from unbroken.worker.job_files.phase import REPEATED_CODE
@@ -158,6 +158,7 @@ def patch_tensorboard(module: ModuleType) -> None:
 
 def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
     if not hasattr(writer, _LOGGED):
+        _remember_rank(writer)
         setattr(writer, _LOGGED, _earlier_events(os.fspath(writer.get_logdir()), event_class))
     logged = getattr(writer, _LOGGED)
     if not (logged and summary.value):
@@ -170,11 +171,26 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
     return all((value.tag, int(step)) in logged for value in summary.value)
 
 
+def _remember_rank(writer: Any) -> None:
+    """Record that this rank logs to the writer's file. Call before its first summary."""
+    events = getattr(writer, "event_writer", None)
+    events = getattr(events, "_ev_writer", events)  # tensorboardX has one more layer
+    path = getattr(events, "_file_name", None)
+    if path is not None and (owner := only_choice("event file", Path(path).name)) is not None:
+        owner.keep(own_rank())
+
+
+def _is_from_another_rank(path: Path) -> bool:
+    """Return False also if the rank is unknown, as for a file from an older release."""
+    owner = only_choice("event file", path.name)
+    return owner is not None and owner.earlier not in (None, own_rank())
+
+
 def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int] | str]:
     """Return the tags and steps that earlier starts have logged, and a digest of each summary that
     may have had no step.
 
-    The folder may also hold the files of other jobs.
+    The folder may also hold the files of other jobs, and of other ranks that log the same tags.
     """
     if (made := choice("events", without_time(folder), own_rank())) is None:
         return set()
@@ -182,7 +198,9 @@ def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int] | str]
     if made.earlier is None:
         made.keep([path.name for path in paths if _has_summaries(path, event_class)])
         return set()
-    ours = [path for path in paths if path.name not in made.earlier]
+    ours = [
+        path for path in paths if not (path.name in made.earlier or _is_from_another_rank(path))
+    ]
     logged: set[tuple[str, int] | str] = set()
     for data, _ in (record for path in ours for record in tf_records(str(path), None)):
         event = event_class.FromString(data)

@@ -30,13 +30,15 @@ class Choice:
 
     The n-th with a given name in a training is the same choice at each start.
 
+    Args:
+        number: The n of "the n-th", from 1.
+
     Attributes:
         earlier: The value that an earlier start of the run has kept, or None.
     """
 
-    def __init__(self, training: Training, name: str) -> None:
-        _times_asked[training.number, name] += 1
-        key = text_digest(str(training.number), name, str(_times_asked[training.number, name]))[:32]
+    def __init__(self, training: Training, name: str, number: int) -> None:
+        key = text_digest(str(training.number), name, str(number))[:32]
         self._path = Path(local_folder(training.attachment.directory, FOLDER), FOLDER, key)
         is_kept = self._path.exists() and is_resumed(training.directory)
         self.earlier: Any = json.loads(self._path.read_bytes()) if is_kept else None
@@ -54,10 +56,22 @@ def choice(*names: object) -> Choice | None:
 
     `unbroken check` remembers nothing.
     """
-    training = nearest_training()
-    if training is None or trial_in_force() is not None:
+    if (training := _remembering_training()) is None:
         return None
-    return Choice(training, repr(names))
+    name = repr(names)
+    _times_asked[training.number, name] += 1
+    return Choice(training, name, _times_asked[training.number, name])
+
+
+def only_choice(*names: object) -> Choice | None:
+    """Like `choice`, but every call with these names returns the same one."""
+    training = _remembering_training()
+    return None if training is None else Choice(training, repr(names), 1)
+
+
+def _remembering_training() -> Training | None:
+    training = nearest_training()
+    return training if trial_in_force() is None else None
 
 
 def own_rank() -> int:

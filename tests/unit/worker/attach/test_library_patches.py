@@ -194,6 +194,29 @@ def test_tensorboard_gets_each_step_once(tmp_path, start, name):
     assert added == [1, 2, 3]
 
 
+def test_tensorboard_gets_each_step_once_from_each_rank(tmp_path, start, monkeypatch):
+    """Both ranks log one tag in one folder. Rank 1 is behind, at the failure and afterwards."""
+    from torch.utils.tensorboard import summary, writer
+
+    added = {0: [], 1: []}
+
+    class FileWriter(writer.FileWriter):
+        def add_summary(self, values, step):
+            added[remembered.own_rank()].append(step)
+            super().add_summary(values, step)
+
+    imported("torch.utils.tensorboard.writer", FileWriter=FileWriter, event_pb2=writer.event_pb2)
+    starts = ((False, 1, [1]), (False, 0, [1, 2]), (True, 0, [1, 2, 3]), (True, 1, [1, 2, 3]))
+    for has_run, rank, steps in starts:
+        start(has_run=has_run)
+        monkeypatch.setenv("RANK", str(rank))
+        log = FileWriter(tmp_path / "events")
+        for step in steps:
+            log.add_summary(summary.scalar("loss", rank), step)
+        log.close()
+    assert added == {0: [1, 2, 3], 1: [1, 2, 3]}
+
+
 def test_tensorboard_gets_a_set_ups_values_without_a_step_once(tmp_path, start, monkeypatch):
     """Lightning logs `hp_metric` in this way. A step's values without a number are all new."""
     from torch.utils.tensorboard import summary, writer
