@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
-from unbroken.core.codec.losses import from_bits
+from unbroken.core.codec.losses import NO_LOSS, from_bits
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.events import ROLLBACK
 from unbroken.core.journal.inexact import is_inexact
@@ -169,7 +169,9 @@ class RecomputedSteps:
         has_loss = math.isfinite(applied.loss) and applied.loss != 0
         same_loss = ("loss",) if has_loss and before.loss == applied.loss_bits else ()
         known = _known_results([*before.units, *applied.units], parts)
-        if not differing and (before.loss, before.status) == (applied.loss_bits, applied.status):
+        # The first attempt may be from an older release, which did not find this loop's loss.
+        loss_agrees = before.loss in (applied.loss_bits, NO_LOSS)
+        if not differing and loss_agrees and before.status == applied.status:
             return Comparison(equal=(*known, *same_loss))
         if self._may_round and before.status == applied.status:
             number = step - self._plan.step
@@ -177,7 +179,7 @@ class RecomputedSteps:
             differing = _differing(*units, exact_parts)
             if not differing and _is_loss_close(before.loss, applied.loss_bits, number):
                 self.rounded_step = self.rounded_step or step
-                is_close = has_loss and not same_loss and number <= CLOSE_STEPS
+                is_close = has_loss and not loss_agrees and number <= CLOSE_STEPS
                 return Comparison(equal=(*known[:1], *same_loss), close=("loss",) * is_close)
         self._before = {}
         self._is_complete = True
@@ -196,7 +198,7 @@ def _known_results(units: Sequence[str], parts: Sequence[str] | None) -> tuple[s
 
 def _is_loss_close(before: str, now: str, number: int) -> bool:
     """`number` counts the recomputed steps from 1."""
-    if before == now or number > CLOSE_STEPS:
+    if before in (now, NO_LOSS) or number > CLOSE_STEPS:
         return True
     tolerance = FORWARD_TOLERANCE if number == 1 else TOLERANCE
     return are_close(from_bits(before), from_bits(now), tolerance)

@@ -112,3 +112,28 @@ habit(
         loss = 1000 * model(data[:8, :4]).detach().square().mean()
     """,
 )
+habit(
+    "loop",
+    "loss_with_another_name",
+    3,
+    tags="own_loop",
+    build="<wrap>\noptimizer = torch.optim.AdamW(model.parameters(), lr=<lr>)\nstep = 0",
+    excludes="loader",
+    loop="""
+    for epoch in range(EPOCHS):
+        for batch in data[torch.randint(len(data), (world, BATCHES, 8))[rank]]:
+            <batch>
+            error = (net(batch[:, :4]) - batch[:, 4:]).square().mean()
+            mark("step")
+            optimizer.zero_grad()
+            error.backward()
+            optimizer.step()
+            <updated>
+            step += 1
+            value = error.item()
+            <step>
+        mark("save")
+        <epoch>
+        mark("save")
+    """,
+)

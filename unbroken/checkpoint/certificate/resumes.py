@@ -50,7 +50,8 @@ class RepeatedStep(NamedTuple):
 
     @property
     def is_equal(self) -> bool:
-        return self.loss == self.surviving_loss
+        """True also if the first attempt has reported no loss, so that nothing can differ."""
+        return self.loss in (self.surviving_loss, NO_LOSS)
 
 
 def repeated_steps(history: History) -> Iterator[RepeatedStep]:

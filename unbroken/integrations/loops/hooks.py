@@ -132,7 +132,7 @@ def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
 
 
 def assigned_loss(value: Any) -> None:
-    """Report a new value of `loss`. Called only in a loop that assigns it in several places."""
+    """Report a possible loss of the step. Called unless the loop assigns `loss` exactly once."""
     if _run is not None and _hooks_are_active():
         _run.assigned_loss(sys._getframe(1), value)
 

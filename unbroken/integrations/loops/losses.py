@@ -1,4 +1,4 @@
-"""Find each step's loss for the journal. It is the value of the script's variable named `loss`."""
+"""Find each step's loss for the journal, in the variable `loss` or at the call of `backward`."""
 
 from __future__ import annotations
 
@@ -17,13 +17,15 @@ class StepLoss:
     several places, one may be a validation that reuses the name. The training loss is then the last
     value with a gradient before the optimizer's step. If there is none, because a function makes
     the update and returns the loss, it is the first value after the optimizer's step.
+
+    A loop without a variable `loss` reports the variable that it passes to `backward`.
     """
 
     def __init__(self) -> None:
         self._chosen: torch.Tensor | None = None
 
     def assigned(self, value: Any, *, is_after_update: bool) -> None:
-        """Consider a value that has just been assigned to `loss`."""
+        """Consider a value that has just been assigned to `loss`, or is passed to `backward`."""
         if not _is_scalar(value):
             return
         is_training_loss = self._chosen is None if is_after_update else value.requires_grad

@@ -15,11 +15,14 @@ debuggers show the original source. These are all the changes:
 
     loss = value            ->    loss = value; hooks.assigned_loss(loss)
 
+    error.backward()        ->    hooks.assigned_loss(error); error.backward()
+
     given = locals()        ->    given = locals().copy()
 
 `line` is the line of the loop, and `number` is the condition's index in the loop's `Site.exits`.
-`loss` is hooked only in a loop that assigns it in several places. A call of `iter` that is only a
-part of the assigned expression gets `hooks.iterator_in_loop` instead.
+`loss` is hooked only in a loop that assigns it in several places, and `backward` only in a loop
+that never assigns it. A call of `iter` that is only a part of the assigned expression gets
+`hooks.iterator_in_loop` instead.
 
 Before Python 3.13, `locals()` returns the very dict through which the hooks read and write a
 function's variables. A function with a hooked loop therefore gets a copy, as it does from 3.13 on.
@@ -77,6 +80,11 @@ class _Rewriter(ast.NodeTransformer):
             if len(site.assignments_of_loss) > 1
             for statement in site.assignments_of_loss
         }
+        self._other_losses = {
+            _span(statement): name
+            for site in source.sites.values()
+            for statement, name in site.other_loss.items()
+        }
         self._kept_locals = {
             _span(call)
             for scope in {site.scope for site in source.sites.values()}
@@ -84,13 +92,13 @@ class _Rewriter(ast.NodeTransformer):
         }
 
     def visit(self, node: ast.AST) -> Any:
-        """Hook a loop's exit condition, or an assignment to `loss`."""
+        """Hook a loop's exit condition, or a statement that shows the step's loss."""
         if isinstance(node, ast.expr) and _span(node) in self._exits:
             return _hook_call("leaving", node, *self._exits[_span(node)], node)
         if isinstance(node, ast.stmt) and _span(node) in self._assignments_of_loss:
-            loss = ast.copy_location(ast.Name("loss", ast.Load()), node)
-            hook = ast.copy_location(ast.Expr(_hook_call("assigned_loss", loss, loss)), node)
-            return [super().visit(node), hook]
+            return [super().visit(node), _loss_hook("loss", node)]
+        if isinstance(node, ast.Expr) and _span(node) in self._other_losses:
+            return [_loss_hook(self._other_losses[_span(node)], node), super().visit(node)]
         return super().visit(node)
 
     def visit_For(self, node: ast.For) -> ast.stmt:
@@ -143,6 +151,12 @@ def _kept_locals(scope: ast.AST) -> list[ast.expr]:
 def _span(node: ast.expr | ast.stmt) -> tuple[int | None, ...]:
     """Return where a node begins and ends in the text, which identifies it in both trees."""
     return node.lineno, node.col_offset, node.end_lineno, node.end_col_offset
+
+
+def _loss_hook(name: str, beside: ast.stmt) -> ast.stmt:
+    """Return the statement `hooks.assigned_loss(name)`, with the position of `beside`."""
+    loss = ast.copy_location(ast.Name(name, ast.Load()), beside)
+    return ast.copy_location(ast.Expr(_hook_call("assigned_loss", loss, loss)), beside)
 
 
 def _hook_call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.expr:

@@ -479,7 +479,7 @@ class LoopRun(Adapter):
 
     @metered
     def assigned_loss(self, frame: FrameType, value: Any) -> None:
-        """Offer a value of `loss` as the step's loss. Called if a loop assigns it several times."""
+        """Offer a value as the step's loss. Called unless a loop assigns `loss` exactly once."""
         has_updated = self._count_updates() > self._updates_at_step_end
         if frame is self._levels[-1].frame and self.loop_phase is LoopPhase.IN_STEP:
             self._loss.assigned(value, is_after_update=has_updated)

@@ -187,12 +187,31 @@ class Site:
     @functools.cached_property
     def assignments_of_loss(self) -> list[ast.stmt]:
         """The statements in this loop that assign the variable `loss`."""
+        return self._assignments_of("loss")
+
+    @functools.cached_property
+    def other_loss(self) -> dict[ast.stmt, str]:
+        """In a loop that does not assign `loss`, each call of `backward` with its loss variable.
+
+        It is empty if the calls have different variables, as in a GAN. The steps might then take
+        turns with unrelated losses, which would look like spikes.
+        """
+        if self.assignments_of_loss:
+            return {}
+        found: dict[ast.stmt, str] = {}
+        for statement in _statements(self.node):
+            if isinstance(statement, ast.Expr) and (names := _backward_operands(statement.value)):
+                found[statement] = next(filter(self._assignments_of, names), "")
+        variables = set(found.values())
+        return found if len(variables) == 1 and "" not in variables else {}
+
+    def _assignments_of(self, name: str) -> list[ast.stmt]:
         return [
             statement
             for statement in _statements(self.node)
             if isinstance(statement, ast.Assign | ast.AugAssign | ast.AnnAssign)
             and statement.value is not None
-            and "loss" in assigned_names(_targets(statement))
+            and name in assigned_names(_targets(statement))
         ]
 
     @property
@@ -490,6 +509,20 @@ def _is_exit(statement: ast.stmt) -> bool:
     return isinstance(last, ast.Break | ast.Return) or (
         isinstance(last, ast.Expr) and last_name(last.value) == "exit"
     )
+
+
+def _backward_operands(node: ast.expr) -> list[str]:
+    """Return the variables that may be the loss, if `node` is a call of `backward`.
+
+    The forms are `x.backward()`, `scaler.scale(x).backward()` and `engine.backward(x)`.
+    """
+    match node:
+        case ast.Call(func=ast.Attribute(attr="backward", value=receiver), args=arguments):
+            operands = [receiver, *arguments[:1]]
+            if isinstance(receiver, ast.Call) and last_name(receiver) == "scale":
+                operands = receiver.args[:1]
+            return [one.id for one in operands if isinstance(one, ast.Name)]
+    return []
 
 
 def _actions_of(call: ast.Call) -> frozenset[str]:
