@@ -102,3 +102,26 @@ habit(
     model[0] = torch.jit.script(model[0])
     """,
 )
+habit(
+    "state",
+    "library_layer_keeps_offsets",
+    6,
+    top="""
+    class Shift(torch.nn.Module):
+        __module__ = "transformers.models.example"
+
+        def __init__(self):
+            super().__init__()
+            self.offsets = None
+
+        def forward(self, rows):
+            shift = 0 if self.offsets is None else 0.01 * self.offsets.sum()
+            if self.training:
+                self.offsets = rows.argmax(-1)
+            return rows + shift
+    """,
+    model="""
+    model[0].shift = Shift()
+    model[0].register_forward_hook(lambda layer, inputs, rows: layer.shift(rows))
+    """,
+)

@@ -40,6 +40,9 @@ _ALGORITHMS = (
 AdaLoRA's importance scores.
 """
 
+_MODEL_LIBRARIES = ("transformers",)
+"""Those libraries whose modules are the models themselves. No adapter saves their attributes."""
+
 _OF_THE_PROCESS = """
     _thread aim clearml comet_ml concurrent contextlib csv _csv logging matplotlib mlflow neptune
     PIL rich swanlab tempfile tensorboardX threading torch.amp torch.autograd torch.cuda
@@ -151,6 +154,23 @@ def library_attributes(kind: type, libraries: frozenset[str] = LIBRARIES) -> fro
 
 
 @functools.lru_cache(maxsize=4096)
+def reassigned_by_model_library(kind: type) -> frozenset[str]:
+    """Return the public attributes that a model library's code assigns outside `__init__`.
+
+    Qwen2-VL, for example, keeps `rope_deltas` from one forward pass for the next.
+    """
+    methods = (
+        member
+        for base in kind.__mro__
+        if _package_of(base) in _MODEL_LIBRARIES
+        for name, member in vars(base).items()
+        if name != "__init__" and inspect.isfunction(member)
+    )
+    assigned = itertools.chain.from_iterable(map(_assigned_by_function, methods))
+    return frozenset(name for name in assigned if not name.startswith("_"))
+
+
+@functools.lru_cache(maxsize=4096)
 def names_in(code: CodeType) -> tuple[str, ...]:
     """Return the globals and attributes that some code mentions, also in its nested functions."""
     nested = (names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
@@ -192,8 +212,12 @@ def _assigned_by(kind: type) -> frozenset[str]:
     for member in vars(kind).values():
         function = member.fset if isinstance(member, property) else member
         if inspect.isfunction(function):
-            names |= _stored_names(getattr(inspect.unwrap(function), "__code__", function.__code__))
+            names |= _assigned_by_function(function)
     return frozenset(names)
+
+
+def _assigned_by_function(function: FunctionType) -> set[str]:
+    return _stored_names(getattr(inspect.unwrap(function), "__code__", function.__code__))
 
 
 def _stored_names(code: CodeType) -> set[str]:

@@ -368,3 +368,56 @@ def test_a_number_that_a_library_only_assigns_raises_no_alarm():
     first = Process(keep_sampler_with_handle)
     first.holder.sampler.bits = 31
     assert not Process(keep_sampler_with_handle, first.snapshot()).held.mismatch
+
+
+class Positions(nn.Module):
+    """Keeps the offsets of one forward pass for the next, as Qwen2-VL keeps `rope_deltas`."""
+
+    __module__ = "transformers.models.example"
+
+    def __init__(self):
+        super().__init__()
+        self.offsets = None
+
+    def forward(self, offsets):
+        self.offsets = offsets
+
+
+class OwnPositions(Positions):
+    pass
+
+
+@pytest.mark.parametrize("cls", [Positions, OwnPositions])
+@pytest.mark.parametrize("in_setup", [None, [9]])
+def test_offsets_that_a_librarys_layer_keeps_are_restored(cls, in_setup):
+    def build(model, callback):
+        layer = inside(model, cls())
+        layer(in_setup and torch.tensor(in_setup))
+        return layer
+
+    process = Process(build)
+    for offsets in ([1, 2], [3], None, [4, 5]):
+        process.holder(offsets and torch.tensor(offsets))
+        process = Process(build, process.snapshot())
+        restored = process.holder.offsets
+        assert (None if restored is None else restored.tolist()) == offsets
+        assert not process.held.mismatch
+        assert process.held.left is None
+
+
+def test_a_cache_in_a_librarys_layer_is_named_and_its_offsets_are_left_with_it():
+    def build(model, callback):
+        return inside(model, Positions())
+
+    def build_own(model, callback):
+        return inside(model, OwnPositions())
+
+    process = Process(build)
+    process.holder(torch.ones(2))
+    process.snapshot()
+    assert process.record.left == ["model.inner.offsets"]
+
+    process = Process(build_own)
+    process.holder(torch.tensor([1]))
+    process.holder.table = torch.ones(2)
+    assert Process(build_own, process.snapshot()).holder.offsets is None

@@ -150,6 +150,7 @@ class HeldGraph(ObjectGraph):
             for name, root in roots.objects.items()
         }
         self._only_names: dict[int, set[str]] = {}
+        self._watched_library_names: dict[int, set[str]] = {}
         self._counting_ids: set[int] = set()
 
         # What `parts` has.
@@ -295,6 +296,7 @@ class HeldGraph(ObjectGraph):
             return found
         cls: Any = type(value)
         library_names = origins.library_attributes(cls, self._libraries)
+        watched_names = self._watched_library_names.get(id(value), ())
         torch_names = _TORCH_MODULE_ATTRIBUTES if issubclass(cls, nn.Module) else ()
         for name in chain(torch_names, self._ignored_names_of_roots.get(id(value), ())):
             found.pop(name, None)
@@ -303,7 +305,7 @@ class HeldGraph(ObjectGraph):
         return {
             name: child
             for name, child in found.items()
-            if name not in library_names or kind_of(child) is Kind.MODULE
+            if name not in library_names or name in watched_names or kind_of(child) is Kind.MODULE
         }
 
     def links(self, value: Any) -> Iterator[tuple[str, Any]]:
@@ -530,9 +532,11 @@ class HeldGraph(ObjectGraph):
         """Search a module's attributes, other than its parameters, buffers and submodules."""
         cls: Any = type(module)
         self.owners[path].has_caches = bool(module._non_persistent_buffers_set)
+        if kept := _names_of_kept_tensors(module):
+            self._watched_library_names[id(module)] = kept
         if origins.is_library_class(cls, self._libraries) and not origins.is_algorithm_class(cls):
-            # In a library's module, watch only what the script has added. Hooks and DeepSpeed
-            # ("ds_") add attributes of their own, and more of them during training.
+            # In a library's module, watch only `kept` and what the script has added. Hooks and
+            # DeepSpeed ("ds_") add attributes of their own, and more of them during training.
             added = {
                 name for name in self.entries_of(module) or () if not name.startswith(("_", "ds_"))
             }
@@ -636,6 +640,17 @@ class HeldGraph(ObjectGraph):
         """Watch these globals of a Python module for assignments."""
         self._only_names[id(module)] = global_names
         self.holders[self.add_namespace(module)] = Holder(module, self.entries_of(module) or {})
+
+
+def _names_of_kept_tensors(module: nn.Module) -> set[str]:
+    """Return the attributes in which a library's model may keep a tensor between two steps."""
+    cls: Any = type(module)
+    attributes = vars(module)
+    return {
+        name
+        for name in origins.reassigned_by_model_library(cls) & attributes.keys()
+        if attributes[name] is None or kind_of(attributes[name]) is Kind.TENSOR
+    }
 
 
 def _is_activation(tensor: Any) -> bool:

@@ -38,6 +38,9 @@ MAX_GROWTHS = 64
 Saving it would cost more with every step.
 """
 
+MAX_PLAIN_INTEGERS = 4096
+"""An integer tensor up to this size, such as one offset per sample, is not taken for a cache."""
+
 _TRAINER_PATH = "trainer"
 """The name that adapters give to the trainer among the roots."""
 
@@ -200,8 +203,11 @@ class Selection:
             # The value is itself a lock, a logger or the like. An unknown object is in `unsaved`.
             is_harmless = one.unsavable[0] is one.value and one.name not in self.encoder.unsaved
             return Fate.IGNORED if is_harmless else Fate.LEFT
+        if has_tensors and self._is_cache(one, owner):
+            # A few integers count as a plain value, so they are left if they describe a cache.
+            return None if _is_few_integers(one.value) else Fate.LEFT
         if has_tensors:
-            return Fate.LEFT if collects_outputs or self._is_cache(one, owner) else Fate.SAVED
+            return Fate.LEFT if collects_outputs else Fate.SAVED
         # Such as None in the place of a tensor or a gradient. A restart must drop the tensor too.
         had_tensor = (
             one.name in self._initial_shapes or one.change.path in self.graph.with_gradients
@@ -285,6 +291,14 @@ class Selection:
     def _owner_of(self, one: EncodedChange) -> Owner:
         """Return the owner of the changed object. The path of a gradient has none of its own."""
         return self.graph.owners.get(one.change.path, self.graph.owners[NO_PARENT])
+
+
+def _is_few_integers(value: Any) -> bool:
+    return (
+        kind_of(value) is Kind.TENSOR
+        and value.dtype in (torch.int32, torch.int64)
+        and value.numel() <= MAX_PLAIN_INTEGERS
+    )
 
 
 def _is_window(value: Any) -> bool:
