@@ -454,3 +454,27 @@ habit(
     needs="own_loop",
     batch="import statistics as stats\nbatch = batch * stats.fmean([1, 1])",
 )
+habit(
+    "loop",
+    "executor",
+    2,
+    "WeNet",
+    **OWN_LOOP,
+    excludes="loader",
+    top=UPDATE
+    + """
+class Executor:
+    def train(self, net, optimizer, loader):
+        for batch in loader:
+            self.output = update(net, optimizer, batch)
+""",
+    loop="""
+    loader = torch.utils.data.DataLoader(data[rank::world], 8, shuffle=True)
+    executor = Executor()
+    for epoch in range(EPOCHS):
+        executor.train(net, optimizer, loader)
+        step, value = step + BATCHES, executor.output
+        <step>
+        <end_epoch>
+    """,
+)

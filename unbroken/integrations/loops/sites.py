@@ -69,11 +69,14 @@ class CodeSummary:
         names: The names that it reads, any of which may be a function. A method's name begins with
             a dot, as in ".train_step".
         sites: The sites that are nested in it.
+        calls_train: Whether it calls a method `train` with arguments that `nn.Module.train` would
+            not accept, as in `executor.train(model, loader)`.
     """
 
     actions: set[str] = field(default_factory=set)
     names: set[str] = field(default_factory=set)
     sites: list[Site] = field(default_factory=list)
+    calls_train: bool = False
 
 
 Bindings = Mapping[str, Sequence[CodeSummary]]
@@ -150,9 +153,11 @@ class Site:
     @functools.cached_property
     def has_inner(self) -> bool:
         """Whether another training loop may run inside this one."""
-        inner = (
-            site for summary in reached_by(self.summary, SOURCES.values()) for site in summary.sites
-        )
+        reached = list(reached_by(self.summary, SOURCES.values()))
+        # `is_training` ignores such calls, because it decides which loop owns a stored run.
+        if any(summary.calls_train for summary in reached):
+            reached += reached_by(CodeSummary(names={".train"}), SOURCES.values())
+        inner = (site for summary in reached for site in summary.sites)
         return any(
             site is not self
             and site.is_training
@@ -412,6 +417,7 @@ class Source:
             elif isinstance(inner, ast.Call):
                 summary.actions |= _actions_of(inner)
                 summary.names |= self._called_methods(inner)
+                summary.calls_train |= _is_own_train(inner)
         return summary
 
     def _called_methods(self, call: ast.Call) -> set[str]:
@@ -546,6 +552,12 @@ def _actions_of(call: ast.Call) -> frozenset[str]:
     ):
         return _TRAINING_ACTIONS
     return frozenset()
+
+
+def _is_own_train(call: ast.Call) -> bool:
+    """Return True for a call of `train` that cannot be `nn.Module.train(mode)`."""
+    has_other_keyword = any(keyword.arg != "mode" for keyword in call.keywords)
+    return last_name(call.func) == "train" and (len(call.args) > 1 or has_other_keyword)
 
 
 def _hook_of(node: ast.AST) -> CodeSummary | None:

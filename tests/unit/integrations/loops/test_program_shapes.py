@@ -157,3 +157,36 @@ def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time
     script.attached(fail_after=5)
     script.attached()
     assert found == [set(), {("loss", 3)}]
+
+
+EXECUTOR = """
+    class Executor:
+        def train(self, model, loader):
+            model.train()
+            for batch in loader:
+                update(batch)
+    executor, loader = Executor(), DataLoader(Noisy(16), 4, shuffle=True)
+    for epoch in range(4):
+        executor.train(model, loader)
+        if epoch > 9:
+            update(None)
+"""
+
+
+def test_the_loop_in_a_method_train_of_any_object_has_a_step_for_each_batch(tmp_path):
+    script = Script(tmp_path, EXECUTOR)
+    expected = script.plain()
+    assert script.attached(fail_after=7, every=1) is None
+    assert script.attached() == expected
+    assert script.num_updates == 16 - 6
+
+
+def test_a_run_that_had_a_step_for_each_epoch_resumes(tmp_path, monkeypatch):
+    script = Script(tmp_path, EXECUTOR)
+    expected = script.plain()
+    with monkeypatch.context() as older:
+        older.setattr("unbroken.integrations.loops.sites.Site.has_inner", False)
+        assert script.attached(fail_after=11, every=1) is None
+    assert script.attached(fail_after=3, every=1) is None
+    assert script.attached() == expected
+    assert script.findings() == []
