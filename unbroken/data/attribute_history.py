@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Any
 
@@ -41,6 +41,7 @@ class AttributeHistory:
         attributes: The object's `__dict__`.
         whole_bytes: A value up to this size is compared whole, and a larger one by samples.
         is_worker: See `WORKER_SHARE`.
+        ignored: The attributes whose changes do not count.
 
     Attributes:
         changed: Those that have had another value, in this process or before the restart.
@@ -59,7 +60,14 @@ class AttributeHistory:
         expected: The fingerprints that attributes must have from that fetch on, after a restore.
     """
 
-    def __init__(self, attributes: Mapping[str, Any], whole_bytes: int, *, is_worker: bool) -> None:
+    def __init__(
+        self,
+        attributes: Mapping[str, Any],
+        whole_bytes: int,
+        *,
+        is_worker: bool,
+        ignored: Collection[str] = (),
+    ) -> None:
         self.changed: set[str] = set()
         self.replaced: set[str] = set()
         self.unsavable: set[str] = set()
@@ -82,6 +90,8 @@ class AttributeHistory:
         self.fetched = set(self.slots)
 
         self._is_worker = is_worker
+        self._ignored = ignored
+        self._empty = {name for name, value in attributes.items() if _is_empty(value)}
         self._whole_bytes = whole_bytes // WORKER_SHARE if is_worker else whole_bytes
         self._whole = {
             name
@@ -115,7 +125,7 @@ class AttributeHistory:
         for name in attributes.keys() | self._ids.keys():
             value = attributes.get(name, ABSENT)
             if name not in self.changed:
-                if type(value) in KINDS or _is_of_process(name, value):
+                if type(value) in KINDS or name in self._ignored or _is_of_process(name, value):
                     continue
                 is_loaded = name in self.replaced and type(value) not in SCALARS
                 if not is_loaded and self.is_initial(name, value):
@@ -123,6 +133,20 @@ class AttributeHistory:
                 self.changed.add(name)
             if id(value) != self._ids.get(name):
                 self.replaced.add(name)
+
+    def forget_reset(self, attributes: Mapping[str, Any]) -> None:
+        """Forget the changes of buffers that are empty again, and of handles that are None again.
+
+        Call it at the end of a stream. A new process has the same values without a restore.
+        """
+        for name, value in attributes.items():
+            is_emptied = name in self._empty and _is_empty(value)
+            if is_emptied or (value is None and self.is_initial(name, value)):
+                for names in (self.changed, self.replaced, self.unsavable):
+                    names.discard(name)
+                self.caches.pop(name, None)
+                self._ids[name] = id(value)
+                self._initial[name] = self._summary(name, value)
 
     def note_fetch(
         self, before: Mapping[str, Mark], attributes: Mapping[str, Any]
@@ -134,6 +158,8 @@ class AttributeHistory:
         """
         scalars, has_loaded, has_opened = [], False, False
         for name, (value, length, first) in marks_of(attributes).items():
+            if name in self._ignored:
+                continue
             old, old_length, old_first = before.get(name, (ABSENT, 0, None))
             if type(value) in SCALARS:
                 if type(old) is not type(value) or old != value:
@@ -209,6 +235,10 @@ def is_data(value: Any) -> bool:
 def is_key(scalar: Any, attributes: Mapping[str, Any]) -> bool:
     """Return True if one of the attributes is a dict with this key."""
     return any(isinstance(one, dict) and scalar in one for one in attributes.values())
+
+
+def _is_empty(value: Any) -> bool:
+    return isinstance(value, _GROWABLE) and not value
 
 
 def _is_of_process(name: str, value: Any) -> bool:

@@ -30,7 +30,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, IterDataPipe
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
@@ -58,6 +58,9 @@ _FEW_OBJECTS = 4
 """More objects than this share the bytes that are compared whole."""
 
 _FEW_ITEMS = 64
+
+_OF_EACH_PASS = ("_valid_iterator_id", "_number_of_samples_yielded", "_snapshot_state")
+"""The attributes that torch sets in every DataPipe when a pass begins."""
 
 _ADVICE = (
     "An attribute is left out if it is too large, is no plain data, or may describe such a value "
@@ -203,6 +206,11 @@ class DatasetState:
             if history.expected and history.at_opening:
                 self._check_reopened(key)
 
+    def end_stream(self) -> None:
+        """Call in a worker after `end_fetch`, if that fetch has found the end of the stream."""
+        for key, owner in self._objects.items():
+            self._histories[key].forget_reset(vars(owner))
+
     def copy_attributes(self) -> Attributes:
         """Return a cheap copy of the attributes, for a later `read`."""
         return {key: self._copy(key) for key in self._objects}
@@ -315,7 +323,9 @@ class DatasetState:
         if not self._is_worker and id(owner) in _histories:
             return _histories[id(owner)]
         whole_bytes = MAX_BYTES * _FEW_OBJECTS // max(len(self._objects), _FEW_OBJECTS)
-        history = AttributeHistory(vars(owner), whole_bytes, is_worker=self._is_worker)
+        history = AttributeHistory(
+            vars(owner), whole_bytes, is_worker=self._is_worker, ignored=_set_by_torch(owner)
+        )
         if not self._is_worker and hasattr(type(owner), "__weakref__"):
             weakref.finalize(owner, _histories.pop, id(owner), None)
             _histories[id(owner)] = history
@@ -511,7 +521,17 @@ def _spell(attributes: Collection[Name]) -> list[str]:
 def _is_watched(owner: Any) -> bool:
     """Of the libraries' objects, only datasets count: a `Subset` may get other indices."""
     kind: Any = type(owner)
+    if issubclass(kind, IterDataPipe) and kind.__module__.startswith("torch."):
+        return False  # each pass resets it
     return (issubclass(kind, Dataset) or not is_library_class(kind)) and not has_own_state(owner)
+
+
+def _set_by_torch(owner: Any) -> Collection[str]:
+    """Return the attributes of a DataPipe that belong to the coming pass, such as its seed."""
+    kind: Any = type(owner)
+    if not issubclass(kind, IterDataPipe):
+        return ()
+    return (*_OF_EACH_PASS, "_seed") if hasattr(kind, "set_seed") else _OF_EACH_PASS
 
 
 def _is_loaded(history: AttributeHistory, name: str) -> bool:

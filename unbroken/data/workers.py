@@ -4,6 +4,9 @@ restart.
 Each worker sends its generator state along with each batch (about 10 KB). A restart seeds each new
 worker with the state that it had after the last full round of batches, and loads at most
 `num_workers - 1` batches a second time.
+
+A persistent worker also sends its state when its stream ends, because a stream may empty a buffer
+or count the epoch after its last batch.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, IterDataPipe, get_worker_info
+from torch.utils.data._utils import worker as torch_worker
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
@@ -33,10 +37,20 @@ from unbroken.data.fetch_watch import begin_noting_files
 from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.order_state import OrderState
 from unbroken.data.source import WorkerStart, end_workers
+from unbroken.patching import table as declared
+from unbroken.patching.patch import Patch
 from unbroken.state.packing import decode, encode
 from unbroken.state.rng import RngState
 
 _EPOCH_NAMES = ("epoch", "_epoch")
+
+
+@dataclass(frozen=True)
+class _StreamEnd(torch_worker._IterableDatasetStopIteration):
+    """Torch's message that a worker's stream has ended, with the worker's state."""
+
+    state: bytes
+    report: bytes
 
 
 @dataclass
@@ -76,6 +90,12 @@ class _InWorker:
             tolerate_in_worker()
         if isinstance(getattr(get_worker_info(), "dataset", None), IterableDataset):
             _ = self._sources  # record its attributes before `__iter__` changes them
+            if self.is_persistent:
+                Patch(
+                    declared.STREAM_ENDS,
+                    torch_worker,
+                    _IterableDatasetStopIteration=self._end_stream,
+                )
         if self.saved.get(worker):
             state, (_, streams, objects) = decode(self.saved[worker]), self._sources
             streams.write(state["streams"])
@@ -95,6 +115,16 @@ class _InWorker:
 
     def collate(self, samples: Any) -> Any:
         batch = samples if isinstance(samples, FailedBatch) else self.user_collate(samples)
+        self._dataset.end_fetch()
+        return batch, *self._read()
+
+    def _end_stream(self, _worker: int) -> _StreamEnd:
+        self._dataset.end_fetch()
+        self._dataset.end_stream()
+        return _StreamEnd(*self._read())
+
+    def _read(self) -> tuple[int, Any, Any]:
+        """Return the worker's number, its state after a fetch, and the report on its dataset."""
         worker, streams, objects = self._sources
         info: Any = get_worker_info()
         state = (
@@ -103,7 +133,6 @@ class _InWorker:
             else objects.read_generators()
         )
         state["streams"] = streams.read()
-        self._dataset.end_fetch()
         if dataset := self._dataset.read():
             state["dataset"] = dataset
         self._begin_fetch()
@@ -118,7 +147,7 @@ class _InWorker:
             }
         losses = self._dataset.losses
         report = losses.attributes, losses.refilled, self._dataset.left
-        return batch, worker, encode(state), encode(report) if any(report) else b""
+        return worker, encode(state), encode(report) if any(report) else b""
 
 
 class WorkerStates:
@@ -158,6 +187,9 @@ class _Batches:
         self._inner = inner
         self.states = states
         self.losses = losses
+        self._ends: list[_StreamEnd] = []
+        if isinstance(inner._dataset, IterableDataset):
+            _collect_stream_ends(inner, self._ends)
         # This keeps `inner` out of garbage cycles, where its queues would close first and torch
         # would wait 5 s for each worker.
         weakref.finalize(self, _end_own_workers, inner, os.getpid())
@@ -172,19 +204,34 @@ class _Batches:
         return len(self._inner)
 
     def __next__(self) -> Any:
-        batch, worker, state, report = next(self._inner)
+        try:
+            batch, worker, state, report = next(self._inner)
+        except StopIteration:
+            self._record_ends()
+            raise
+        self._record_report(report)
+        self.states.add(worker, state, ends_round=worker == self._inner._num_workers - 1)
+        return batch
+
+    def _record_report(self, report: bytes) -> None:
         if report:
             lost, refilled, left = decode(report)
             self.losses.add(lost, refilled=refilled)
             announce_left(left)
-        self.states.add(worker, state, ends_round=worker == self._inner._num_workers - 1)
-        return batch
+
+    def _record_ends(self) -> None:
+        """Call after the last batch. The end of a stream may have arrived before it was read."""
+        for end in self._ends:
+            self._record_report(end.report)
+            self.states.latest[end.worker_id] = end.state
+        self._ends.clear()
 
     def drain(self) -> None:
         """Receive and drop the prefetched batches, without requesting more."""
         self._inner._sampler_iter = iter(())
         for _, worker, state, _ in self._inner:
             self.states.latest[worker] = state
+        self._record_ends()
 
     def prefetched(self) -> dict[int, bytes]:
         """Wait for the prefetched batches and return the generators after them.
@@ -211,6 +258,21 @@ class _Batches:
         self.drain()
         self._inner._index_sampler = loader._index_sampler
         self._inner._reset(loader)
+
+
+def _collect_stream_ends(iterator: Any, ends: list[_StreamEnd]) -> None:
+    """Add the workers' last messages to `ends`, before torch's iterator drops them."""
+    receive = weakref.WeakMethod(iterator._get_data)  # see `_Batches` on garbage cycles
+
+    def get_data() -> Any:
+        method = receive()
+        assert method is not None, "only the iterator calls this function"
+        number, data = method()
+        if isinstance(data, _StreamEnd):
+            ends.append(data)
+        return number, data
+
+    vars(iterator)["_get_data"] = get_data
 
 
 def _end_own_workers(iterator: Any, owner: int) -> None:
@@ -322,7 +384,9 @@ class ResumableWorkers:
         self._is_expected = False
         if not were_running:
             return self._start()
-        # Idle workers would call its `__iter__` once too often.
+        # Idle workers would call a stream's `__iter__` once too often.
+        if isinstance(loader.dataset, IterDataPipe):
+            return self._start(generator=_draw_pipe_seed(loader.generator))
         if isinstance(loader.dataset, IterableDataset):
             return self._start(generator=_spare_generator())
         batches = self._start_idle()
@@ -349,6 +413,18 @@ class ResumableWorkers:
             return _Batches(type(loader)._get_iterator(loader), self.states, self._losses)
         finally:
             vars(loader).update(own)
+
+
+def _draw_pipe_seed(generator: torch.Generator | None) -> torch.Generator:
+    """Draw the seed of a DataPipe's pass, as torch does for running workers.
+
+    Returns a spare generator whose first draw is that seed. New workers take it from there.
+    """
+    generator = generator or torch.default_generator
+    spare = torch.Generator()
+    spare.set_state(generator.get_state())
+    torch.empty((), dtype=torch.int64).random_(generator=generator)
+    return spare
 
 
 def _spare_generator() -> torch.Generator:

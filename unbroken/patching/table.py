@@ -644,7 +644,8 @@ FETCHES = Declaration(
 
 LOADER_ITERATORS = Declaration(
     Feature.RUN,
-    "<loader>.{_get_iterator,worker_init_fn,collate_fn,sampler,batch_sampler,generator}",
+    "<loader>.{_get_iterator,worker_init_fn,collate_fn,sampler,batch_sampler,generator} "
+    "<iterator>._get_data",
     "Start a loader at its restored position, and save and restore the random state and the "
     "dataset in each of its workers.",
     ALWAYS,
@@ -657,6 +658,14 @@ ADDED_GROUPS = Declaration(
     "While a restart repeats its start-up hooks, let them add a group that is restored already.",
     AROUND_STEPS,
     registered_in="training/rewind",
+)
+
+STREAM_ENDS = Declaration(
+    Feature.RUN,
+    "torch.utils.data._utils.worker._IterableDatasetStopIteration",
+    "Send the state that a loader's persistent worker has after the last batch of its stream.",
+    ALWAYS,
+    is_permanent=True,
 )
 
 FETCHED_FILES = Declaration(

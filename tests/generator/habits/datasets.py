@@ -105,3 +105,30 @@ for suffix, (weight, options) in WORKERS.items():
             build=f"loader = torch.utils.data.DataLoader({kind}(data), 8, shuffle=True{options})",
             **parts,
         )
+
+habit(
+    "loader",
+    "pipe_in_persistent_worker",
+    0.5,
+    "WeNet",
+    tags="loader",
+    excludes="ranks",
+    top="""
+    class Sorted(torch.utils.data.IterDataPipe):
+        def __init__(self, source):
+            self.source, self.waiting = source, []
+
+        def __len__(self):
+            return len(self.source)
+
+        def __iter__(self):
+            self.waiting += self.source
+            for start in range(0, len(self.waiting), 4):
+                yield from sorted(self.waiting[start : start + 4], key=torch.sum)
+            self.waiting = []
+    """,
+    build="""
+    pipe = Sorted(torch.utils.data.datapipes.iter.IterableWrapper(list(data)).shuffle())
+    loader = torch.utils.data.DataLoader(pipe, 8, num_workers=1, persistent_workers=True)
+    """,
+)
