@@ -51,3 +51,35 @@ habit(
     Net.val_dataloader = lambda self: torch.utils.data.DataLoader(torch.eye(4))
     """,
 )
+habit(
+    "writes",
+    "logs_at_epoch_start",
+    30,
+    "nequip",
+    needs="lightning",
+    callbacks='callbacks.append(lightning.pytorch.callbacks.LearningRateMonitor("epoch"))',
+)
+habit(
+    "state",
+    "loads_into_constant",
+    30,
+    "nequip",
+    needs="lightning",
+    imports="import lightning",
+    top="""
+    class Jitter(lightning.Callback):
+        def __init__(self):
+            self.generator = torch.Generator().manual_seed(1)
+            self.first_state = self.generator.get_state()
+
+        def on_train_batch_start(self, trainer, module, batch, _):
+            batch += 0.1 * torch.rand((), generator=self.generator)
+
+        def state_dict(self):
+            return {"random": self.generator.get_state()}
+
+        def load_state_dict(self, state):
+            self.first_state = state["random"]
+    """,
+    callbacks="callbacks.append(Jitter())",
+)

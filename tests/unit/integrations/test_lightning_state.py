@@ -1,13 +1,16 @@
-"""A snapshot asks Lightning's hooks for their state, and nothing else of a checkpoint."""
+"""What a snapshot asks of Lightning's hooks, and what a resume gives back to them."""
 
+from contextlib import nullcontext
 from unittest import mock
 
 import lightning as L
 import pytest
 import torch
+from lightning.fabric.loggers.csv_logs import _ExperimentWriter
 
 import unbroken
 from unbroken.integrations.lightning import UnbrokenCallback
+from unbroken.worker.attach import log_files
 
 COUNTS = "/loader/validation_counts"
 """A stored key, which later releases must still read."""
@@ -90,3 +93,96 @@ def test_validation_batches_are_logged_at_the_same_steps_after_a_resume(director
     assert any(name.startswith(COUNTS) for name in stored)
     second = logged_steps(6, [UnbrokenCallback(directory)])
     assert first and first + second == logged_steps(6, [])
+
+
+class Crash(Exception):
+    pass
+
+
+class Crashing(L.LightningModule):
+    def __init__(self, crash_at):
+        super().__init__()
+        self.net = torch.nn.Linear(4, 1)
+        self.crash_at = crash_at
+
+    def training_step(self, batch):
+        if self.global_step == self.crash_at:
+            raise Crash
+        return self.net(batch).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters())
+
+
+def fit_through_crashes(directory, crashes, make_callback, logger=False):
+    """Train for 3 epochs of 4 steps, with a restart after each of the steps in `crashes`."""
+    for crash_at in (*crashes, None):
+        torch.manual_seed(0)
+        trainer = L.Trainer(
+            accelerator="cpu",
+            max_epochs=3,
+            callbacks=[make_callback(), UnbrokenCallback(directory, lose_at_most="1 steps")],
+            logger=logger,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+        )
+        with pytest.raises(Crash) if crash_at else nullcontext():
+            trainer.fit(Crashing(crash_at), torch.utils.data.DataLoader(torch.ones(4, 4)))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("load", "reasons"),
+    [
+        pytest.param(lambda constant, saved: saved, [], id="assigned"),
+        pytest.param(torch.Tensor.copy_, [], id="copied"),
+        pytest.param(
+            lambda constant, saved: saved + 1,
+            ["Noise.state_at_start could not be given its earlier values"],
+            id="other values",
+        ),
+    ],
+)
+def test_a_callback_may_load_its_state_into_a_tensor_that_training_never_writes(
+    directory, load, reasons
+):
+    class Noise(L.Callback):
+        def __init__(self):
+            self.generator = torch.Generator().manual_seed(1)
+            self.state_at_start = self.generator.get_state()
+
+        def on_train_batch_start(self, trainer, module, batch, index):
+            batch += torch.rand(4, generator=self.generator)
+
+        def state_dict(self):
+            return {"random": self.generator.get_state()}
+
+        def load_state_dict(self, state):
+            self.state_at_start = load(self.state_at_start, state["random"])
+
+    fit_through_crashes(directory, [3, 7], Noise)
+    resumes = unbroken.open(directory).certify().resumes
+    assert [one.reasons for one in resumes] == [reasons, []]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_repeated_start_hooks_add_no_rows_to_a_log(directory, tmp_path):
+    class Writer(_ExperimentWriter):
+        """Takes the permanent patch in place of Lightning's class."""
+
+    class Announcer(L.Callback):
+        def on_train_start(self, trainer, module):
+            trainer.logger.log_metrics({"training": 1}, step=trainer.global_step)
+
+        def on_train_epoch_start(self, trainer, module):
+            trainer.logger.log_metrics({"epoch": trainer.current_epoch}, step=trainer.global_step)
+
+    log_files._patch_csv_writer(Writer)
+    writer = Writer(str(tmp_path / "log"))
+    logger = L.pytorch.loggers.logger.DummyLogger()
+    logger.log_metrics = writer.log_metrics
+    fit_through_crashes(directory, [3, 7], Announcer, logger)
+    assert writer.metrics == [
+        {"training": 1, "step": 0},
+        *({"epoch": epoch, "step": 4 * epoch} for epoch in range(3)),
+    ]

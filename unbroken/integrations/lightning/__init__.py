@@ -44,6 +44,7 @@ from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import RngState
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.own_loops.safeguard import guarded
+from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.job_files.current import show_output
 
 UNTESTED = (3,)
@@ -435,6 +436,11 @@ class FittedLoop(Adapter):
             self._progress.resplit(change, is_kept=self.batch.has_plan)
         if self._progress.is_mid and self._has_start_hooks():
             self.resume_order.remember()
+        if self._progress.is_mid:
+            # The start hooks run again, and would log at the restored step, as LearningRateMonitor
+            # does. `_after_hooks` ends this.
+            REPEATING.set()
+            self.exit_stack.callback(REPEATING.clear)
         self._progress.step_back()
         if self.own_loop.resumes_early:
             self._progress.allow_epoch()
@@ -444,6 +450,7 @@ class FittedLoop(Adapter):
         return has_user_hooks(owners, _START_HOOKS) or builtin.changes_state_at_start(self.trainer)
 
     def _after_hooks(self) -> None:
+        REPEATING.clear()
         saved = self.own_loop.rank_state
         self._own.finish_restore(saved["own"])
         if self._was_paused:
@@ -553,6 +560,7 @@ class FittedLoop(Adapter):
             self._open_and_position()
             self.original["run"]()
         if self._is_resuming and not self.loop_phase.has_started:  # the run was finished already
+            REPEATING.clear()
             self._own.finish_restore(self.own_loop.rank_state["own"])
             self.own_loop.settle()
             self._save_if_leaving(is_finished=True)

@@ -180,7 +180,7 @@ class LoopState:
     def settle(self) -> None:
         self.logs.resume()
         if self._held is not None:
-            self._held.settle()
+            self._held.settle(self._saved)
 
     def begin(self) -> None:
         self._has_begun = True

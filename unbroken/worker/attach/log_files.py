@@ -86,6 +86,8 @@ def _patch_csv_writer(writer_class: Any) -> None:
     def log_new_metrics(
         writer: Any, metrics_dict: Mapping[str, Any], step: int | None = None
     ) -> None:
+        if REPEATING.is_set():
+            return
         if getattr(writer, _IS_STALE, False):
             _logs.call(lambda: _read_csv(writer))
         logged = getattr(writer, _LOGGED, None)

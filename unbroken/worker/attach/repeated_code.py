@@ -1,5 +1,5 @@
-"""Tell the trackers when a restart repeats the start of an outer loop's iteration, on its way to
-the saved step.
+"""Tell the trackers when a restart repeats code on its way to the saved step: the start of an outer
+loop's iteration, or Lightning's start hooks.
 
 The earlier start has logged that code already. It now runs with the snapshot's weights, so its
 values are wrong and may even come at other steps, as the episodes of a rollout do.

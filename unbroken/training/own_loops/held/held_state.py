@@ -256,14 +256,16 @@ class HeldState:
 
     def _views_saved_elsewhere(self, rank_state: Mapping[str, Any]) -> set[tensors.View | None]:
         """Return the `view_key` of each tensor in the extras and in `rank_state`."""
+        return set(map(tensors.view_key, self._tensors_saved_elsewhere(rank_state))) - {None}
+
+    def _tensors_saved_elsewhere(self, rank_state: Mapping[str, Any]) -> list[torch.Tensor]:
+        """Return the tensors in the extras and in `rank_state`."""
         with contextlib.suppress(TypeError):  # the snapshot reports an extra that cannot be stored
             items = flatten(
                 [self._parts.extras, self._parts.rank_extras, dict(rank_state)], shards=True
             )
-            return {
-                tensors.view_key(item.data) for item in items if isinstance(item.data, torch.Tensor)
-            } - {None}
-        return set()
+            return [item.data for item in items if isinstance(item.data, torch.Tensor)]
+        return []
 
     # -- restoring ---------------------------------------------------------------------------------
 
@@ -315,10 +317,13 @@ class HeldState:
             filled = self._stored.filled_in_place(self._walk())
             self._overwrite_detector = TensorChangeDetector(filled, self._clock)
 
-    def settle(self) -> None:
+    def settle(self, rank_state: Mapping[str, Any] | None = None) -> None:
         """Put the restored values in their places, check them, and set `mismatch`.
 
         Call after the start-up hooks. Does nothing unless `restore` was called since the last call.
+
+        Args:
+            rank_state: What else this rank has restored, such as the states of callbacks.
         """
         if not self._must_settle:
             return
@@ -338,7 +343,7 @@ class HeldState:
         objects = [holder.value for holder in selection.graph.holders.values()]
         with keeping_signal_flags(objects, clears_tensors=True):
             missing = [*self._record.lost, *restorer.restore(self._walk)]
-        missing += self._differing_unsaved_values(selection.graph)
+        missing += self._differing_unsaved_values(selection.graph, rank_state or {})
         if missing:
             self.mismatch.append(messages.not_restored(missing))
 
@@ -354,7 +359,9 @@ class HeldState:
         filled = self._stored.filled_in_place(graph)
         return detector.find_changed({path: filled[path] for path in filled if path in detector})
 
-    def _differing_unsaved_values(self, graph: HeldGraph) -> list[str]:
+    def _differing_unsaved_values(
+        self, graph: HeldGraph, rank_state: Mapping[str, Any]
+    ) -> list[str]:
         """Return the library counters and constant tensors that differ from the record's.
 
         The snapshot does not hold these values, so the script must have built the same ones again.
@@ -368,8 +375,11 @@ class HeldState:
             unknown = set() if record.has_container_attributes else graph.container_attributes
             differing += self._script_tensors.objects_built_differently(record.digests, unknown)
         # A start-up hook may have derived a constant from the model, which has been trained since.
-        differing += self._script_tensors.changed_in(graph, record.digests | record.constants)
-        return differing
+        changed = self._script_tensors.changed_in(graph, record.digests | record.constants)
+        if changed:
+            restored = self._tensors_saved_elsewhere(rank_state)
+            changed -= self._script_tensors.accept_loaded(graph, changed, restored)
+        return [*differing, *changed]
 
 
 def _parameters_outside_models(parts: Parts) -> dict[str, torch.Tensor]:

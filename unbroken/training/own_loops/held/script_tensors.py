@@ -11,7 +11,9 @@ path name the *top object*, here "trainer.ref_model".
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
+
+import torch
 
 from unbroken.core.ports import Clock
 from unbroken.state.discovery.selected import Variables
@@ -19,6 +21,8 @@ from unbroken.training.own_loops.held.changes import (
     BatchedCheck,
     TensorChangeDetector,
     TensorsByPath,
+    form_of,
+    hashes_of,
 )
 from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.record import top_object_of
@@ -138,6 +142,22 @@ class ScriptTensors:
         )
         return self._detector.find_changed(graph.readable_tensors(paths))
 
+    def accept_loaded(
+        self, graph: HeldGraph, changed: Set[str], restored: Sequence[torch.Tensor]
+    ) -> set[str]:
+        """Return the `changed` constants that now equal one of the `restored` tensors.
+
+        The script's own `load_state_dict` has put a part of the snapshot there, such as the state
+        from which `setup` seeds a generator. They count as constants again, with these values.
+        """
+        loaded = {
+            path: local
+            for path, local in graph.readable_tensors(changed).items()
+            if _equals_any(local, restored)
+        }
+        self._detector.remember(loaded)
+        return set(loaded)
+
     def close(self) -> None:
         """Drop the references to the constants, so that their memory can be freed."""
         self._constants_check = BatchedCheck({})
@@ -150,3 +170,9 @@ class ScriptTensors:
         self.written |= paths
         if objects := {top_object_of(path) for path in paths & self._reshardable}:
             self.written |= {path for path in self._reshardable if top_object_of(path) in objects}
+
+
+def _equals_any(local: Sequence[torch.Tensor], others: Sequence[torch.Tensor]) -> bool:
+    """Return True if `local` is one tensor with the dtype, shape and values of one of `others`."""
+    alike = [other for other in others if form_of([other]) == form_of(local)]
+    return bool(alike) and hashes_of(local) in (hashes_of([other]) for other in alike)
