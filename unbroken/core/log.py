@@ -31,7 +31,7 @@ class _AlwaysEnabled(logging.Logger):
     def disabled(self, value: bool) -> None:
         pass
 
-    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+    def isEnabledFor(self, level: int) -> bool:
         return level >= self.getEffectiveLevel()
 
 
