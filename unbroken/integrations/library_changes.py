@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from unbroken.compat.private_names import missing_names
 from unbroken.core.errors import MissingNames, Refused, describe
+from unbroken.core.interpreter.floors import FLOORS, installed, too_old
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.worker.attach.trainings import has_run
@@ -97,10 +99,23 @@ def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) ->
             f"{directory} holds a run that cannot be resumed, because {error}. Install the "
             "versions that it was trained with, or a newer unbroken"
         ) from error
-    remedy = "Install a newer unbroken, or an earlier version of that library"
+    remedy = _remedy(error)
     wish = wish or configure(None, None, Options()).if_unprotected
     if trial_in_force() is not None or wish == "stop":
         raise Refused(f"the job cannot be protected, because {error}. {remedy}") from error
     train_without_run()
     if process_rank() == 0:
         logger.warning(f"WARNING: the job trains without snapshots, because {error}. {remedy}.")
+
+
+def _remedy(error: MissingNames) -> str:
+    """Return what to install. A library may lack a name because it is too new, or too old.
+
+    Only the libraries that `error` mentions count, because the job may not use the others.
+    """
+    mentioned = re.findall(r"\w+", str(error))
+    for package in FLOORS:
+        module = package.replace("-", "_").removesuffix("_core")  # megatron-core has `megatron`
+        if module in mentioned and (text := too_old(package, installed(package))):
+            return f"{text}. Upgrade it"
+    return "Install a newer unbroken, or an earlier version of that library"

@@ -13,6 +13,7 @@ import unbroken
 from tests.rigs.forked_ranks import engine
 from unbroken.compat import private_names
 from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
+from unbroken.integrations import library_changes
 from unbroken.integrations.follow import FollowedRun
 from unbroken.integrations.megatron import kept_batch
 from unbroken.integrations.unprotected_run import UnprotectedRun
@@ -89,6 +90,30 @@ def test_a_new_job_trains_unprotected_and_a_run_is_not_started_afresh(
         train(directory)
     with pytest.raises(unbroken.Refused, match="cannot be protected"):
         train(new, if_unprotected="stop")
+
+
+@pytest.mark.parametrize(
+    ("module", "old_package", "remedy"),
+    [
+        ("transformers", "transformers", "needs transformers 4.46 or newer. Upgrade it"),
+        ("pytorch_lightning", "pytorch-lightning", "needs pytorch-lightning 2.5 or newer. Upgrade"),
+        ("megatron.core", "megatron-core", "needs megatron-core 0.16 or newer. Upgrade it"),
+        ("pytorch_lightning", "lightning", "or an earlier version of that library"),
+        ("torch", "transformers", "or an earlier version of that library"),
+    ],
+)
+def test_the_remedy_is_an_upgrade_if_the_library_that_lacks_a_name_is_too_old(
+    directory, tmp_path, monkeypatch, capsys, module, old_package, remedy
+):
+    record = tmp_path / "site" / f"{old_package.replace('-', '_')}-0.1.dist-info"
+    record.mkdir(parents=True)
+    (record / "METADATA").write_text(f"Name: {old_package}\nVersion: 0.1\n")
+    monkeypatch.syspath_prepend(record.parent)
+    monkeypatch.setattr(library_changes, "missing_names", lambda _: [f"{module}.Trainer._gone"])
+    assert not library_changes.fits_libraries(directory)
+    assert remedy in capsys.readouterr().err
+    with pytest.raises(unbroken.Refused, match=remedy):
+        library_changes.fits_libraries(directory, options={"if_unprotected": "stop"})
 
 
 def test_megatrons_batch_is_described_without_its_private_globals(monkeypatch):
