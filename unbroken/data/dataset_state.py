@@ -22,7 +22,7 @@ from __future__ import annotations
 import copy
 import os
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 from pathlib import PurePath
@@ -167,19 +167,20 @@ class DatasetState:
             for key, owner in self._objects.items()
             if not type(owner).__module__.startswith("torch.")
         }
-        self._num_fetches = 0
+        self._num_fetches: Counter[int] = Counter()
         self._marks: dict[str, dict[str, Mark]] = {}
         self._summaries: Attributes = {}
         if self._fetching and fetches is Fetches.HERE:
             observe_fetches(self)
 
-    def begin_fetch(self) -> None:
-        """Note the attributes, for `end_fetch`."""
+    def begin_fetch(self, dataset: Any = None) -> None:
+        """Note the attributes, for `end_fetch`. `dataset` is that of the loader which fetches."""
         self._marks = {key: marks_of(vars(owner)) for key, owner in self._fetching.items()}
-        self._num_fetches += 1
+        self._num_fetches[id(dataset)] += 1
         # A change that keeps a container's length shows only in its content. That takes longer to
-        # read, so only fetches 1, 2, 4, 8, ... are searched for one.
-        is_searched = self._fetches is Fetches.HERE and self._num_fetches.bit_count() == 1
+        # read, so only each dataset's fetches 1, 2, 4, 8, ... are searched for one.
+        is_due = self._num_fetches[id(dataset)].bit_count() == 1
+        is_searched = self._fetches is Fetches.HERE and is_due
         self._summaries = {
             key: self._histories[key].summaries(vars(owner))
             for key, owner in self._fetching.items()

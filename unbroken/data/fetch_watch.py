@@ -25,7 +25,7 @@ _SYSTEM_FOLDERS = ("/proc/", "/sys/")
 
 
 class Observer(Protocol):
-    def begin_fetch(self) -> None: ...
+    def begin_fetch(self, dataset: Any) -> None: ...
 
     def end_fetch(self) -> None: ...
 
@@ -80,7 +80,7 @@ def _observed(method: Callable[..., Any]) -> Callable[..., Any]:
     def observed(*args: Any, **kwargs: Any) -> Any:
         if not _observers or _fetch.opened is not None:  # a dataset may read another loader
             return method(*args, **kwargs)
-        observers = _begin()
+        observers = _begin(getattr(args[0], "dataset", None))
         try:
             return method(*args, **kwargs)
         finally:
@@ -90,10 +90,10 @@ def _observed(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @metered
-def _begin() -> list[Observer]:
+def _begin(dataset: Any) -> list[Observer]:
     observers = list(_observers)
     for observer in observers:
-        observer.begin_fetch()
+        observer.begin_fetch(dataset)
     begin_noting_files()
     return observers
 

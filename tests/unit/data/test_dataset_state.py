@@ -577,6 +577,24 @@ def test_a_setting_beside_a_client_is_named_if_it_comes_back_otherwise(kind, ste
     assert f"{kind.__name__}.options" in named
 
 
+def test_a_second_validation_set_may_open_a_client_too():
+    def watch(dataset):
+        return dataset_state.DatasetState({"second": dataset})
+
+    first = HasOrderedOptions()
+    state = watch(first)
+    list(DataLoader(Rows()))
+    list(DataLoader(first))
+    saved = state.read()
+
+    again = HasOrderedOptions()
+    restarted = watch(again)
+    restarted.write(saved)
+    restarted.compare(saved)
+    list(DataLoader(again))
+    assert not restarted.losses.attributes
+
+
 def test_a_cache_is_named_once(caplog):
     class Once(FadesItsNoise):
         pass
