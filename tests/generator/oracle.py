@@ -130,6 +130,8 @@ def judge(plain, got, rules):
     messages = _messages(got)
     # The files cannot show this, because a restart from step 0 makes the same ones.
     findings += [(wrong, text) for text in messages if "is turned off after an unexpected" in text]
+    # No program trains with a library below its floor.
+    findings += [(wrong, text) for text in messages if "is installed, but unbroken needs" in text]
     if got.code is None:
         findings.append((Verdict.FAILED, "it hangs"))
     elif got.code == plain.code:

@@ -36,7 +36,6 @@ from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.slurm import LocalTasks
 from unbroken.core.host.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.host.runtime import scratch_directory
-from unbroken.core.interpreter.floors import warn_of_old_frameworks
 from unbroken.core.launch.attachment import ATTACHMENT, attachment_in_force
 from unbroken.core.launch.replay import replay_in_force
 from unbroken.core.launch.trial import trial_in_force
@@ -85,7 +84,6 @@ def _launch(
     try:
         command = parse(argv, scratch, is_one_job=is_one_job)
         if command.attachment is not None and not is_one_job:
-            warn_of_old_frameworks(say)
             for warning in command.warnings:
                 say(warning)
         if _attach_one_folder(command, argv, say):

@@ -16,7 +16,7 @@ from typing import Any
 
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
-from unbroken.integrations.library_changes import fits_libraries
+from unbroken.integrations.library_changes import fits_libraries, warn_of_old_libraries
 from unbroken.integrations.versions import allows_shortcuts
 from unbroken.integrations.without_trainer import skip_training
 from unbroken.patching import table as declared
@@ -46,6 +46,9 @@ def patch_transformers(module: ModuleType) -> None:
             return train(trainer, **given)
         own = _own_directory(trainer.callback_handler.callbacks)
         with training(trainer_name(trainer), rank, own_directory=own) as directory:
+            accelerator = getattr(trainer, "accelerator", None)
+            plugin = getattr(getattr(accelerator, "state", None), "deepspeed_plugin", None)
+            warn_of_old_libraries([accelerator, plugin])
             if own or not _fits(directory, "huggingface", trainer):
                 return train(trainer, **given)
             return train_with_callback(trainer, directory, given)
@@ -114,6 +117,7 @@ def patch_lightning(module: ModuleType) -> None:
             return fit(trainer, *args, **kwargs)
         own = _own_directory(trainer.callbacks)
         with training("Lightning's Trainer", rank, own_directory=own) as directory:
+            warn_of_old_libraries([trainer.strategy])
             if own or not _fits(directory, "lightning", trainer, *trainer.callbacks):
                 return fit(trainer, *args, **kwargs)
             from unbroken.integrations.lightning import UnbrokenCallback

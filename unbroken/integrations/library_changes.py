@@ -25,6 +25,18 @@ from unbroken.worker.job_files.own_checkpoints import train_without_run
 from unbroken.worker.link import WentPlain, tell
 from unbroken.worker.stepped_down import is_plain, step_downs
 
+_PACKAGE_OF_DRIVER = {
+    ("accelerate", "Accelerator"): "accelerate",
+    ("accelerate", "DeepSpeedPlugin"): "deepspeed",
+    ("deepspeed", "DeepSpeedEngine"): "deepspeed",
+    ("lightning", "Fabric"): "lightning",
+    ("lightning", "DeepSpeedStrategy"): "deepspeed",
+    ("pytorch_lightning", "DeepSpeedStrategy"): "deepspeed",
+    ("lightning_fabric", "Fabric"): "pytorch-lightning",
+    ("megatron", "MegatronOptimizer"): "megatron-core",
+}
+"""Maps a class that runs training steps, by top-level module and name, to the package it uses."""
+
 
 def fits_libraries(
     directory: str | os.PathLike[str] | Callable[[], str],
@@ -63,6 +75,24 @@ def fits_libraries(
         _go_on_unprotected(folder(), error, (options or {}).get("if_unprotected"))
         return False
     return True
+
+
+def warn_of_old_libraries(objects: Iterable[object]) -> None:
+    """Name each library below its floor that runs the steps of a training with these objects.
+
+    The floors do not apply to other uses. For example, a script's own loop may train a model of any
+    version of transformers. A trainer's own version is checked by its adapter.
+    """
+    if process_rank() != 0:
+        return
+    classes = {
+        (str(base.__module__).partition(".")[0], base.__name__)
+        for one in objects
+        for base in type(one).__mro__
+    }
+    for package in sorted({_PACKAGE_OF_DRIVER[key] for key in classes & _PACKAGE_OF_DRIVER.keys()}):
+        if text := too_old(package, installed(package)):
+            logger.warning(f"WARNING: {text}.")
 
 
 def live_objects(*given: Any) -> list[object]:

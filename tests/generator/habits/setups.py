@@ -182,3 +182,12 @@ habit(
     top="class Settings:\n    scale: float",
     setup='Path(out, "scale.txt").write_text(str(Settings.__annotations__["scale"]("0.5")))',
 )
+habit(
+    "setup",
+    "old_unused_library",
+    5,
+    "BLIP",
+    files={
+        "../site-packages/torchtitan-0.1.0.dist-info/METADATA": "Name: torchtitan\nVersion: 0.1.0"
+    },
+)

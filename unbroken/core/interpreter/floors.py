@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable
 from types import TracebackType
 
 from unbroken.core.errors import BelowFloor
@@ -42,16 +41,6 @@ def too_old(package: str, version: str | None) -> str:
         return ""
     floor = ".".join(map(str, FLOORS[package]))
     return f"{package} {version} is installed, but unbroken needs {package} {floor} or newer"
-
-
-def warn_of_old_frameworks(say: Callable[[str], None]) -> None:
-    """Name the installed versions below a floor.
-
-    The job may not use them, so only their integrations refuse.
-    """
-    for package in FLOORS:
-        if text := too_old(package, installed(package)):
-            say(f"WARNING: {text}, if the job trains with it")
 
 
 def require_floor(package: str, version: str | None) -> None:

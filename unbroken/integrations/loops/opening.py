@@ -14,7 +14,7 @@ import torch
 from torch.optim import Optimizer
 
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.integrations.library_changes import fits_libraries
+from unbroken.integrations.library_changes import fits_libraries, warn_of_old_libraries
 from unbroken.integrations.loops import frames, megatron_core
 from unbroken.integrations.loops.features import LoopFeature
 from unbroken.integrations.loops.graph import LoopGraph
@@ -81,6 +81,7 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
         exits.callback(LOADERS.remove)
         exits.callback(REPEATING.clear)
+        warn_of_old_libraries([*graph.objects.values(), *trained.engines])
         if trained.megatron is not None and not trained.megatron.prepare(directory, exits):
             train_without_run()
             return None
