@@ -83,3 +83,26 @@ habit(
     """,
     callbacks="callbacks.append(Jitter())",
 )
+habit(
+    "state",
+    "checkpoint_holds_label_names",
+    30,
+    "pytorch-forecasting",
+    needs="lightning",
+    imports="import lightning\nimport numpy as np",
+    top="""
+    class Labels(lightning.Callback):
+        def __init__(self):
+            self.names = np.array(["low", "high"], dtype=object)
+
+        def on_train_batch_start(self, trainer, module, batch, index):
+            batch += 0.01 * len(self.names[index % 2])
+
+        def on_save_checkpoint(self, trainer, module, checkpoint):
+            checkpoint["names"] = self.names
+
+        def on_load_checkpoint(self, trainer, module, checkpoint):
+            self.names = checkpoint["names"]
+    """,
+    callbacks="callbacks.append(Labels())",
+)

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 from unittest import mock
 
 import lightning as L
+import numpy as np
 import pytest
 import torch
 from lightning.fabric.loggers.csv_logs import _ExperimentWriter
@@ -186,3 +187,31 @@ def test_repeated_start_hooks_add_no_rows_to_a_log(directory, tmp_path):
         {"training": 1, "step": 0},
         *({"epoch": epoch, "step": 4 * epoch} for epoch in range(3)),
     ]
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("array", "written", "is_named"),
+    [
+        pytest.param(np.array(["cat", "dog"], object), None, False, id="objects"),
+        pytest.param(np.array(["cat", "dog"]), None, False, id="text"),
+        pytest.param(np.array(["2020-01-01"], "datetime64[D]"), None, False, id="dates"),
+        pytest.param(np.array(["cat", "dog"], object), "cow", True, id="written objects"),
+        pytest.param(np.array(["cat", "dog"]), "cow", True, id="written text"),
+        pytest.param(np.array([{}], object), None, True, id="mutable items"),
+    ],
+)
+def test_an_array_without_numbers_is_named_only_if_it_may_have_changed(
+    directory, array, written, is_named
+):
+    class Labels(L.Callback):
+        def __init__(self):
+            self.names = array.copy()
+
+        def on_train_batch_start(self, trainer, *_):
+            if written and trainer.global_step == 1:
+                self.names[0] = written
+
+    fit_through_crashes(directory, [3], Labels)
+    (resume,) = unbroken.open(directory).certify().resumes
+    assert ["Labels.names" in reason for reason in resume.reasons] == [True] * is_named

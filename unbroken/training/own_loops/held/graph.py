@@ -45,6 +45,7 @@ from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.encoder import is_dense
 from unbroken.state.discovery.graph import MAX_ITEMS, MAX_TENSORS, Holder, ObjectGraph
 from unbroken.state.discovery.kinds import DICTS, SEQUENCES, Kind, kind_of, tensor_of
+from unbroken.state.discovery.tables import ArrayCopies
 from unbroken.state.optimizer_state import members
 from unbroken.state.packing import SCALARS
 from unbroken.state.parts import Parts
@@ -117,6 +118,7 @@ class HeldGraph(ObjectGraph):
     Attributes:
         owners: The `Owner` of each path.
         tensors: By path, the tensors and NumPy arrays, which training may write in place.
+        array_copies: The arrays that no snapshot holds, but whose changes can be seen.
         optimizers: By path, the optimizers that are not in `parts`.
         with_gradients: The optimized parameters outside the models, by the path of their gradient.
             The Hugging Face Trainer clears only the model's gradients, so these gradients add up
@@ -133,6 +135,7 @@ class HeldGraph(ObjectGraph):
         super().__init__()
         self.owners = {NO_PARENT: Owner(NO_PARENT)}
         self.tensors: dict[str, Any] = {}
+        self.array_copies = ArrayCopies()
         self.optimizers: dict[str, Optimizer] = {}
         self.with_gradients: dict[str, torch.Tensor] = {}
         self.registries: set[str] = set()
@@ -340,6 +343,7 @@ class HeldGraph(ObjectGraph):
         """Drop all references to an object, so that its memory can be freed."""
         super().forget(path)
         self.tensors.pop(path, None)
+        self.array_copies.forget(path)
         self.optimizers.pop(path, None)
 
     # -- objects -----------------------------------------------------------------------------------
@@ -433,7 +437,8 @@ class HeldGraph(ObjectGraph):
             del self.tensors[path]
             local = []
         # A read-only array cannot change, so the user need not hear that it is not watched.
-        if not local and (torch.is_tensor(value) or value.flags.writeable):
+        is_unreadable = not local and (torch.is_tensor(value) or value.flags.writeable)
+        if is_unreadable and not self.array_copies.add(path, value):
             self.unexplored.append(path)
         owner: Owner | None = self.owners[path]
         while owner is not None:

@@ -110,13 +110,14 @@ class Selection:
         self._oversized: dict[str, Fate] = {}
         self._num_tensors: dict[str, int] = {}
         self._num_growths: Counter[str] = Counter()
-        # What the graph cannot watch. Nobody knows whether these paths have changed.
+        # What the graph cannot watch, or has stopped watching. These paths may have changed.
         self._unwatched = [*graph.lost, *graph.unexplored]
 
     def update(self, are_saved_elsewhere: AreSavedElsewhere) -> None:
         """Find and encode the assignments, and set `saved`, `encoder`, `left` and `lost`."""
         self.graph.forget_discarded()
         self._unwatched += self.graph.release_assigned_variables()
+        self._unwatched += self.graph.array_copies.pop_changed()
         assignments = [
             one
             for one in self.assignments.find()
