@@ -211,7 +211,9 @@ class JobFiles:
         """Return True if this folder exists only because the present code has run before."""
         section, outputs = self.record.section, self.outputs
         if not section:
-            return self.is_replaying and self.was_created_here(path)
+            # Each rank may run `if not exists(out): makedirs(out)`. A rank that was not shown the
+            # folder may still make it after another rank has, or each restart could lose that race.
+            return (self.is_replaying or path in self.unseen) and self.was_created_here(path)
         is_repeated = outputs.is_new_to_process(path) and outputs.earlier[path].section == section
         return (is_repeated and bool(os.listdir(path))) or self.was_created_here(path)
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from unbroken.worker.job_files.view import View
+
 FOLDERS = ["out", "out/step_1", "out/step_1/shards"]
 FILES = ["out/last.pt", "out/step_1/model.pt", "out/step_1/shards/0.pt"]
 
@@ -92,3 +94,22 @@ def test_a_cache_is_removed_with_the_hidden_files_in_it(job):
         assert os.listdir("cache") == ["rows.npy"]
         shutil.rmtree("cache")
         assert not os.path.exists("cache")
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_folder_that_appeared_absent_can_be_made_although_another_rank_was_quicker(
+    job, monkeypatch, has_trained
+):
+    with job.start(round_="first"):
+        os.makedirs("out/sft")
+        if has_trained:
+            train(job)
+    with job.start(round_="restart"):
+        os.makedirs("out/sft")
+    with job.start(round_="restart", rank=1):
+        with monkeypatch.context() as before_rank_0:
+            before_rank_0.setattr(View, "_created_in_round", lambda _: set())
+            assert not os.path.exists("out/sft")
+        os.makedirs("out/sft")
+        with pytest.raises(FileExistsError):
+            os.makedirs("out/sft")
