@@ -191,3 +191,10 @@ habit(
         "../site-packages/torchtitan-0.1.0.dist-info/METADATA": "Name: torchtitan\nVersion: 0.1.0"
     },
 )
+habit(
+    "setup",
+    "checks_for_built_in",
+    6,
+    "VAR",
+    setup='Path(out, "print.txt").write_text(str(type(print) == type(open)))',
+)
