@@ -97,8 +97,10 @@ class Cursor:
         goal: During a restart, the saved `state` that the replay has to reach. Otherwise None.
         factory: Rebuilds the iterator at a later position, if its arguments may hold a position.
         is_abandoned: The loop that was reading this cursor has ended.
-        reading_s: The time spent on the items. The first is left out, because it may start workers
-            or fill a buffer.
+        reading_s: The time spent on the items. The first item is left out, because it may start
+            workers or fill a buffer. So is the first item of a replay, which may reopen a loader
+            that the script's set-up has begun to read.
+        num_timed: The number of items that `reading_s` covers.
         body_stand_in: During a replay, what to do if the iterator raises an error.
         took_short_cut: A restart has rebuilt the iterator with `factory`, instead of replaying it.
     """
@@ -110,6 +112,8 @@ class Cursor:
         self.factory: IteratorFactory | None = None
         self.is_abandoned = False
         self.reading_s = 0.0
+        self.num_timed = 0
+        self._count_at_replay = 0
         self.body_stand_in: BodyStandIn | None = None
         self.took_short_cut = self._uses_stand_in = False
         self._taken_in_step = (0, 0)
@@ -240,8 +244,9 @@ class Cursor:
         began_s = COST_CLOCK.monotonic()
         # The script's own time must not count as unbroken's overhead. A `Pass` sees to that itself.
         item = (next if type(self._iterator) is Pass else unmetered_next)(self._iterator)
-        if self.count:
+        if self.count not in (0, self._count_at_replay):
             self.reading_s += COST_CLOCK.monotonic() - began_s
+            self.num_timed += 1
         # If a DataLoader is below this cursor, its tracker records digests and generators instead.
         if LOADERS.num_fetches == fetches and not self._fetches:
             self._last_digest = batch_digest(item)
@@ -353,6 +358,7 @@ class Cursor:
         same random state as before.
         """
         self.goal = goal
+        self._count_at_replay = self.count
         self._streams_at_start = goal["start"]
         self._fetches = {
             tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped
@@ -388,10 +394,9 @@ class Cursor:
 
     def _reaches_soon(self, count: int) -> bool:
         """Advance to `count`, or return False once the rest would exceed `MAX_READING_S`."""
-        num_timed, before_s = 0, self.reading_s
+        timed_before, before_s = self.num_timed, self.reading_s
         while self.count < count and next(self, _END) is not _END:
-            num_timed += self.count > 1
-            spent_s = self.reading_s - before_s
+            num_timed, spent_s = self.num_timed - timed_before, self.reading_s - before_s
             if spent_s >= TRIAL_S and spent_s * (count - self.count) > MAX_READING_S * num_timed:
                 return False
         return True

@@ -55,7 +55,7 @@ def _reads(outer: Cursor, cursor: Cursor) -> bool:
 
 def _report(name: str, cursor: Cursor) -> None:
     """Log the cost of reading one iterator again, unless a restart can skip its items cheaply."""
-    item_s = cursor.reading_s / (cursor.count - 1)
+    item_s = cursor.reading_s / max(cursor.num_timed, 1)
     streams = [tracker for tracker in cursor.trackers if not tracker.positioner.can_skip]
     # All items come from DataLoaders that can skip batches without loading them.
     if cursor.trackers and not streams:

@@ -480,6 +480,27 @@ def test_an_iterator_that_is_read_again_is_named_before_a_failure(
     assert capsys.readouterr().out.count("read") == num_read
 
 
+def test_reopening_a_stream_is_not_reported_as_the_cost_of_its_items(tmp_path, capsys):
+    text = """
+        from tests.rigs.cost_clock import CLOCK
+        class SlowToOpen(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                CLOCK.advance(2.0)
+                yield from (torch.full((8,), number / 100) for number in range(100))
+        batches = iter(DataLoader(SlowToOpen(), batch_size=4))
+        next(batches)
+        for step in range(15):
+            update(next(batches))
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    script.attached(fail_after=11)
+    assert script.attached() == expected
+    messages = capsys.readouterr().err
+    assert messages.count("A restart reads batches again") == 2
+    assert "WARNING: A restart reads" not in messages
+
+
 @pytest.mark.long
 def test_each_fold_of_a_cross_validation_gets_a_run(tmp_path):
     text = """
