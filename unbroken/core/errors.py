@@ -108,7 +108,15 @@ class Unsupported(Refused):
 
 
 class MissingNames(Refused):
-    """An installed library lacks something that its integration relies on."""
+    """An installed library lacks something that its integration relies on.
+
+    Attributes:
+        names: The dotted names that are missing, if they are known.
+    """
+
+    def __init__(self, message: str, names: tuple[str, ...] = ()) -> None:
+        super().__init__(message)
+        self.names = names
 
 
 class Fenced(Refused):

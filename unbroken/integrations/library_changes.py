@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -112,12 +111,13 @@ def live_objects(*given: Any) -> list[object]:
 
 def _require_names(objects: Iterable[object], adapter: str) -> None:
     if missing := missing_names(objects):
-        raise MissingNames(f"the installed libraries have no {', '.join(missing)}")
+        raise MissingNames(f"the installed libraries have no {', '.join(missing)}", tuple(missing))
     try:
         if adapter:
             importlib.import_module(adapter)
     except (ImportError, AttributeError) as error:
-        raise MissingNames(f"{adapter} cannot be imported ({describe(error)})") from error
+        names = (getattr(error, "name", None) or "",)
+        raise MissingNames(f"{adapter} cannot be imported ({describe(error)})", names) from error
 
 
 def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) -> None:
@@ -141,11 +141,11 @@ def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) ->
 def _remedy(error: MissingNames) -> str:
     """Return what to install. A library may lack a name because it is too new, or too old.
 
-    Only the libraries that `error` mentions count, because the job may not use the others.
+    Only the libraries that lack a name count, because the job may not use the others.
     """
-    mentioned = re.findall(r"\w+", str(error))
+    lacking = {name.partition(".")[0] for name in error.names}
     for package in FLOORS:
         module = package.replace("-", "_").removesuffix("_core")  # megatron-core has `megatron`
-        if module in mentioned and (text := too_old(package, installed(package))):
+        if module in lacking and (text := too_old(package, installed(package))):
             return f"{text}. Upgrade it"
     return "Install a newer unbroken, or an earlier version of that library"
