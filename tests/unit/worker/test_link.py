@@ -1,6 +1,7 @@
 """The link between a worker and its launcher."""
 
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import pytest
 
 from unbroken.cluster.attached.events import RunExpected
 from unbroken.cluster.attached.state import Member
+from unbroken.cluster.launcher.rank_ends import exit_codes
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.core.host.os import short_socket_path
 from unbroken.worker import link as link_module
@@ -115,3 +117,12 @@ def test_a_process_behind_a_shell_reaches_the_launcher(links, path):
         shell, env=os.environ | {"UNBROKEN_LAUNCH_FILE": path}, timeout=60
     )
     assert links.state.command.members == {int(pid): Member(role="trainer")}
+
+
+@pytest.mark.parametrize(("announced", "expected"), [(4, 4), (1, 1), (0, 1)])
+def test_a_refusal_counts_although_its_rank_is_killed_while_it_exits(links, announced, expected):
+    """Lightning kills rank 0 as soon as the rank that it has started loses the connection."""
+    links.take(7, link_module.Failing(0, "the report", is_fatal=True, is_hearsay=False))
+    links.take(7, link_module.Staged("exit", exit_code=announced))
+    (end,) = links.attempt.ends
+    assert exit_codes({0: -signal.SIGKILL}, {0: end}) == {0: expected}

@@ -8,7 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -20,7 +20,7 @@ from unbroken.core.log import print_refusal
 from unbroken.core.options.intervals import to_seconds
 from unbroken.core.ports import environment
 from unbroken.core.protocol.pace import Pace
-from unbroken.core.restarts.failures import Moment
+from unbroken.core.restarts.failures import FINAL_EXIT_CODES, Moment
 from unbroken.core.restarts.silence import Transport
 from unbroken.core.scheduler.platforms import Copy
 from unbroken.diagnosis.evidence import Evidence
@@ -236,6 +236,7 @@ class WorkerLinks(Machine):
                 self.stages[pid] = request
                 if stage == "loop":
                     self._forget_errors(pid)
+                self._note_final_code(pid, request.exit_code)
                 self.has_looped |= stage == "loop"
                 self.detects_hangs &= request.hang_timeout is not None
                 self.hang_timeout_s = max(self.hang_timeout_s, request.hang_timeout or 0.0)
@@ -268,6 +269,15 @@ class WorkerLinks(Machine):
         """Record the exit of a rank, unless it has reported the error that explains it."""
         if not any(one.pid == end.pid and one.report and one.is_fatal for one in self.attempt.ends):
             self.attempt.ends.append(end)
+
+    def _note_final_code(self, pid: int, code: int) -> None:
+        """Keep the exit code with which a rank is about to end the job.
+
+        The rank may be killed in its exit handlers, as Lightning does once another rank has failed.
+        """
+        if code in FINAL_EXIT_CODES:
+            ends = self.attempt.ends
+            self.attempt.ends = [replace(end, code=code) if end.pid == pid else end for end in ends]
 
     def _forget_errors(self, pid: int) -> None:
         self.attempt.ends = [end for end in self.attempt.ends if end.pid != pid]
