@@ -131,7 +131,7 @@ class Clearing(_Request, frozen=True):
 
 
 class Updating(_Request, frozen=True):
-    """Repeated code is about to open a file in a mode that keeps its bytes, and can change them."""
+    """Repeated code is about to touch a file, or to open it for a change that keeps its bytes."""
 
     path: str
 

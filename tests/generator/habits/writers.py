@@ -421,6 +421,20 @@ habit(
 )
 habit(
     "writes",
+    "maps_a_buffer_in_each_epoch",
+    3,
+    "sheeprl",
+    needs="epochs",
+    # Only the training creates these files, so the backup of a restart begins with hard links.
+    epoch_start="""
+    Path(out, f"buffer-{epoch}").touch()
+    rollout = np.memmap(f"{out}/buffer-{epoch}", dtype="float64", shape=8)
+    rollout[:] = score(model)
+    del rollout
+    """,
+)
+habit(
+    "writes",
     "tensorboard_on_all_ranks",
     2,
     needs="epochs",

@@ -153,6 +153,8 @@ class FileHooks(ExitStack):
         def recorded() -> int:
             operation = Operation.OVERWRITE if flags & os.O_TRUNC else Operation.APPEND
             target = self.writes.prepare(path, operation)
+            if not flags & (os.O_TRUNC | os.O_APPEND):
+                self.view.announce_update(path)
             new_flags = flags & ~os.O_EXCL if target and target.is_reused else flags
             return original(target.name if target else path, new_flags, *args, **kwargs)
 
@@ -171,8 +173,7 @@ class FileHooks(ExitStack):
     def _before_update(self, file: Any, dir_fd: int | None = None) -> None:
         """Call before an existing file is opened for writing in place, as by `np.memmap`."""
         self.view.hold_standby(file, dir_fd)
-        if self._files.is_replaying:
-            self._record.call(self._files.announce_update, self.view.path_of(file, dir_fd))
+        self.view.announce_update(file, dir_fd)
 
     # Folders and links
 

@@ -325,7 +325,7 @@ class JobFiles:
         record.process.ask(overwriting)
 
     def announce_update(self, path: str) -> None:
-        """Let the launcher copy a file that repeated code opens with a mode such as "r+"."""
+        """Let the launcher copy a file that repeated code touches, or opens with mode "r+"."""
         self.record.process.ask(Updating(os.path.realpath(path)))
 
     def announce_removal(self, path: str) -> None:

@@ -115,7 +115,7 @@ class View(ExitStack):
                 listdir=self._listdir,
                 scandir=self._scandir,
                 fwalk=self._fwalk,
-                utime=self._stat,
+                utime=self._utime,
             )
         elif not is_needed:
             self.close()
@@ -228,6 +228,11 @@ class View(ExitStack):
             if if_exists is None or exists(path) == if_exists:
                 guard.before_change(path)
 
+    def announce_update(self, file: Any, dir_fd: int | None = None) -> None:
+        """Let the launcher copy a file that repeated code is about to change in place."""
+        if self._files.is_replaying and (path := self.path_of(file, dir_fd)):
+            self._record.call(self._files.announce_update, path)
+
     def _is_hidden(self, path: str) -> bool:
         """Return True if the job's own call must not find this path."""
         if not self._files.may_hide(path) or job_caller() is None:
@@ -276,7 +281,7 @@ class View(ExitStack):
             self._record.process.ask(Clearing(os.path.realpath(path)))
 
     def _stat(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
-        """Replaces `os.stat`, `os.lstat` and `os.utime`, which all fail for a hidden path."""
+        """Replaces `os.stat` and `os.lstat`, which fail for a hidden path."""
         if kwargs.get("dir_fd") is not None:
             return original(path, *args, **kwargs)
         unavailable = self._files.undo.unavailable
@@ -297,6 +302,18 @@ class View(ExitStack):
             if copy is None:
                 raise
         return original(copy, *args, **kwargs)
+
+    def _utime(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `os.utime`, which `Path.touch` calls. It fails for a hidden path.
+
+        A hard link in the backup gets the new time too, and would then count as overwritten.
+        """
+
+        def update(found: Any, *args: Any, **kwargs: Any) -> Any:
+            self.announce_update(found, kwargs.get("dir_fd"))
+            return original(found, *args, **kwargs)
+
+        return self._stat(update, path, *args, **kwargs)
 
     def _access(self, original: Callable[..., bool], path: Any, *args: Any, **kwargs: Any) -> bool:
         with suppress(FileNotFoundError):

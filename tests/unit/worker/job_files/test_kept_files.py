@@ -642,3 +642,26 @@ def test_I27_a_result_that_repeated_code_updates_in_place_is_put_back(
         job.train(2)
         assert not stays_open or mapped[:] == b"\0first"
     assert files() == {"buffer": b"\0first"} and named(job) == {b"\0again"}
+
+
+def touched_and_opened(path):
+    Path(path).touch()
+    return os.open(path, os.O_RDWR)
+
+
+def opened_or_created(path):
+    return os.open(path, os.O_RDWR | os.O_CREAT)
+
+
+@pytest.mark.parametrize("opener", [touched_and_opened, opened_or_created])
+def test_I27_a_buffer_that_a_repeated_epoch_creates_if_missing_is_put_back(job, any_size, opener):
+    with job.start():
+        job.train()
+        for _ in job.steps(2):
+            Path("buffer").write_bytes(b"\0first")
+    with job.start():
+        job.record.call(job.files.end_set_up)  # the start of an epoch sees the results
+        with os.fdopen(opener("buffer"), "r+b") as file:
+            file.write(b"\0again")
+        job.train(2)
+    assert files() == {"buffer": b"\0first"} and named(job) == {b"\0again"}
