@@ -125,3 +125,19 @@ habit(
     model[0].register_forward_hook(lambda layer, inputs, rows: layer.shift(rows))
     """,
 )
+habit(
+    "state",
+    "evaluator_keeps_native_results",
+    4,
+    "RT-DETR",
+    needs="own_loop",
+    imports="import hashlib",
+    top="""
+    class Evaluator:
+        def evaluate(self, model):
+            self.by_image = [hashlib.md5(str(score(model)).encode()) for _ in range(8)]
+
+    evaluator = Evaluator()
+    """,
+    epoch="evaluator.evaluate(model)",
+)

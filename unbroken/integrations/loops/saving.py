@@ -21,6 +21,8 @@ All these tags are stored. `restoring` decodes them.
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from itertools import chain
@@ -53,6 +55,11 @@ Each snapshot would have to encode them all.
 
 _ITEMS_PER_OBJECT = 10
 """What each mutable object counts towards `MAX_LOADER_ITEMS`, besides its own items."""
+
+_MAX_NAMED_ITEMS = 4
+"""The most unsaved items of one list that are named separately."""
+
+_FINAL_INDEX = re.compile(r"\[\d+\]$")
 
 
 class UnsavedPart(NamedTuple):
@@ -161,8 +168,19 @@ def capture(
 
 
 def lost_paths(captured: Capture, remade_ids: Container[int]) -> list[str]:
-    """Return the paths of the unsaved objects, apart from those that a restart creates again."""
-    return [path for path, value in captured.unsaved.items() if id(value) not in remade_ids]
+    """Return the paths of the unsaved objects, apart from those that a restart creates again.
+
+    A list with many unsaved items is named instead of its items. A COCO evaluator, for example,
+    keeps a native object for each image and class.
+    """
+    by_container = defaultdict(list)
+    for path, value in captured.unsaved.items():
+        if id(value) not in remade_ids:
+            by_container[_FINAL_INDEX.sub("", path)].append(path)
+    lost = []
+    for container, paths in by_container.items():
+        lost += [container] if len(paths) > _MAX_NAMED_ITEMS else paths
+    return lost
 
 
 class LoopEncoder(InitialEntriesEncoder):

@@ -155,6 +155,25 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
     assert script.verdict() != "verified"
 
 
+def test_a_list_of_native_objects_is_named_once(tmp_path, capsys):
+    text = """
+        import hashlib
+        results = {}
+        for step in range(15):
+            results["images"] = [hashlib.md5() for _ in range(100)]
+            results["pair"] = [step, hashlib.md5()]
+            update(torch.randn(4, 8))
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=8)
+    warning = "WARNING: results['images'], results['pair'][1] cannot be saved"
+    assert warning in capsys.readouterr().err
+    script.attached()
+    (resume,) = script.certificate().resumes
+    assert resume.verdict == "not verified"
+    assert "results['images'][" not in str(resume.reasons)
+
+
 DIFFERENCES = {
     "batch": (
         "for batch in DataLoader(Noisy(60), 4, collate_fn=lambda rows: torch.stack(rows) + (step "
