@@ -137,3 +137,18 @@ habit(
         mark("save")
     """,
 )
+habit(
+    "state",
+    "returned_iterator",
+    6,
+    "VAR",
+    needs="epochs",
+    build="""
+    def endless_batches():
+        order = torch.utils.data.RandomSampler(data, True, 10**4, torch.Generator().manual_seed(1))
+        return iter(torch.utils.data.DataLoader(data, 2, sampler=order))
+    extra_batches, extra_sums = endless_batches(), []
+    """,
+    updated="extra_sums.append(next(extra_batches).sum().item())",
+    after='Path(out, "extra_sums.txt").write_text(str(extra_sums))',
+)

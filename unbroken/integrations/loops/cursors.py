@@ -263,6 +263,12 @@ class Cursor:
         """Add `number` to the batches that this cursor has fetched from a loader."""
         self._fetches[tracker] = self._fetches.get(tracker, 0) + number
 
+    def forget_dropped_loaders(self) -> None:
+        """Forget the fetches from loaders that are no longer tracked. A replay loads them again."""
+        self._fetches = {
+            tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped
+        }
+
     @property
     def trackers(self) -> list[LoaderTracker]:
         """The trackers of the loaders that this cursor has read from."""
@@ -360,9 +366,7 @@ class Cursor:
         self.goal = goal
         self._count_at_replay = self.count
         self._streams_at_start = goal["start"]
-        self._fetches = {
-            tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped
-        }
+        self.forget_dropped_loaders()
         if self._iterator is None:
             LOADERS.streams.write(goal["start"])
 
@@ -478,7 +482,7 @@ class Cursor:
 
 def iterate(iterable: Any) -> Any:
     """Return `iter(iterable)`, wrapped in a cursor if the iterable is a data loader."""
-    if LOADERS.is_fetching or not _is_loader(iterable):
+    if LOADERS.is_fetching or not is_loader(iterable):
         return iter(iterable)
     LOADERS.install()
     return Cursor(iterable).start(iterable)
@@ -508,7 +512,7 @@ def _raise_if_failed(item: Any) -> None:
             _raise_if_failed(member)
 
 
-def _is_loader(value: Any) -> bool:
+def is_loader(value: Any) -> bool:
     """Return True for a DataLoader, an iterable dataset, or an object that holds a DataLoader.
 
     Accelerate's and Fabric's loaders, and prefetchers, hold the DataLoader in an attribute.

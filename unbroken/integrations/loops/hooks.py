@@ -115,20 +115,29 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
 
     If the iterable is a loader, the result is a `Cursor`, which a restart can create again.
     """
-    if function is not iter or not _hooks_are_active() or (_run is None and not _will_train()):
+    if function is not iter or not _hooks_are_active():
         return function(iterable)
+    if _run is None and not _will_train():
+        return iterator_in_setup(function, iterable)
     from unbroken.integrations.loops.cursors import iterate
 
     return iterate(iterable)
 
 
 def iterator_in_loop(function: Callable[[Any], Any], iterable: Any) -> Any:
-    """Like `iterator`, for a call that is only a part of an expression. It acts only during a run.
+    """Like `iterator`, for a call that is only a part of the assigned expression."""
+    return (iterator_in_setup if _run is None else iterator)(function, iterable)
 
-    An iterator that the set-up makes in this way gets its cursor when the run is opened. Stored
-    runs have that form, so it must not change.
-    """
-    return function(iterable) if _run is None else iterator(function, iterable)
+
+def iterator_in_setup(function: Callable[[Any], Any], iterable: Any) -> Any:
+    """Like `iterator`, but it acts only outside a run. See `setup_iterators`."""
+    if function is not iter or _run is not None or not _hooks_are_active():
+        return function(iterable)
+    from unbroken.integrations.loops import setup_iterators
+
+    with uncatchable():
+        is_tracked = setup_iterators.should_track(iterable) and _libraries_are_supported()
+    return setup_iterators.track(iterable) if is_tracked else iter(iterable)
 
 
 def assigned_loss(value: Any) -> None:

@@ -172,6 +172,8 @@ class LoaderRegistry:
             self._patches.popitem()[1].undo()
         for tracker in self.trackers.values():
             tracker.positioner.remove()
+            # The next training may go on with a cursor's pass, whose position it cannot save.
+            tracker.is_dropped = not tracker.keeps_pass
         self.trackers = {}
         self.path_of = lambda _: None
         self.active_cursors = []
@@ -643,6 +645,8 @@ class Pass:
     def __next__(self) -> Any:
         loaders = self._loaders
         if self._tracker.is_dropped and self._batches is not None:
+            if self._replay is not None:
+                self._replay.streams.read()  # see `_SharedRngState`
             return unmetered_next(self._batches)
         was_fetching = loaders.is_fetching
         loaders.is_fetching = True

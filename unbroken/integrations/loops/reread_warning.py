@@ -9,8 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import GeneratorType
 
+from torch.utils.data import IterableDataset
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
 from unbroken.core.log import logger
 from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.passes import Pass
 
 MIN_ITEMS = 8
 """The cost is reported once it has been measured on this many items."""
@@ -20,8 +24,17 @@ SLOW_ITEM_S = 0.02
 
 READ_AGAIN = (
     "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for "
-    "each 1,000 items so far. To avoid that, use a DataLoader of a map-style dataset, or make "
-    "the iterator from a variable that holds its position, as in `batches(start=step)`."
+    "each 1,000 items so far. {advice}"
+)
+
+USE_LOADER = (
+    "To avoid that, use a DataLoader of a map-style dataset, or make the iterator from a variable "
+    "that holds its position, as in `batches(start=step)`."
+)
+
+ASSIGN_ITERATOR = (
+    "In a new run, its DataLoader skips those batches if each training gets its iterator from a "
+    "statement such as `batches = iter(loader)`, after any earlier training."
 )
 
 
@@ -64,12 +77,24 @@ def _report(name: str, cursor: Cursor) -> None:
     # Workers hide their time behind the steps, but a restart waits for all of it.
     has_workers = any(tracker.loader.num_workers for tracker in streams)
     text = READ_AGAIN.format(
-        name=name, bound="at least" if has_workers else "about", seconds=1000 * item_s
+        name=name,
+        bound="at least" if has_workers else "about",
+        seconds=1000 * item_s,
+        advice=ASSIGN_ITERATOR if _reads_map_style(cursor) and not streams else USE_LOADER,
     )
     if item_s >= SLOW_ITEM_S:
         logger.warning(f"WARNING: {text}")
     elif streams or any(map(_computes_items, cursor.inner_iterators())):
         logger.info(text)
+
+
+def _reads_map_style(cursor: Cursor) -> bool:
+    """Return True if the items come from a DataLoader of a map-style dataset."""
+    return any(
+        issubclass(type(member), Pass | _BaseDataLoaderIter)
+        and not isinstance(member._dataset, IterableDataset)
+        for member in cursor.inner_iterators()
+    )
 
 
 def _computes_items(member: object) -> bool:

@@ -22,7 +22,8 @@ debuggers show the original source. These are all the changes:
 `line` is the line of the loop, and `number` is the condition's index in the loop's `Site.exits`.
 `loss` is hooked only in a loop that assigns it in several places, and `backward` only in a loop
 that never assigns it. A call of `iter` that is only a part of the assigned expression gets
-`hooks.iterator_in_loop` instead.
+`hooks.iterator_in_loop` instead. In a `return` or an annotated assignment, it gets
+`hooks.iterator_in_setup`.
 
 Before Python 3.13, `locals()` returns the very dict through which the hooks read and write a
 function's variables. A function with a hooked loop therefore gets a copy, as it does from 3.13 on.
@@ -123,11 +124,9 @@ class _Rewriter(ast.NodeTransformer):
         if _span(node) in self._kept_locals:
             method = ast.copy_location(ast.Attribute(node, "copy", ast.Load()), node)
             return ast.copy_location(ast.Call(method, [], []), node)
-        is_subexpression = self._source.iterators.get((node.lineno, node.col_offset))
-        if is_subexpression is not None and isinstance(node.func, ast.Name):
-            return _hook_call(
-                "iterator_in_loop" if is_subexpression else "iterator", node, node.func, *node.args
-            )
+        hook = self._source.iterators.get((node.lineno, node.col_offset))
+        if hook is not None and isinstance(node.func, ast.Name):
+            return _hook_call(hook, node, node.func, *node.args)
         return self.generic_visit(node)
 
     def _wrap_in_context(self, loop: ast.stmt, header: ast.expr) -> ast.stmt:

@@ -316,6 +316,8 @@ class LoopRun(Adapter):
         """
         LOADERS.install()
         LOADERS.path_of = self._graph.path_of
+        for cursor in self._setup_cursors.values():
+            cursor.forget_dropped_loaders()  # those of an earlier training
         for path, loader in self._graph.loaders.items():
             LOADERS.track(loader, path)
         if not self.open():

@@ -236,8 +236,7 @@ class Source:
             dot.
         sites: The loops that may turn out to train, by line. Only these loops are rewritten.
         iterators: The calls `iter(x)` whose result the script keeps, by line and column. The value
-            is False for `it = iter(x)`, and True if the call is only a part of the assigned
-            expression, as in `it = iter(x) if training else None`.
+            is the name of the function in `hooks` that replaces the call.
         backward_hooks: A summary of each hook that the file adds to the backward pass.
         is_engine: Whether the file belongs to one of `ENGINES`.
     """
@@ -261,10 +260,9 @@ class Source:
         }
         self._find_sites()
         self.iterators = {
-            (call.lineno, call.col_offset): call is not value
+            (call.lineno, call.col_offset): hook
             for scope in (self.interpreted_scopes if _MAY_CALL_ITER.search(text) else ())
-            for value in _kept_values(scope)
-            for call in filter(_is_iter_call, _possible_values(value))
+            for call, hook in _kept_iterators(scope)
         }
         self._summaries = {}
         # Free the syntax tree, and the cached properties that refer to it.
@@ -655,6 +653,18 @@ def _is_compiled(scope: Scope) -> bool:
 def _first_line(function: Function) -> int:
     """Return the function's `co_firstlineno`, which is the line of its first decorator, if any."""
     return min([function.lineno, *(one.lineno for one in function.decorator_list)])
+
+
+def _kept_iterators(scope: Scope) -> Iterator[tuple[ast.expr, str]]:
+    """Yield each call of `iter` whose result a scope keeps or returns, and the name of its hook."""
+    for value in _kept_values(scope):
+        for call in filter(_is_iter_call, _possible_values(value)):
+            yield call, "iterator" if call is value else "iterator_in_loop"
+    # The result of `__iter__` belongs to the call of `iter` or the `for` statement that wants it.
+    for node in own_nodes(scope) if getattr(scope, "name", "") != "__iter__" else ():
+        if isinstance(node, ast.Return | ast.AnnAssign) and node.value is not None:
+            for call in filter(_is_iter_call, _possible_values(node.value)):
+                yield call, "iterator_in_setup"
 
 
 def _kept_values(scope: Scope) -> Iterator[ast.expr]:

@@ -42,7 +42,7 @@ from unbroken.worker.link import Fits, tell
 _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
 
-LOOP_VERSION = 2
+LOOP_VERSION = 3
 """Recorded when a run is created.
 
 A run keeps the behaviour of its version, and so its bits and state roots.
@@ -50,6 +50,8 @@ A run keeps the behaviour of its version, and so its bits and state roots.
 Version 1 overwrote every rank's buffers with the first rank's after each step, counted only
 `optimizer.step()` as an update, and under Accelerate took an epoch's last snapshot before the code
 at the end of the epoch.
+
+Up to version 2, `--loops` did not track the iterators that `loops.setup_iterators` describes.
 """
 
 

@@ -176,7 +176,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
             _require_one_process(attachment)
         join(attachment, Joined("trainer", is_managed=attachment.is_managed, rank=rank))
         note_rank(rank)
-    for call in before_training:
+    for call in tuple(before_training):  # a call may remove itself
         call(trainer)
     task = None if attachment.is_rank or attachment.is_managed else current_task()
     with uncatchable():

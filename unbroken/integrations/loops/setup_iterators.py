@@ -1,0 +1,55 @@
+"""Track an iterator that the set-up makes over a loader, before any training loop is known.
+
+    def build():
+        batches = iter(loader)          # starts the workers, which then prefetch
+        from trainer import Trainer     # only this file shows that the script's loop trains
+        return Trainer(), batches
+
+A restart can skip batches only in a pass that was tracked from its start. Any other iterator gets
+its cursor when the run is opened, and a restart loads all of its batches again. A run that was
+stored in that form keeps it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from unbroken.integrations.loops.cursors import is_loader, iterate
+from unbroken.integrations.loops.passes import LOADERS
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.session.session import has_open_session
+from unbroken.worker.attach.trainings import before_training, has_run, nearest_training
+from unbroken.worker.job_files.own_checkpoints import is_turned_off
+
+FIRST_LOOP_VERSION = 3
+"""The first `own_data.LOOP_VERSION` whose runs track these iterators."""
+
+LOOP_PREFIX = "the loop at "
+"""How the name of a training begins if it is the script's own loop."""
+
+
+def should_track(iterable: Any) -> bool:
+    """Return True for a loader that the script's next training may read with a tracked position."""
+    if LOADERS.active_cursors or not is_loader(iterable) or has_open_session() or is_turned_off():
+        return False
+    coming = nearest_training()
+    assert coming is not None, "the hooks check the attachment"
+    if not has_run(coming.directory):
+        return True
+    options = Repository.open(tier_at(coming.directory)).facts.options
+    return bool(options.get("loop_version", 1) >= FIRST_LOOP_VERSION)
+
+
+def track(iterable: Any) -> Any:
+    """Return a cursor over the loader."""
+    if _release_loaders not in before_training:
+        before_training.append(_release_loaders)
+    return iterate(iterable)
+
+
+def _release_loaders(trainer: str) -> None:
+    """Stop tracking if the training turns out to be a framework's, which tracks loaders itself."""
+    before_training.remove(_release_loaders)
+    if not trainer.startswith(LOOP_PREFIX):
+        LOADERS.remove()
