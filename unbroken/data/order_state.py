@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Container, Iterator, Mapping
+from functools import cached_property
 from typing import Any
 
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -21,7 +22,7 @@ from unbroken.data.loader_graph import LoaderGraph, objects_below
 from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
 from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.generators import BY_NAME, KINDS
-from unbroken.state.packing import SCALARS, decode, encode, fill
+from unbroken.state.packing import SCALARS, decode, encode, fill, fingerprint_of
 
 Numbers = dict[str, float]
 """The samplers' numeric attributes, by the sampler's key and the attribute's name, such as
@@ -86,6 +87,12 @@ class OrderState:
         for key, owner in self._objects.items():
             found = {name: (value, encode(value)) for name, value in self._attributes(key)}
             self._initial[id(owner)] = known.get(id(owner), found)
+
+    @cached_property
+    def initial_fingerprint(self) -> bytes | None:
+        """Identifies the attributes that the samplers had when they were found."""
+        initial = (self._initial[id(sampler)] for sampler in self.samplers.values())
+        return fingerprint_of([{name: data for name, (_, data) in one.items()} for one in initial])
 
     def member_ids(self) -> set[int]:
         """Return the ids of the objects and of their generators, which nothing else may restore."""

@@ -96,6 +96,11 @@ class PositionedLoader:
         """Whether batches can be skipped without loading them."""
         return self._batches is not None
 
+    @property
+    def sampler_fingerprint(self) -> bytes | None:
+        """Identifies the samplers' attributes from before the first tracked epoch."""
+        return self._order.initial_fingerprint
+
     def show_sampler_state(self) -> None:
         """Keep the loader's own `state_dict` whole, for a script that saves or loads it."""
         if self._batches is not None:

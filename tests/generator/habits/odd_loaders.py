@@ -126,3 +126,30 @@ habit(
     """,
     batch="batch = batch * constant(1.0 + step % 2)",
 )
+habit(
+    "loader",
+    "sampler_learns_its_length",
+    0.5,
+    "FunASR",
+    tags="loader",
+    needs="epochs",
+    excludes="rank_leaves_out_a_batch",
+    top="""
+    class Batches:
+        def __init__(self, num_rows):
+            self.num_rows, self.num_batches = num_rows, 1
+
+        def __iter__(self):
+            batches = [one.tolist() for one in torch.randperm(self.num_rows).split(8)]
+            self.num_batches = len(batches)
+            return iter(batches)
+
+        def __len__(self):
+            return self.num_batches
+    """,
+    build="""
+    own_rows = data[rank::world]
+    loader = torch.utils.data.DataLoader(own_rows, 8)
+    """,
+    shuffle="loader = torch.utils.data.DataLoader(own_rows, batch_sampler=Batches(len(own_rows)))",
+)

@@ -72,6 +72,19 @@ class Level:
         """The variables that are live before the loop, between its iterations or after it."""
         return self.site.source.liveness(self.site.scope).around(self.site.node) | self.live_at_head
 
+    def drop_overwritten(self, inner: Level) -> None:
+        """Drop from `top` the unsaved objects that were replaced, unread, on the way to `inner`.
+
+        For example, the previous epoch's loader is live if an inner loop builds the next one,
+        because that loop might not run. A restart goes into that loop, so it does not need the old
+        loader. Call it when `inner` has been entered.
+        """
+        if self.top is None or not self.top.unsaved:
+            return
+        line = inner.site.node.lineno if inner.frame is self.frame else self.frame.f_lineno
+        names = self.site.source.liveness(self.site.scope).overwritten(self.site.node, line)
+        self.top.drop_unsaved(names, held_ids=inner.remade)
+
     @property
     def live_after(self) -> Names:
         """The variables that are live once the loop has ended."""

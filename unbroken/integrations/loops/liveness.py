@@ -73,6 +73,19 @@ class Liveness:
             else Names({ALL_VARIABLES})
         )
 
+    def overwritten(self, loop: Loop, line: int) -> Names:
+        """Return the variables that an iteration assigns before reading, on its way to a line.
+
+        Their values from the previous iteration are not needed to reach that line.
+        """
+        read = self._captured | (_reads(loop.test) if isinstance(loop, ast.While) else _NO_NAMES)
+        assigned = _NO_NAMES
+        for node in _way_to(loop.body, line):
+            read |= _reads(node) - assigned
+            if isinstance(node, ast.Assign) and (node.end_lineno or line) < line:
+                assigned |= assigned_names(node.targets)
+        return _NO_NAMES if ALL_VARIABLES in read else assigned - read
+
     def _block(self, statements: Sequence[ast.stmt], live: Names, jumps: _JumpTargets) -> Names:
         """Return what is live before these statements, given that `live` is live after them.
 
@@ -153,6 +166,23 @@ class Liveness:
         return self._block(
             node.body, self._block(node.orelse, live, jumps), jumps._replace(after_error=handled)
         )
+
+
+def _way_to(statements: Sequence[ast.stmt], line: int) -> Iterator[ast.AST]:
+    """Yield the code that runs from the start of a block up to a line in it, in order.
+
+    A compound statement with the line in its body contributes its header and a part of that body.
+    """
+    for statement in statements:
+        if statement.lineno > line:
+            return
+        body = getattr(statement, "body", [])
+        if body and body[0].lineno <= line <= body[-1].end_lineno:
+            children = ast.iter_child_nodes(statement)
+            yield from (child for child in children if not isinstance(child, ast.stmt))
+            yield from _way_to(body, line)
+        else:
+            yield statement
 
 
 def _closures(node: ast.AST) -> Iterator[ast.AST]:

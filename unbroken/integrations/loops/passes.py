@@ -44,6 +44,7 @@ from unbroken.data.batch_copy import copy_batch, copy_containers
 from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
+from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.frames import is_under_construction
 from unbroken.integrations.loops.loader_methods import (
     ORIGINAL_ITERS,
@@ -316,6 +317,11 @@ class LoaderTracker:
         return self.path or f"a loader of {type(self.loader.dataset).__name__}"
 
     @property
+    def settings_of_split(self) -> list[Any]:
+        """The number of samples, and a fingerprint of the samplers from before their first pass."""
+        return [length_of(self.loader.dataset), self.positioner.sampler_fingerprint]
+
+    @property
     def kept_in(self) -> list[str]:
         """The names of the loader's attributes that hold its newest pass."""
         newest = self.newest_pass()
@@ -450,6 +456,7 @@ class LoaderTracker:
             "place": self.positioner.state(),
             "path": self.path,
             "batches": self.positioner.length,
+            **({} if self.path else {"settings_of_split": self.settings_of_split}),
             **counts,
             **self._last_fetch,
         }

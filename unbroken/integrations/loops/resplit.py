@@ -27,6 +27,7 @@ new cursor. These keys matter here:
         length      the batches in the last pass that reached its end, or 0
         is_kept     the loader holds one endless pass in an attribute, and serves all epochs from it
         place       the state of the tracker's `positioner`, which restores the order of the samples
+        settings_of_split    see `LoaderTracker`. Only a loader that the loop has built has it
 
 A loader that no cursor was reading, such as an evaluation's, is *idle*. Its `LoaderTracker.state`
 is in `Position.loaders`.
@@ -131,7 +132,9 @@ def convert_new_loader(cursor: Cursor) -> SplitChange | None:
     if LOADERS.is_resplit or not goal or len(trackers) != 1 or trackers[0].path:
         return None
     saved = next((loader["saved"] for loader in goal["loaders"]), None)
-    before, now = saved and saved.get("batches"), trackers[0].positioner.length
+    if not saved or _has_same_settings(saved, trackers[0]):
+        return None
+    before, now = saved.get("batches"), trackers[0].positioner.length
     if not (before and now) or before == now or not _is_convertible(goal):
         return None
     LOADERS.is_resplit = True
@@ -150,6 +153,16 @@ def end_accumulation(graph: LoopGraph) -> None:
     kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
     for _, accelerator in graph.of_type(kind) if kind else ():
         accelerator.step -= accelerator.step % accelerator.gradient_accumulation_steps
+
+
+def _has_same_settings(saved: Mapping[str, Any], tracker: LoaderTracker) -> bool:
+    """Return True if the saved pass has changed its samplers, which had begun as the new ones do.
+
+    Their lengths cannot be compared then. A sampler that groups samples by their size may learn its
+    length only in `__iter__`, which the new one has not run yet.
+    """
+    has_changed = any(saved["place"].get("order", {}).get("attributes", {}).values())
+    return has_changed and saved.get("settings_of_split") == tracker.settings_of_split
 
 
 def _is_convertible(goal: dict[str, Any]) -> bool:

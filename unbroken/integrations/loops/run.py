@@ -380,6 +380,8 @@ class LoopRun(Adapter):
             variables = stack.read()
             unsaved = capture(self._graph, variables).unsaved
             level.remade = {id(value): value for value in unsaved.values()}
+            for enclosing in self._levels[:-1]:
+                enclosing.drop_overwritten(level)
             level.assigned = {
                 name
                 for one in variables

@@ -63,7 +63,7 @@ _FINAL_INDEX = re.compile(r"\[\d+\]$")
 
 
 class UnsavedPart(NamedTuple):
-    """An attribute of an iterator that cannot be saved, such as a queue, with its encoded node."""
+    """What cannot be saved of an iterator or a variable, such as a queue, with its encoded node."""
 
     node: list[Any]
     path: str
@@ -91,6 +91,7 @@ class Capture:
         unrestorable: The variables that contain something unsaved, each with the id of its value. A
             restart can restore one only if the script has bound it again by then.
         iterators: The instances of the script's own iterator classes, by id.
+        variable_parts: The unsaved parts of each variable of the innermost frame.
     """
 
     data: dict[str, Any] = field(default_factory=dict)
@@ -102,6 +103,14 @@ class Capture:
     cursor_paths: list[str] = field(default_factory=list)
     unrestorable: dict[str, int] = field(default_factory=dict)
     iterators: dict[int, EncodedIterator] = field(default_factory=dict)
+    variable_parts: dict[str, list[UnsavedPart]] = field(default_factory=dict)
+
+    def drop_unsaved(self, names: Set[str], held_ids: Container[int]) -> None:
+        """Mark the unsaved parts of these variables as harmless, except those in `held_ids`."""
+        for name in names & self.variable_parts.keys():
+            for node, path in self.variable_parts[name]:
+                if path in self.unsaved and id(self.unsaved[path]) not in held_ids:
+                    node[:] = ["keep", name_of(type(self.unsaved.pop(path))), True]
 
     def unsaved_part_ids(self, identities: Set[int]) -> set[int]:
         """Return the ids of the unsaved parts of the iterators with these ids."""
@@ -164,6 +173,7 @@ def capture(
         encoder.cursor_paths,
         encoder.unrestorable,
         encoder.iterators,
+        encoder.variable_parts,
     )
 
 
@@ -199,7 +209,8 @@ class LoopEncoder(InitialEntriesEncoder):
         self.unrestorable: dict[str, int] = {}
         self.iterators: dict[int, EncodedIterator] = {}
         self._unsaved_parts: list[UnsavedPart] | None = None
-        """Collects the unsaved parts of the innermost iterator that is being encoded, if any."""
+        """Collects the unsaved parts of the iterator or variable that is being encoded."""
+        self.variable_parts: dict[str, list[UnsavedPart]] = {}
         self.initial_entries = graph.initial_entries
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []
@@ -207,13 +218,16 @@ class LoopEncoder(InitialEntriesEncoder):
     def variables(self, variables: Mapping[str, Any], before: Mapping[str, Any]) -> dict[str, Any]:
         """Encode one frame's variables. `before` has their values at the end of the set-up."""
         found = {}
+        self.variable_parts = {}
         for name, value in variables.items():
             if _is_unchanged(value, before.get(name, ABSENT)):
                 found[name] = ["same"]
                 self.referenced.add(self.graph.path_of(value) or "")
                 continue
             num_before = self._num_unsavable
+            self._unsaved_parts = self.variable_parts[name] = []
             found[name] = self.variable(name, value)
+            self._unsaved_parts = None
             if self._num_unsavable > num_before:
                 self.unrestorable[name] = id(value)
         return found
