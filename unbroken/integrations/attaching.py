@@ -128,6 +128,10 @@ def patch_lightning(module: ModuleType) -> None:
             )
             try:
                 return fit(trainer, *args, **kwargs)
+            except Exception as error:
+                # Lightning calls this hook only outside `_fit_impl`, where the callback is gone.
+                callback.on_exception(trainer, trainer.lightning_module, error)
+                raise
             finally:
                 trainer.callbacks = [other for other in trainer.callbacks if other is not callback]
 

@@ -141,6 +141,13 @@ def test_without_a_checkpoint_of_its_own_the_job_stops_and_keeps_all(tmp_path, p
 
 
 @pytest.mark.parametrize("driver", CALLED)
+def test_an_error_that_only_follows_a_restore_is_not_blamed_on_the_script(tmp_path, driver):
+    job = start(tmp_path, driver, "--bug-in-restarts", kills=KILL).finish(5)
+    assert job.outcome["gave_up"]["cause"]["kind"] == "unbroken"
+    assert "Fix the error" not in job.errors
+
+
+@pytest.mark.parametrize("driver", CALLED)
 @pytest.mark.parametrize(("step", "code", "restarts"), [(1, 1, 0), (6, 5, 2)])
 def test_the_scripts_own_error_turns_nothing_off(tmp_path, driver, step, code, restarts):
     job = start(tmp_path, driver, "--resume", "--bug-at", step).finish(code)

@@ -26,6 +26,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("driver", choices=["trainer", "lightning", "loop"])
 parser.add_argument("--resume", action="store_true")
 parser.add_argument("--bug-at", type=int)
+parser.add_argument("--bug-in-restarts", action="store_true")
 parser.add_argument("--two-loaders", action="store_true")
 args = parser.parse_args()
 RANK, RANKS = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
@@ -57,7 +58,8 @@ class Tally:
         self.count = state["count"]
 
     def stepped(self, step):
-        if step == args.bug_at:
+        is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        if step == args.bug_at or (args.bug_in_restarts and is_restart):
             raise ValueError("the script has a bug")
         self.count += 1
         if RANK == 0:
