@@ -30,7 +30,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
@@ -67,12 +67,22 @@ POSITION_VERSION = 2
 MAX_HASHED_ELEMENTS = 1 << 14
 """Of a larger tensor in a batch, only a sample is hashed, so images cost no more than tokens."""
 
+MAX_LOADERS_PER_VARIABLE = 64
+
 _END = object()
 
 
 def batch_digest(batch: Any) -> str:
     """Return the digest by which a restart compares a batch that it loads again."""
     return content_digest(thinned(batch, MAX_HASHED_ELEMENTS))
+
+
+def _with_members(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield a value, and the items of a short list, tuple or dict, each with its subscript."""
+    yield "", value
+    if type(value) in (list, tuple, dict) and len(value) <= MAX_LOADERS_PER_VARIABLE:
+        members = value.values() if type(value) is dict else value
+        yield from ((f"[{number}]", member) for number, member in enumerate(members))
 
 
 class FetchGoal(NamedTuple):
@@ -215,6 +225,28 @@ class LoaderRegistry:
         tracker.positioner.leave_generators(self.path_of)
         return tracker
 
+    def name_new_loaders(self, variables: Sequence[Mapping[str, Any]]) -> None:
+        """Track the loaders with persistent workers that the loop has built, by their variables.
+
+        Such a loader draws its workers' seed only in its first pass. If each epoch builds one for
+        several evaluations, a restart builds it too, and must learn that the workers were running.
+
+        Args:
+            variables: Those of each frame of the running loops.
+        """
+        found = {
+            f"{depth}:{name}{place}": member
+            for depth, of_frame in enumerate(variables)
+            for name, value in of_frame.items()
+            for place, member in _with_members(value)
+            if issubclass(type(member), DataLoader) and member.persistent_workers
+        }
+        for tracker in self.trackers.values():
+            tracker.variable = ""
+        for name, loader in sorted(found.items()):
+            if tracker := self.track(loader):
+                tracker.variable = tracker.variable or name
+
     def take_step_batches(self) -> tuple[str, int]:
         """Return and reset `digest` and `samples`. Call at the end of each step."""
         taken = (self.digest, self.samples)
@@ -225,7 +257,7 @@ class LoaderRegistry:
     def _forget_unused(self) -> None:
         """Drop the trackers of loaders that were built during training and are no longer read."""
         for key, tracker in list(self.trackers.items()):
-            if not tracker.path and tracker.open_pass() is None and not self.is_replaying:
+            if not tracker.key and tracker.open_pass() is None and not self.is_replaying:
                 self.trackers.pop(key).positioner.remove()
 
     def iterate(self, loader: Any) -> Any:
@@ -281,6 +313,7 @@ class LoaderTracker:
 
     Attributes:
         path: The loader's name among the set-up's objects, or "" if it was built during training.
+        variable: See `LoaderRegistry.name_new_loaders`, or "".
         positioner: Saves and restores the loader's order and its workers' state, and skips batches.
         fetched: The number of batches fetched in the newest pass.
         length: The number of batches in the last pass that reached its end, or 0.
@@ -293,7 +326,7 @@ class LoaderTracker:
     def __init__(self, loaders: LoaderRegistry, loader: Any) -> None:
         self.loaders = loaders
         self.loader = loader
-        self.path = ""
+        self.path = self.variable = ""
         self.positioner = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
         self.positioner.show_sampler_state()
         self.is_dropped = False
@@ -310,6 +343,11 @@ class LoaderTracker:
         self._restored: Mapping[str, Any] | None = None
         """The state given to `restore`, until a pass begins or is entered."""
         self.replay: PassReplay | None = None
+
+    @property
+    def key(self) -> str:
+        """The name under which the loader is saved between its passes, or "" if it is not."""
+        return self.path or self.variable
 
     @property
     def name(self) -> str:

@@ -85,7 +85,7 @@ class Position(msgspec.Struct):
         now: The variables at the snapshot.
         cursors: A packed list, with the `Cursor.state` of each iterator.
         loaders: A packed dict, with the `LoaderTracker.state` of each loader that no cursor is
-            reading, by path.
+            reading, by `LoaderTracker.key`.
         lost: The paths of the objects that may have changed but could not be saved.
         version: Version 1 has no position for a loader with `state_dict`, or for a pass that a
             loader's constructor has begun.
@@ -149,8 +149,8 @@ def position_of(
     loaders = {}
     for tracker in others:
         is_as_constructed = tracker.keeps_pass and not tracker.fetched and tracker.kept_pass is None
-        if tracker.path and not is_as_constructed:
-            loaders[tracker.path] = tracker.state()
+        if tracker.key and not is_as_constructed:
+            loaders[tracker.key] = tracker.state()
         # The script is in the middle of a pass through an iterator that has no cursor.
         if tracker.open_pass() is not None and not tracker.keeps_pass and not is_finished:
             lost.append(f"the position in {tracker.name}")
@@ -298,6 +298,7 @@ class Resume:
                 saved = self._goals[number].get("counters", {})
                 counters = cursor.counters().items()
                 self.missing += [name for name, one in counters if saved.get(name, one) != one]
+        LOADERS.name_new_loaders(stack.read())  # the restore may have replaced some
         self._restore_loaders(packing.decode(self.position.loaders))
         if LOADERS.is_resplit:  # the ranks read other batches now
             LOADERS.mismatch = ""
@@ -344,12 +345,12 @@ class Resume:
         for tracker in LOADERS.trackers.values():
             # `resplit` adds an entry with "is_next" for a pass that may begin only after the
             # resume. If the replay has already begun that pass, the entry is not needed.
-            has_begun_next = tracker.replay is not None and saved.get(tracker.path, {}).get(
+            has_begun_next = tracker.replay is not None and saved.get(tracker.key, {}).get(
                 "is_next"
             )
-            if tracker.path in saved and not has_begun_next:
-                load = partial(tracker.restore, saved[tracker.path])
-                restore_value(f"the loader `{tracker.path}`", load)
+            if tracker.key in saved and not has_begun_next:
+                load = partial(tracker.restore, saved[tracker.key])
+                restore_value(f"the loader `{tracker.key}`", load)
             tracker.replay = None
 
     def _restore(self, saved: SavedCapture, stack: Stack) -> Restorer:

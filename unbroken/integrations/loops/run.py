@@ -378,6 +378,7 @@ class LoopRun(Adapter):
             stack = Stack(self._levels, level.live_around)
             stack.count_iterators()
             variables = stack.read()
+            LOADERS.name_new_loaders(variables)
             unsaved = capture(self._graph, variables).unsaved
             level.remade = {id(value): value for value in unsaved.values()}
             for enclosing in self._levels[:-1]:

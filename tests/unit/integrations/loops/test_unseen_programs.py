@@ -180,6 +180,26 @@ def test_a_variable_that_no_restart_can_bind_is_named_early(tmp_path, capsys, va
     assert said.count("cannot resume from step 4: the loop reads helper") == (not is_made_again)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("step", [1, 3, 4, 7])
+@pytest.mark.parametrize("dataset", ["data", "Noisy(4)"])
+def test_an_epoch_evaluates_twice_with_its_own_persistent_workers(tmp_path, dataset, step):
+    text = f"""
+        data = Noisy(8)
+        for epoch in range(3):
+            options = dict(num_workers=1, persistent_workers=True)
+            training, held_out = DataLoader(data, 2, **options), [DataLoader({dataset}, 4, **options)]
+            for number, batch in enumerate(training):
+                update(batch + torch.rand(1))
+                if number == 1:
+                    list(held_out[0])
+            update(next(iter(held_out[0])))
+    """  # noqa: E501
+    script = Script(tmp_path, text)
+    script.attached(step, every=1)
+    assert script.attached() == script.plain()
+
+
 def test_an_import_in_the_loop_is_an_assignment(tmp_path, capsys):
     text = """
         def main():
