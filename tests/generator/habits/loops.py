@@ -478,3 +478,16 @@ class Executor:
         <end_epoch>
     """,
 )
+habit(
+    "state",
+    "evaluates_with_new_workers",
+    4,
+    "FunASR",
+    needs="epochs",
+    shuffle="held_out = torch.utils.data.DataLoader(data, 16, num_workers=1, persistent_workers=True)",  # noqa: E501
+    updated="""
+    if step % 2:
+        list(held_out)
+    """,
+    batch="batch = batch + 0.01 * torch.rand(1)",
+)
