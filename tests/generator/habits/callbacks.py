@@ -106,3 +106,33 @@ habit(
     """,
     callbacks="callbacks.append(Labels())",
 )
+habit(
+    "state",
+    "new_dataset_each_epoch",
+    30,
+    "rl4co",
+    needs="lightning",
+    callbacks="""
+    class Problems(torch.utils.data.Dataset):
+        def __init__(self, rows):
+            self.rows = rows
+
+        def __len__(self):
+            return len(self.rows)
+
+        def __getitem__(self, index):
+            return self.rows[index]
+
+    class Renewal(lightning.Callback):
+        def setup(self, trainer, module, stage):
+            module.problems = Problems(torch.rand(32, 5))
+            trainer.reload_dataloaders_every_n_epochs = 1
+
+        def on_train_epoch_end(self, trainer, module):
+            module.problems = Problems(torch.rand(32, 5))
+
+    Net.train_dataloader = lambda self: torch.utils.data.DataLoader(self.problems, 8)
+    loader = None
+    callbacks.append(Renewal())
+    """,
+)

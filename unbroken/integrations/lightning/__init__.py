@@ -30,6 +30,7 @@ from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks, length_of
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.library_changes import fits_libraries
+from unbroken.integrations.lightning.datasets import ModuleDatasets
 from unbroken.integrations.lightning.kept_batch import LightningBatch
 from unbroken.integrations.lightning.own_checkpoint import save_own_checkpoint
 from unbroken.integrations.lightning.repeated_saves import replacing_lost_saves
@@ -42,7 +43,7 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import RngState
-from unbroken.training.own_loops.held.roots import named_by_class
+from unbroken.training.own_loops.held.roots import Roots, named_by_class
 from unbroken.training.own_loops.safeguard import guarded
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.job_files.current import show_output
@@ -105,6 +106,7 @@ _USED = {
         "_combined_loader",
         "_data_fetcher",
         "_last_train_dl_reload_epoch",
+        "_should_reload_train_dl",
         "on_iteration_done",
     ),
     "strategy": ("_lightning_optimizers",),
@@ -225,6 +227,7 @@ class FittedLoop(Adapter):
             one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None
         ]
         self._progress = Progress(trainer)
+        self._datasets = ModuleDatasets(trainer)
         self._skipped_step = SkippedStep(trainer, self._skipped)
         self.batch = LightningBatch(trainer, self.exit_stack)
         self.has_no_run = False
@@ -305,6 +308,7 @@ class FittedLoop(Adapter):
             on_open=self._opened,
             on_rewind=self._after_hooks,
             resplit=self._resplit,
+            discovery=lambda: Roots(datasets=self._datasets.savable),
         )
         # Otherwise the data may depend on the epoch.
         if not trainer.reload_dataloaders_every_n_epochs:
@@ -601,6 +605,7 @@ class FittedLoop(Adapter):
             run = ExistingRun(self.directory, self.run_options, self.trainer.strategy.root_device)
             self.batch.adapt(loaders[0], run.planned_split)
             self._progress.accumulation = self.trainer.accumulate_grad_batches
+        self._datasets.note_new_loader()
         self.resume_order.track_loader(loaders[0])
         self.resume_order.loader.show_sampler_state()  # Lightning's own checkpoints hold it
         streams = RngState(0, self.trainer.strategy.root_device)
@@ -621,10 +626,27 @@ class FittedLoop(Adapter):
     def _call_epoch_hooks(self) -> None:
         # The snapshot does not include these hooks, as when a finished run is extended.
         if not self._progress.is_mid:
+            self._load_restored_datasets()
             self.rewind()
         is_repeated = self.resume_order.has_remembered
         with builtin.repeating_epoch_start(self.trainer) if is_repeated else nullcontext():
             self.original["on_advance_start"]()
+        self._load_restored_datasets()
+
+    def _load_restored_datasets(self) -> None:
+        """Create the loader again if the restore replaces a data set of the module.
+
+        Call `rewind` afterwards, because `train_dataloader()` may count its calls or draw numbers.
+        """
+        is_restoring = self._is_resuming and self.loop_phase is LoopPhase.RESTORED
+        if not is_restoring or not self._datasets.keeps_reloaded_loader():
+            return
+        self.rewind()
+        self.resume_order.remember()
+        # The ranks create their loaders together.
+        if self.trainer.strategy.reduce_boolean_decision(self._datasets.have_changed(), all=False):
+            self._progress.reload_loader()
+            _set_sampler_epoch(self._fit._combined_loader.flattened[0], self._progress.epoch)
 
     def _epoch_begins(self, fetcher: Any) -> None:
         """Start an epoch after its hooks. The last step of the previous epoch ends here."""

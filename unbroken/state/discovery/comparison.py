@@ -73,6 +73,8 @@ class Comparison:
                 return self.has_equal_pairs(
                     _by_name(attributes), _by_name(other_attributes)
                 ) and self.has_equal_pairs(pairs, others)
+            case ["dataset", _, attributes], ["dataset", _, others]:
+                return self.has_equal_pairs(_by_name(attributes), _by_name(others))
             case ["state" | "optimizer" as kind, *_, state], [other_kind, *_, other]:
                 return kind == other_kind and self.is_equal(state, other)
             case ["packed" | "bytearray" | "generator", *_], _:

@@ -1,10 +1,11 @@
 """Encode one changed value as plain data and tensors, and apply it to a restarted script.
 
 The encoded form of a value is a *node*: a scalar, or a list that begins with a tag.
-`unbroken.state.discovery` defines most tags. This module adds three, which are stored:
+`unbroken.state.discovery` defines most tags. This module adds four, which are stored:
 
     ["deleted"]                  training has deleted the attribute
     ["optimizer", state]         an optimizer that has replaced one of the same class
+    ["dataset", class, pairs]    a data set that training has built, by its attributes
     ["copy", source, layers]     a module like the trained module `source`, as after
                                  `self.teacher = copy.deepcopy(model)` during training
 
@@ -23,14 +24,15 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 from torch.optim import Optimizer
+from torch.utils.data import Dataset, IterableDataset
 
-from unbroken.state import names, sharded, tensors
+from unbroken.state import names, packing, sharded, tensors
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.comparison import Comparison
-from unbroken.state.discovery.decoder import Missing, put_state
+from unbroken.state.discovery.decoder import Missing, class_named, put_state
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT
-from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.state.discovery.kinds import Kind, kind_of, name_of, native_bases
 from unbroken.state.packing import are_plain
 from unbroken.state.restore import load_optimizer
 from unbroken.training.own_loops.held.graph import DATA_CLASSES, HeldGraph
@@ -102,7 +104,8 @@ class HeldEncoder(InitialEntriesEncoder):
         self.shards: dict[int, torch.Tensor] = {}
         self.has_aliases = False
         self._models = models
-        # These two belong to the change that is being encoded.
+        # These belong to the change that is being encoded.
+        self._is_in_dataset = False
         self._unsavable: list[Any] = []
         self._nodes_left = 0
 
@@ -151,7 +154,8 @@ class HeldEncoder(InitialEntriesEncoder):
         return super().all_pairs(path, found, depth, is_dict=is_dict)
 
     def add_tensor(self, path: str, tensor: torch.Tensor) -> int:
-        self._nodes_left += NODES_PER_TENSOR
+        if not self._is_in_dataset:  # it may have a tensor for each of a million samples
+            self._nodes_left += NODES_PER_TENSOR
         return super().add_tensor(path, tensor)
 
     def _spend(self, num_nodes: int) -> None:
@@ -167,7 +171,7 @@ class HeldEncoder(InitialEntriesEncoder):
         # Whether the set-up builds an object of the same class at this path.
         has_counterpart = self.graph.classes.get(path) is type(value)
         if issubclass(type(value), DATA_CLASSES):
-            return None
+            return self._dataset(path, value, depth)
         if kind is Kind.OPTIMIZER and has_counterpart:
             return ["optimizer", self._content(path, value)]
         if kind is Kind.MODULE and (source := self._source_of(value)) is not None:
@@ -193,6 +197,22 @@ class HeldEncoder(InitialEntriesEncoder):
         if kind_of(value) is not Kind.CODE:
             self._unsavable.append(value)
         return super().unsavable(path, value)
+
+    def _dataset(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        """Encode one of `Roots.datasets`, or a data set inside one. Returns None for other data."""
+        cls = type(value)
+        is_map_style = issubclass(cls, Dataset) and not issubclass(cls, IterableDataset)
+        if not is_map_style or native_bases(cls) != [object]:
+            return None
+        is_nested = self._is_in_dataset
+        if not is_nested and not any(one is value for one in self.graph.savable_datasets()):
+            return None
+        self._is_in_dataset = True
+        try:
+            attributes = entries.attributes_of(value) or {}
+            return ["dataset", name_of(cls), self.all_pairs(path, attributes, depth, is_dict=False)]
+        finally:
+            self._is_in_dataset = is_nested
 
     def _content(self, path: str, value: Any) -> Any:
         """Encode what a container, an optimizer, a random generator or a byte buffer holds."""
@@ -320,6 +340,8 @@ class HeldDecoder(InitialEntriesDecoder):
             case ["optimizer", state] if isinstance(live, Optimizer):
                 self._put_content(live, state)
                 return live
+            case ["dataset", name, attributes]:
+                return self._dataset(number, class_named(name, live), attributes, live)
             case ["copy", source, layers]:
                 module = self._built[number] = copy.deepcopy(trained_modules(self._models)[source])
                 for layer, stored_tables in zip(module.modules(), layers, strict=False):
@@ -338,6 +360,18 @@ class HeldDecoder(InitialEntriesDecoder):
             ):
                 return live  # the stored values were loaded straight into this DTensor
         return super().new(number, content, live)
+
+    def _dataset(self, number: int, cls: type, attributes: list[Any], live: Any) -> Any:
+        """Build a data set. After a second restore, the loader that has it must see the values."""
+        # The script may still use its first data set under another name.
+        is_reused = id(live) not in self.graph.ignored_ids and self._claim(live, cls)
+        dataset = self._built[number] = live if is_reused else object.__new__(cls)
+        present = entries.attributes_of(dataset) or {}
+        for name, value in self.pairs(attributes, present).items():
+            # The loader would take even an equal replacement for a change by the script.
+            if name not in present or not _has_same_content(present[name], value):
+                entries.put(dataset, name, value)
+        return dataset
 
     def _put_content(self, target: Any, node: Any) -> None:
         """Invert `HeldEncoder._content`. Raises Missing if `target` is another kind of object."""
@@ -376,6 +410,13 @@ def restore_optimizer(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
     load_optimizer(
         optimizer, optimizer.state_dict() | {"state": saved["state"], "param_groups": groups}
     )
+
+
+def _has_same_content(one: Any, other: Any) -> bool:
+    if one is other:
+        return True
+    packed = packing.encode(one)
+    return packed is not None and packed == packing.encode(other)
 
 
 def _layout(module: nn.Module) -> list[Any]:

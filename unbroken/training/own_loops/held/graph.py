@@ -127,6 +127,7 @@ class HeldGraph(ObjectGraph):
             modules.
         classes: The class that each path had. An entry stays when the object is forgotten.
         ignored_ids: The ids of the objects that are not searched.
+        savable_datasets: See `Roots.datasets`.
         loop: The code that runs the script's own loop, or None.
         loop_variables: The variables of that loop.
     """
@@ -141,6 +142,7 @@ class HeldGraph(ObjectGraph):
         self.registries: set[str] = set()
         self.classes: dict[str, type] = {}
         self.ignored_ids = set(roots.ignored_ids)
+        self.savable_datasets = roots.datasets
         self.loop = roots.loop
         self.loop_variables = LoopVariables(roots.loop)
         self._discarded = roots.discarded

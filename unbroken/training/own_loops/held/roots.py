@@ -31,6 +31,9 @@ class Roots(NamedTuple):
         shared: By a name in `objects`, the attributes that a library keeps in that object, such as
             Megatron's counters in `args`. They take the place of `ignored_names` for that object.
         named: Returns further objects by path. A name in the option `variables` may begin at one.
+        datasets: Returns the data sets that are saved if training has built them. The adapter must
+            create its loaders again after they are restored. Other data sets are left to the
+            script.
     """
 
     objects: Mapping[str, Any] = {}
@@ -42,6 +45,7 @@ class Roots(NamedTuple):
     libraries: Set[str] = frozenset()
     shared: Mapping[str, Set[str]] = {}
     named: Callable[[], Mapping[str, Any]] = dict
+    datasets: Callable[[], Iterable[Any]] = tuple
 
 
 def named_by_class(objects: Iterable[Any]) -> dict[str, Any]:

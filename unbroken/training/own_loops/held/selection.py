@@ -205,8 +205,8 @@ class Selection:
             is_harmless = one.unsavable[0] is one.value and one.name not in self.encoder.unsaved
             return Fate.IGNORED if is_harmless else Fate.LEFT
         if has_tensors and self._is_cache(one, owner):
-            # A few integers count as a plain value, so they are left if they describe a cache.
-            return None if _is_few_integers(one.value) else Fate.LEFT
+            # A few numbers count as a plain value, so they are left if they describe a cache.
+            return None if _is_few_numbers(one.value) else Fate.LEFT
         if has_tensors:
             return Fate.LEFT if collects_outputs else Fate.SAVED
         # Such as None in the place of a tensor or a gradient. A restart must drop the tensor too.
@@ -269,7 +269,7 @@ class Selection:
 
         Such a tensor is probably a mask or a kept activation.
         """
-        if not owner.is_layer:
+        if not owner.is_layer or kind_of(one.value) is Kind.DATA:
             return False
         encoder = self.encoder
         shapes = {
@@ -294,12 +294,12 @@ class Selection:
         return self.graph.owners.get(one.change.path, self.graph.owners[NO_PARENT])
 
 
-def _is_few_integers(value: Any) -> bool:
-    return (
-        kind_of(value) is Kind.TENSOR
-        and value.dtype in (torch.int32, torch.int64)
-        and value.numel() <= MAX_PLAIN_INTEGERS
-    )
+def _is_few_numbers(value: Any) -> bool:
+    """Return True for a scalar tensor, such as a running mean, and for a small one of integers."""
+    if kind_of(value) is not Kind.TENSOR:
+        return False
+    is_integer = value.dtype in (torch.int32, torch.int64)
+    return bool(value.ndim == 0 or (is_integer and value.numel() <= MAX_PLAIN_INTEGERS))
 
 
 def _is_window(value: Any) -> bool:
