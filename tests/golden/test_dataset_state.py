@@ -1,6 +1,7 @@
 """The stored attributes of a dataset, and their fingerprints, stay readable."""
 
 import json
+from collections import OrderedDict
 from pathlib import Path
 
 import numpy as np
@@ -58,3 +59,24 @@ def test_stored_caches_files_and_guards_are_read(tmp_path, monkeypatch):
     assert not state.losses.mismatch
     state.end_fetch()
     assert state.losses.refilled == {("Reader 0", "cache")}
+
+
+class Opener:
+    def __init__(self):
+        self.options, self.client = OrderedDict(backend="disk", scale=4), None
+
+    def open(self, state):
+        state.begin_fetch()
+        self.options.pop("backend")
+        self.client = object()
+        state.end_fetch()
+
+
+@pytest.mark.parametrize(("scale", "lost"), [(4, set()), (5, {("Opener 0", "options")})])
+def test_a_stored_setting_is_compared_after_the_client_has_opened(scale, lost):
+    opener = Opener()
+    opener.options["scale"] = scale
+    state = DatasetState({"Opener 0": opener})
+    state.write(bytes.fromhex(GOLDEN["reopened"]))
+    opener.open(state)
+    assert state.losses.attributes == lost

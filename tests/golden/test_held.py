@@ -12,6 +12,7 @@ import msgspec
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import TensorDataset
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.journal.records import Piece
@@ -23,6 +24,7 @@ from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Identity, Job, JobCheck
 
 FORMS = ("held.json", "held2.json", "held3.json")
+DATASET = "held_dataset.json"
 
 
 def script(token):
@@ -97,6 +99,33 @@ def test_held_state_that_a_release_has_stored_is_restored(form):
     assert not held.mismatch
 
 
+def script_with_a_dataset():
+    model, callback = nn.Linear(2, 1), SimpleNamespace(problems=TensorDataset(torch.zeros(2)))
+    parts = Parts(models={"": model}, optimizers={"": torch.optim.SGD(model.parameters())})
+    roots = Roots({"Callback": callback}, datasets=lambda: [callback.problems])
+    return callback, HeldState(parts, lambda: roots, torch.device("cpu"), SystemClock())
+
+
+def write_dataset():
+    callback, held = script_with_a_dataset()
+    held.begin()
+    callback.problems = TensorDataset(torch.tensor([4.0, 5.0, 6.0]))
+    held.scan({})
+    pieces = msgspec.msgpack.encode([(item.piece, view(item)) for item in held.items()])
+    text = json.dumps({"pieces": pieces.hex(), "record": held.record().hex()}, indent=1)
+    Path(__file__).with_name(DATASET).write_text(text + "\n")
+
+
+def test_a_stored_dataset_that_training_has_built_is_restored():
+    callback, held = script_with_a_dataset()
+    pieces = msgspec.msgpack.decode(stored("pieces", DATASET), type=list[tuple[Piece, bytes]])
+    held.restore({piece.pointer: (piece, data) for piece, data in pieces})
+    held.resume(stored("record", DATASET), is_resharded=False, is_from_older=False)
+    held.settle()
+    assert callback.problems.tensors[0].tolist() == [4, 5, 6]
+    assert not held.mismatch
+
+
 def test_the_same_job_has_the_identity_that_a_release_has_stored():
     """Another hash would stop every existing run as another job."""
     now, released = (
@@ -111,3 +140,4 @@ def test_the_same_job_has_the_identity_that_a_release_has_stored():
 
 if __name__ == "__main__":
     write()
+    write_dataset()
