@@ -244,8 +244,8 @@ class LoaderRegistry:
         for tracker in self.trackers.values():
             tracker.variable = ""
         for name, loader in sorted(found.items()):
-            if tracker := self.track(loader):
-                tracker.variable = tracker.variable or name
+            if tracked := self.track(loader):
+                tracked.variable = tracked.variable or name
 
     def take_step_batches(self) -> tuple[str, int]:
         """Return and reset `digest` and `samples`. Call at the end of each step."""
