@@ -114,9 +114,7 @@ class MissingNames(Refused):
         names: The dotted names that are missing, if they are known.
     """
 
-    def __init__(self, message: str, names: tuple[str, ...] = ()) -> None:
-        super().__init__(message)
-        self.names = names
+    names: tuple[str, ...] = ()
 
 
 class Fenced(Refused):

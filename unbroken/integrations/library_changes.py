@@ -111,13 +111,19 @@ def live_objects(*given: Any) -> list[object]:
 
 def _require_names(objects: Iterable[object], adapter: str) -> None:
     if missing := missing_names(objects):
-        raise MissingNames(f"the installed libraries have no {', '.join(missing)}", tuple(missing))
+        raise _lack_of(missing, f"the installed libraries have no {', '.join(missing)}")
     try:
         if adapter:
             importlib.import_module(adapter)
     except (ImportError, AttributeError) as error:
-        names = (getattr(error, "name", None) or "",)
-        raise MissingNames(f"{adapter} cannot be imported ({describe(error)})", names) from error
+        names = [getattr(error, "name", None) or ""]
+        raise _lack_of(names, f"{adapter} cannot be imported ({describe(error)})") from error
+
+
+def _lack_of(names: Iterable[str], message: str) -> MissingNames:
+    error = MissingNames(message)
+    error.names = tuple(names)
+    return error
 
 
 def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) -> None:
