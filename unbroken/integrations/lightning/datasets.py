@@ -34,6 +34,8 @@ class ModuleDatasets:
 
     def keeps_reloaded_loader(self) -> bool:
         """Return True if this epoch's loader exists, and was created after the first epoch."""
+        if not self._find():
+            return False  # the loader cannot depend on a data set of the module
         return self._fit._last_train_dl_reload_epoch > 0 and not self._fit._should_reload_train_dl
 
     def have_changed(self) -> bool:
