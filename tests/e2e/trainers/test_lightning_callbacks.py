@@ -6,9 +6,10 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import BackboneFinetuning, ModelPruning, StochasticWeightAveraging
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import unbroken
-from tests.scripts.lightning_run import Breaks, Net, fit, train
+from tests.scripts.lightning_run import BATCH, NUM, Breaks, Net, fit, train
 
 pytestmark = pytest.mark.long
 
@@ -63,16 +64,35 @@ CASES = {
 }
 
 
+def with_dataset(net, *, renews):
+    class WithDataset(net):
+        def __init__(self):
+            super().__init__()
+            self.rows = TensorDataset(torch.rand(NUM, 4), torch.rand(NUM, 1))
+
+        def train_dataloader(self):
+            return DataLoader(self.rows, BATCH, shuffle=True)
+
+        def on_train_epoch_end(self):
+            if renews:
+                self.rows = TensorDataset(torch.rand(NUM, 4), torch.rand(NUM, 1))
+
+    return {"net": WithDataset, "reload_dataloaders_every_n_epochs": 1}
+
+
 def result(trainer):
     return str(trainer.lightning_module), [
         (name, value.tolist()) for name, value in trainer.lightning_module.state_dict().items()
     ]
 
 
+@pytest.mark.parametrize("data", ["given", "reloaded", "renewed"])
 @pytest.mark.parametrize("case", CASES)
-def test_interrupted_in_every_epoch_and_restarted_after_the_end(tmp_path, case):
+def test_interrupted_in_every_epoch_and_restarted_after_the_end(tmp_path, case, data):
     net, callback = CASES[case]
     options = {"net": net, "max_epochs": 4, "gradient_clip_val": 0.1}
+    if data != "given":
+        options |= with_dataset(net, renews=data == "renewed")
     expected = result(fit(callback(), **options))
     for epoch, batch in [
         (0, 5),

@@ -599,7 +599,8 @@ class OwnModels:
         return {name: one.state_dict() for name, one in self._models.items()}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        self._saved = saved
+        # Until `begin`, some of the models may be missing.
+        self._saved = None if self._is_training else saved
         for name in self._models.keys() & saved:
             self._models[name].load_state_dict(saved[name])
 
