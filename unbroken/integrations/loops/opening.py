@@ -27,7 +27,7 @@ from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.resume_option import resume_arguments
 from unbroken.integrations.loops.run import LoopRun
-from unbroken.integrations.loops.setup_iterators import LOOP_PREFIX
+from unbroken.integrations.loops.setup_iterators import keep_tracking
 from unbroken.integrations.loops.sites import Bindings, Site
 from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.state.discovery.selected import Variables
@@ -78,8 +78,9 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
     # training loops inside this one get a run each.
     if not trained.models:
         return None
+    keep_tracking()
     with contextlib.ExitStack() as exits:
-        directory = exits.enter_context(training(f"{LOOP_PREFIX}{site.place}", process_rank()))
+        directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
         exits.callback(LOADERS.remove)
         exits.callback(REPEATING.clear)
         warn_of_old_libraries([*graph.objects.values(), *trained.engines])

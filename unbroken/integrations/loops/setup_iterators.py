@@ -25,9 +25,6 @@ from unbroken.worker.job_files.own_checkpoints import is_turned_off
 FIRST_LOOP_VERSION = 3
 """The first `own_data.LOOP_VERSION` whose runs track these iterators."""
 
-LOOP_PREFIX = "the loop at "
-"""How the name of a training begins if it is the script's own loop."""
-
 
 def should_track(iterable: Any) -> bool:
     """Return True for a loader that the script's next training may read with a tracked position."""
@@ -48,8 +45,13 @@ def track(iterable: Any) -> Any:
     return iterate(iterable)
 
 
+def keep_tracking() -> None:
+    """Call before the script's own loop begins its training."""
+    if _release_loaders in before_training:
+        before_training.remove(_release_loaders)
+
+
 def _release_loaders(trainer: str) -> None:
-    """Stop tracking if the training turns out to be a framework's, which tracks loaders itself."""
+    """Stop tracking, because the training is a framework's, which tracks loaders itself."""
     before_training.remove(_release_loaders)
-    if not trainer.startswith(LOOP_PREFIX):
-        LOADERS.remove()
+    LOADERS.remove()
