@@ -14,6 +14,7 @@ from unbroken.core.errors import Unsupported
 from unbroken.state import local_shards, optimizer_memory, pointers, sharded, unportable, wrappers
 from unbroken.state.flatten import flatten
 from unbroken.state.rebuild import Builder, Pieces, rebuild
+from unbroken.state.removed_parameters import RemovedParameters, is_removed, name_at
 from unbroken.state.restore import build_for
 
 _MAX_SPREAD = 4096
@@ -74,6 +75,7 @@ class OptimizerState:
         optimizer: The optimizer.
         parameters: The parameters of all models by name.
         is_flat: FSDP1 shards the parameters, and creates no state for those whose shard is empty.
+        removed: Knows the parameters that have left the models.
 
     Attributes:
         is_partitioned: Each rank has state for only some of the parameters.
@@ -86,6 +88,7 @@ class OptimizerState:
         parameters: Mapping[str, torch.Tensor],
         *,
         is_flat: bool = False,
+        removed: RemovedParameters | None = None,
     ) -> None:
         # A wrapper's state_dict() would need all ranks.
         optimizer = next(filter(is_zero, members(optimizer).values()), optimizer)
@@ -100,14 +103,21 @@ class OptimizerState:
         self._parameters = dict(parameters)
         self._names = {id(p): name for name, p in parameters.items()}
         self._members = members(optimizer)
+        self._removed = removed or RemovedParameters()
+        self._left: dict[str, torch.Tensor] = {}
         # Parameters of wrapped optimizers only, such as float32 master weights.
         self._private: dict[str, torch.Tensor] = {}
         for path, member in self._members.items():
             for i, group in enumerate(member.param_groups):
                 for j, parameter in enumerate(group["params"]):
-                    if path and id(parameter) not in self._names:
+                    if id(parameter) in self._names:
+                        continue
+                    if path:
                         name = self._names[id(parameter)] = f"{path}:{i}:{j}"
                         self._parameters[name] = self._private[name] = parameter
+                    elif self._removed.accepts(parameter):
+                        name = self._names[id(parameter)] = name_at(i, j)
+                        self._left[name] = parameter
 
     def order(self, path: str = "") -> list[list[str]]:
         """Return the parameter names of each group, in the optimizer's order.
@@ -320,7 +330,7 @@ class OptimizerState:
 
     def _live_state(self, path: str) -> dict[str, Any]:
         live = _state_of(self._members[path])
-        names = sorted(name for group in self.order(path) for name in group)
+        names = sorted({name for group in self.order(path) for name in group} - self._left.keys())
         return {
             name: values
             for name in names
@@ -422,7 +432,7 @@ class OptimizerState:
             )
         }
         wanted = [
-            [self._parameters[name] for name in sorted(group["params"], key=position.__getitem__)]
+            [self._named(name) for name in sorted(group["params"], key=position.__getitem__)]
             for group in saved
         ]
         del optimizer.param_groups[len(saved) :]
@@ -431,6 +441,14 @@ class OptimizerState:
                 group["params"] = parameters
         for i in range(len(optimizer.param_groups), len(saved)):
             optimizer.add_param_group(saved[i] | {"params": wanted[i]})
+
+    def _named(self, name: str) -> torch.Tensor:
+        if name in self._parameters or not is_removed(name):
+            return self._parameters[name]
+        if name not in self._left:
+            self._left[name] = self._removed.placeholder()
+            self._names[id(self._left[name])] = name
+        return self._left[name]
 
     def _read_state(self, pieces: Pieces, path: str) -> dict[Any, Any]:
         groups, top = self._members[path].param_groups, self._pointer(path, "state")

@@ -59,6 +59,7 @@ from unbroken.state.optimizer_state import OptimizerState
 from unbroken.state.parts import Parts, check_optimizers, check_schedulers, unknown_schedule
 from unbroken.state.precision import PrecisionChange
 from unbroken.state.rebuild import Builder
+from unbroken.state.removed_parameters import RemovedParameters
 from unbroken.state.restore import build_for, warn_of_lost_types
 from unbroken.state.rng import RngState
 from unbroken.state.tree import Item, flatten, load_into, rebuild, view
@@ -108,8 +109,10 @@ class TrainingState:
         check_optimizers(parts)
         check_schedulers(parts)
         self.notes = unknown_schedule(parts)
+        self._removed = RemovedParameters()
         for optimizer in self.optimizer_views().values():
             optimizer.groups()  # raises for a parameter that belongs to no model
+        self._removed.register(parts.optimizers.values())
         is_partitioned = any(
             optimizer.is_partitioned for optimizer in self.optimizer_views().values()
         )
@@ -551,7 +554,11 @@ class TrainingState:
             engine = self.parts.engines.get(key)
             of_engine = None if engine is None else engine.optimizer_state(key, parameters)
             found[key] = of_engine or OptimizerState(
-                key, self.parts.optimizers[key], parameters, is_flat=self._flat.placement == "FSDP1"
+                key,
+                self.parts.optimizers[key],
+                parameters,
+                is_flat=self._flat.placement == "FSDP1",
+                removed=self._removed,
             )
         return found
 

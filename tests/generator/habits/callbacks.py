@@ -108,6 +108,23 @@ habit(
 )
 habit(
     "state",
+    "replaced_baseline",
+    30,
+    "rl4co",
+    needs="lightning",
+    callbacks="""
+    class Challenge(lightning.Callback):
+        def setup(self, trainer, module, stage):
+            module.baseline = torch.nn.Linear(5, 1)
+
+        def on_train_epoch_end(self, trainer, module):
+            module.baseline = torch.nn.Linear(5, 1)
+
+    callbacks.append(Challenge())
+    """,
+)
+habit(
+    "state",
     "new_dataset_each_epoch",
     30,
     "rl4co",

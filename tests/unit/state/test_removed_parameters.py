@@ -1,0 +1,48 @@
+"""A script replaces a submodule during training, and its optimizer keeps the old parameters."""
+
+import pytest
+import torch
+from torch import nn
+
+from tests.rigs.scripts_in_process import Script
+from tests.rigs.step_rank import pieces_of, stack_of
+
+REPLACEMENTS = {
+    "a copy that is not trained": "model.extra = copy.deepcopy(model.extra)",
+    "a trained layer": "model[0] = copy.deepcopy(model[0])",
+    "a trained layer, whose copy is trained": """model[0] = copy.deepcopy(model[0])
+    optimizer.add_param_group({"params": list(model[0].parameters())})""",
+}
+
+TEXT = """
+model.extra = torch.nn.Identity()
+model.extra.weight = torch.nn.Parameter(torch.ones(2))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+for epoch in range(4):
+    for step in range(3):
+        update(torch.randn(4, 8))
+    {}
+result = [group["params"] for group in optimizer.state_dict()["param_groups"]]
+"""
+
+
+@pytest.mark.parametrize("replacement", REPLACEMENTS.values(), ids=REPLACEMENTS)
+def test_snapshots_go_on_and_a_resume_is_exact(tmp_path, capsys, replacement):
+    script = Script(tmp_path, TEXT.format(replacement))
+    expected = script.plain()
+    script.attached(5, every=1)
+    script.attached(4, every=1)
+    assert script.attached() == expected and script.num_updates <= 5
+    assert "WARNING" not in capsys.readouterr().err and not script.findings()
+
+
+def test_a_parameter_that_is_still_updated_outside_the_model_is_refused():
+    model = nn.Sequential(nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters())
+    state = stack_of(model, optimizer)
+    old, model[0] = model[0], nn.Linear(2, 2)
+    pieces_of(state)
+    old(torch.ones(2)).sum().backward()
+    optimizer.step()
+    with pytest.raises(ValueError, match="not in model="):
+        pieces_of(state)
