@@ -367,8 +367,10 @@ class FileKeeper:
         """Settle each backup whose launcher was killed, and whose index is therefore unlocked."""
         for folder in self._folders("repeat-*"):
             with contextlib.suppress(OSError), open(os.path.join(folder, INDEX), "rb+") as index:
+                # The owner of an empty index may be about to lock it.
                 if (
-                    try_lock(index.fileno(), required=False)
+                    index.read(1)
+                    and try_lock(index.fileno(), required=False)
                     and (backup := VersionStore(folder)).files
                 ):
                     self._compare(backup, Comparison())

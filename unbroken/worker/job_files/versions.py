@@ -216,11 +216,19 @@ class VersionStore:
             is_copied = kept.size <= SMALL_BYTES or (kept.is_stream and not self._is_lasting)
             if fits and is_copied and copy(kept.path, kept.copy):
                 left[kept.is_stream] -= kept.size
+                self._describe_as_copied(kept)
             elif self._is_lasting:  # a link would keep a deleted file's space
                 continue
             elif not _reflink(kept.path, kept.copy) and not link(kept.path, kept.copy):
                 failed.append(kept)
         return failed
+
+    def _describe_as_copied(self, kept: Kept) -> None:
+        """Correct an entry whose file has changed before the copy, as another node may do."""
+        if kept.is_at(kept.copy) or kept.is_at(kept.path):
+            return
+        if status := status_of(kept.copy):
+            self.note([replace(kept, size=status.st_size, mtime_ns=status.st_mtime_ns, sample="")])
 
     def remove_empty_folders(self) -> None:
         """Remove the side folders that hold nothing any more."""
