@@ -4,9 +4,11 @@
 """
 
 import json
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import pandas as pd
 import torch
 from torch import nn
 
@@ -48,13 +50,28 @@ def test_the_stored_private_state_is_restored():
     assert vars(callback) == {"_last_step": 4, "rates": {"lr": [0.5]}}
 
 
+def table(name):
+    return SimpleNamespace(names=pd.Index([name]))
+
+
+def test_the_stored_digest_of_a_table_tells_it_from_another(caplog):
+    stored = json.loads(GOLDEN.read_text())["table"]
+    stored["node"] = bytes.fromhex(stored["node"])
+    for name, num_warnings in (("same", 0), ("other", 1)):
+        objects = ObjectCodec()
+        with_live(stored, partial(table, name), objects, "golden")
+        objects.report_missing()
+        assert caplog.text.count("golden.names") == num_warnings
+
+
 if __name__ == "__main__":
     History.__module__ = "tests.golden.test_objects"
     trained = nn.Sequential(nn.Linear(1, 1))
     objects = storable(state_of(trained, 2.0), "state", ObjectCodec(trained))
     private = {"values": {"_last_step": 4}, "packed": {"rates": packing.encode({"lr": [0.5]})}}
+    of_table = storable(table("same"), "state", ObjectCodec())
     text = json.dumps(
-        {"objects": objects, "private": private},
+        {"objects": objects, "private": private, "table": of_table},
         default=lambda value: value.hex() if type(value) is bytes else value.tolist(),
     )
     GOLDEN.write_text(text + "\n")
