@@ -70,7 +70,8 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         script = Script(Path(), TEXT)
         script.attached(8, every=1)
-        subprocess.run([sys.executable, *"-m unbroken prune run --keep 1".split()], check=True)
+        prune = [sys.executable, "-m", "unbroken", "prune", "run", "--keep", "1"]
+        subprocess.run(prune, check=True)
         shutil.rmtree(RUN, ignore_errors=True)
         left_out = shutil.ignore_patterns(".*", "writer.json", "metrics.jsonl", "skipped")
         shutil.copytree(script.run, RUN, ignore=left_out)
