@@ -123,6 +123,13 @@ def no_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def no_earlier_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lightning's `seed_everything` exports its seed, which would reorder later tests' data."""
+    for name in ("PL_GLOBAL_SEED", "PL_SEED_WORKERS"):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.fixture(autouse=True)
 def protected_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that has lost one training's run protects no later loop."""
     monkeypatch.setattr("unbroken.worker.job_files.own_checkpoints._is_turned_off", False)
