@@ -460,6 +460,14 @@ def test_check_takes_an_attached_command(tmp_path):
     assert job.outcome["verdict"] == "exact" and not job.run.exists()
 
 
+@pytest.mark.parametrize(
+    "launch", ["--nnodes 2 -- torchrun", "-- torchrun --nnodes 2 --rdzv-backend c10d"]
+)
+def test_check_does_not_wait_for_a_second_node(tmp_path, launch):
+    command = ["python", "-m", "unbroken", "check", "--attach", "run", *launch.split(), TRAINER]
+    assert "unbroken check runs on one node" in Job(tmp_path, command).finish(1).errors
+
+
 @pytest.mark.warm
 def test_the_tutorials_script_is_checked_and_survives_a_kill(tmp_path):
     command = ["python", ROOT / "examples" / "plain_trainer.py", "out", "12"]

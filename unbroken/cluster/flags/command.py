@@ -26,6 +26,7 @@ from unbroken.compat.torchrun import distributed, newer_option, node_range, work
 from unbroken.core.errors import Refused
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.launch.attachment import Attachment
+from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.options.attached import NEEDS_RUN
 from unbroken.core.options.policy_options import (
     COMPENSATIONS,
@@ -300,6 +301,11 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
             config: LaunchConfig = distributed().run.config_from_args(args)[0]
         else:
             config = cast("LaunchConfig", CommandConfig.of(args))
+        if config.min_nodes > 1 and trial_in_force() is not None:  # no other node could join it
+            raise ValueError(
+                f"unbroken check runs on one node, but the command asks for {config.min_nodes}. "
+                "Start it on one node, with --nnodes 1 before the --"
+            )
         if on_signal := settings["on_signal"].value:
             config.rdzv_configs.setdefault("on_signal", on_signal)
         name = settings["health_node"].value
