@@ -59,9 +59,9 @@ def command(
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Check from the stored bytes that every step and every sample counted once.
+    """Verify the stored bytes, and that each step was applied once.
 
-    Exits with 1 if that cannot be shown.
+    With `Batches` or `Sampler`, also check each step's samples. Exits with 1 if a check fails.
     """
     with errors_as_exit_codes(as_json):
         with showing_progress("Certifying", as_json):
@@ -210,7 +210,10 @@ def _print_details(certificate: Certificate) -> None:
     for claim in certificate.unchecked:
         console().print(f"not checked: {claim}")
     if certificate.certified and certificate.grade == "sequence":
-        console().print("To test for the grade exact, pass --against with an uninterrupted run.")
+        console().print(
+            "To test for the grade exact, train again under unbroken without a failure, and pass "
+            "that run folder to --against."
+        )
 
 
 def _print_verdict(certificate: Certificate, *, details: bool) -> None:

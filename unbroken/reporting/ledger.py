@@ -654,8 +654,8 @@ def _overhead(attempts: Sequence[Attempt]) -> tuple[float | None, list[str]]:
         return share, [f"unbroken took {share:.1%} of the time of rank 0's training thread."]
     share = (spent_s - early_s) / (of_s - early_of_s)
     return share, [
-        f"unbroken took {share:.1%} of the time of rank 0's training thread, and before that "
-        f"{early_s:.1f} s of the first {early_of_s:.0f} s of training."
+        f"unbroken took {early_s:.1f} s of the first {early_of_s:.0f} s of training, and after "
+        f"that {share:.1%} of the time of rank 0's training thread."
     ]
 
 

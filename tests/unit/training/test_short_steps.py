@@ -107,7 +107,7 @@ def test_few_steps_wait_for_the_device_and_all_are_journalled(directory, loop, m
     assert last["early_of_s"] == events(directory, "overhead")[0].facts["of_s"] < last["of_s"]
     share = (last["seconds"] - last["early_seconds"]) / (last["of_s"] - last["early_of_s"])
     note = read_ledger(Repository.open(DiskTier(str(directory)))).notes[-1]
-    assert f"unbroken took {share:.1%}" in note and f"{last['early_seconds']:.1f} s" in note
+    assert f"after that {share:.1%}" in note and f"{last['early_seconds']:.1f} s" in note
 
 
 def test_the_loss_saves_and_a_break_do_not_wait_for_the_next_read(directory, loop):
