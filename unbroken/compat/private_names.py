@@ -38,6 +38,7 @@ TORCH: Names = {
     """,
     "torch.utils.data.dataloader:_SingleProcessDataLoaderIter": "_dataset_fetcher",
     "torch.utils.data._utils.fetch": "_MapDatasetFetcher _IterableDatasetFetcher",
+    "torch.utils.data._utils.worker": "_IterableDatasetStopIteration",
 }
 """What every job needs. Its loaders may appear only later, or inside others."""
 

@@ -44,9 +44,12 @@ from unbroken.state.rng import RngState
 
 _EPOCH_NAMES = ("epoch", "_epoch")
 
+_TorchStreamEnd: Any = getattr(torch_worker, "_IterableDatasetStopIteration", object)
+"""If torch renames it, this module must still import, so that `private_names` can report that."""
+
 
 @dataclass(frozen=True)
-class _StreamEnd(torch_worker._IterableDatasetStopIteration):
+class _StreamEnd(_TorchStreamEnd):  # type: ignore[misc]
     """Torch's message that a worker's stream has ended, with the worker's state."""
 
     state: bytes
