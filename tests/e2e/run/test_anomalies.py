@@ -400,7 +400,9 @@ def test_stop_ends_the_run_at_the_first(directory: Path, kind: str) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", unbroken.SaveWarning)
         run.close()
-    assert commits(directory)[-1].step == 10
+    # The agent persists the rescued step in its own time, unless that holds the bad gradient.
+    end_agent(directory)
+    assert commits(directory)[-1].step == (12 if kind == "loss" else 10)
 
 
 # -- scalers, plain loops --------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import unbroken
 from tests.rigs.fake_trainer import FakeJob, status
 from tests.rigs.journals import journal
 from tests.rigs.launch import finish
-from tests.rigs.tiny_run import commits, loss_of, open_run
+from tests.rigs.tiny_run import commits, end_agent, loss_of, open_run
 from tests.rigs.torture_runs import launch, reference
 from tests.rigs.waiting import wait_until
 from unbroken.core.ports import arm
@@ -52,6 +52,7 @@ def test_only_saves_and_closing_persist_a_snapshot(directory):
         if run.completed % 4 == 0:
             run.save(wait=True)
     run.close()
+    end_agent(directory)  # it may not have written the last events yet
     assert [commit.step for commit in commits(directory)] == [0, 4, 8, 9]
     assert {5, 9} <= {
         record["step"] for record in journal(directory) if record.get("name") == "captured"
