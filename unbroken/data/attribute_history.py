@@ -125,7 +125,7 @@ class AttributeHistory:
         for name in attributes.keys() | self._ids.keys():
             value = attributes.get(name, ABSENT)
             if name not in self.changed:
-                if type(value) in KINDS or name in self._ignored or _is_of_process(name, value):
+                if type(value) in KINDS or name in self._ignored or is_of_process(name, value):
                     continue
                 is_loaded = name in self.replaced and type(value) not in SCALARS
                 if not is_loaded and self.is_initial(name, value):
@@ -241,7 +241,7 @@ def _is_empty(value: Any) -> bool:
     return isinstance(value, _GROWABLE) and not value
 
 
-def _is_of_process(name: str, value: Any) -> bool:
+def is_of_process(name: str, value: Any) -> bool:
     """Return True for a time or a pid. Saving it would make two equal runs differ."""
     if type(value) is float:
         return bool(STATISTICS.search(name)) or abs(value - unix_time(SystemClock())) < _YEAR_S

@@ -157,7 +157,7 @@ class DatasetState:
         self._fetches = fetches
         self._is_worker = fetches is Fetches.IN_THIS_WORKER
         self._is_stream = is_stream
-        self._objects = {key: owner for key, owner in members.items() if _is_watched(owner)}
+        self._objects = {key: owner for key, owner in members.items() if is_watched(owner)}
         self._histories = {key: self._history_of(owner) for key, owner in self._objects.items()}
         self.has_objects = bool(self._objects)
 
@@ -519,7 +519,7 @@ def _spell(attributes: Collection[Name]) -> list[str]:
     return sorted({f"{key.partition(' ')[0]}.{name}" for key, name in attributes})
 
 
-def _is_watched(owner: Any) -> bool:
+def is_watched(owner: Any) -> bool:
     """Of the libraries' objects, only datasets count: a `Subset` may get other indices."""
     kind: Any = type(owner)
     if issubclass(kind, IterDataPipe) and kind.__module__.startswith("torch."):

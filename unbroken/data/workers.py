@@ -37,6 +37,7 @@ from unbroken.data.fetch_watch import begin_noting_files
 from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.order_state import OrderState
 from unbroken.data.source import WorkerStart, end_workers
+from unbroken.data.worker_copies import Assigned, WorkerCopies
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.state.packing import decode, encode
@@ -65,6 +66,7 @@ class _InWorker:
     saved: dict[int, bytes]
     is_persistent: bool
     tolerates_errors: bool
+    assigned: Assigned | None
 
     @cached_property
     def _sources(self) -> tuple[int, RngState, OrderState]:
@@ -141,9 +143,11 @@ class _InWorker:
         self._begin_fetch()
         if self.is_persistent:
             state["seed"] = info.seed
+        if self.assigned is not None:
+            state["assigned"] = self.assigned
         if self.is_persistent and not isinstance(info.dataset, IterableDataset):
-            # `set_epoch` does not reach a running worker's copy of the dataset, but it would reach
-            # a restarted one's.
+            # `WorkerCopies` misses a `set_epoch` before the loader was first seen, and in the runs
+            # of 0.5.0 and earlier.
             attributes = getattr(info.dataset, "__dict__", {})
             state["epochs"] = {
                 name: attributes[name] for name in _EPOCH_NAMES if type(attributes.get(name)) is int
@@ -303,6 +307,8 @@ class ResumableWorkers:
         self._losses: Losses = (
             loader._iterator.losses if isinstance(loader._iterator, _Batches) else Losses()
         )
+        self._copies = WorkerCopies(loader) if loader.persistent_workers else None
+        self._assigned: Assigned | None = None
 
     @property
     def mismatch(self) -> list[Finding]:
@@ -365,7 +371,7 @@ class ResumableWorkers:
                 "replaced, so their random augmentation differs from that of the script without "
                 "unbroken."
             )
-            self.loader._iterator = self._start_idle()
+            self.loader._iterator = self._start(**self._idle_options())
             self._were_running = False
         self.drain()
         self.states.begin(position)
@@ -386,26 +392,40 @@ class ResumableWorkers:
         self._were_running = False
         self._is_expected = False
         if not were_running:
+            self._assigned = None if self._copies is None else self._copies.assigned()
             return self._start()
         # Idle workers would call a stream's `__iter__` once too often.
         if isinstance(loader.dataset, IterDataPipe):
-            return self._start(generator=_draw_pipe_seed(loader.generator))
+            return self._start_again(generator=_draw_pipe_seed(loader.generator))
         if isinstance(loader.dataset, IterableDataset):
-            return self._start(generator=_spare_generator())
-        batches = self._start_idle()
+            return self._start_again(generator=_spare_generator())
+        batches = self._start_again(**self._idle_options())
         batches._reset(loader)
         return batches
 
-    def _start_idle(self) -> _Batches:
-        """Start workers without using the sampler or the script's generators."""
+    def _start_again(self, **overrides: Any) -> _Batches:
+        """Start the successors of persistent workers, with the dataset that those had."""
+        saved = next(filter(None, self.states.latest.values()), None)
+        self._assigned = None if saved is None else decode(saved).get("assigned")
+        if self._copies is None or self._assigned is None:
+            return self._start(**overrides)
+        with self._copies.as_at_first_start(self._assigned):
+            return self._start(**overrides)
+
+    def _idle_options(self) -> dict[str, Any]:
+        """With these, workers start without using the sampler or the script's generators."""
         sampler = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
-        return self._start(generator=_spare_generator(), **{sampler: []})
+        return {"generator": _spare_generator(), sampler: []}
 
     def _start(self, **overrides: Any) -> _Batches:
         loader = self.loader
         user_hooks = WorkerStart(loader.worker_init_fn), loader.collate_fn
         hooks = _InWorker(
-            *user_hooks, dict(self.states.latest), loader.persistent_workers, self.tolerates_errors
+            *user_hooks,
+            dict(self.states.latest),
+            loader.persistent_workers,
+            self.tolerates_errors,
+            self._assigned,
         )
         datasets = [decode(state).get("dataset", b"") for state in hooks.saved.values() if state]
         self._losses.add(attribute for saved in datasets for attribute in left_out_of(saved))

@@ -1,4 +1,4 @@
-"""Streams resume exactly in persistent workers, which keep their copy from epoch to epoch."""
+"""Data resumes exactly in persistent workers, which keep their copy from epoch to epoch."""
 
 import pytest
 
@@ -54,5 +54,47 @@ def test_a_stream_that_tidies_up_after_its_last_batch_resumes_exactly(
     expected = script.plain()
     assert script.attached(fail_after=8) is None
     assert script.attached(fail_after=7, every=2) is None
+    assert script.attached() == expected
+    assert script.findings() == []
+
+
+ROWS = """
+    class Rows(torch.utils.data.{base}):
+        def __init__(self):
+            self.level, self.transform = 1.0, torch.sin
+        def __len__(self):
+            return 6
+        def __getitem__(self, index):
+            return self.transform(torch.rand(8) * self.level + index)
+        def __iter__(self):
+            return map(self.__getitem__, range(6))
+    rows = Rows()
+    loader = DataLoader(rows, 2, num_workers=1, persistent_workers=True)
+    for epoch in range(4):
+        {before}
+        for batch in loader:
+            update(batch)
+        {after}
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("base", ["Dataset", "IterableDataset"])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("pass", "rows.level *= 0.7"),
+        ("rows.level = 0.5 + epoch", "pass"),
+        ("if epoch: rows.transform = torch.cos", "pass"),
+        ("rows.transform = torch.cos", "pass"),
+    ],
+)
+def test_a_restarted_worker_misses_the_scripts_changes_as_the_first_did(
+    tmp_path, base, before, after
+):
+    script = Script(tmp_path, ROWS.format(base=base, before=before, after=after))
+    expected = script.plain()
+    for fail_after in (4, 3, 4):  # at an epoch's end, and inside the next two
+        assert script.attached(fail_after, every=1) is None
     assert script.attached() == expected
     assert script.findings() == []

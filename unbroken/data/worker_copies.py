@@ -1,0 +1,83 @@
+"""Give restarted persistent workers the dataset that the first ones had.
+
+Such a worker copies the dataset once, and never sees what the script assigns to it afterwards. A
+restart makes its copy in a later epoch, when the script has assigned other values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from unbroken.data.attribute_history import ABSENT, is_of_process
+from unbroken.data.dataset_state import Name, is_watched
+from unbroken.data.loader_graph import LoaderGraph
+from unbroken.data.summaries import size_bytes
+from unbroken.state.packing import SCALARS, decode, encode
+
+MAX_BYTES = 1 << 12
+"""Of one value. It travels with each batch."""
+
+Assigned = dict[Name, bytes | None]
+"""The attributes that the script had assigned when the first workers started, with their values if
+these could be stored.
+"""
+
+
+class WorkerCopies:
+    """Remembers the attributes below a loader as the script's set-up has made them."""
+
+    def __init__(self, loader: Any) -> None:
+        members = LoaderGraph([loader.dataset, loader.collate_fn]).members
+        self._live = {key: vars(owner) for key, owner in members.items() if is_watched(owner)}
+        self._initial = {key: dict(live) for key, live in self._live.items()}
+
+    def assigned(self) -> Assigned:
+        """Call when the first workers start."""
+        return {
+            name: encode(value) if _is_setting(value) else None
+            for name, value in self._changed().items()
+        }
+
+    @contextmanager
+    def as_at_first_start(self, assigned: Assigned) -> Iterator[None]:
+        """Put those values back while workers start. One that was not stored stays as it is."""
+        earlier = {
+            (key, name): self._initial[key].get(name, ABSENT)
+            for key, name in self._changed().keys() - assigned.keys()
+        }
+        earlier |= {
+            (key, name): decode(data)
+            for (key, name), data in assigned.items()
+            if data is not None and key in self._live
+        }
+        present = {(key, name): self._live[key].get(name, ABSENT) for key, name in earlier}
+        self._assign(earlier)
+        try:
+            yield
+        finally:
+            self._assign(present)
+
+    def _changed(self) -> dict[Name, Any]:
+        found = {}
+        for key, live in self._live.items():
+            for name in sorted(live.keys() | self._initial[key].keys()):
+                value = live.get(name, ABSENT)
+                is_new = value is not self._initial[key].get(name, ABSENT)
+                if is_new and not is_of_process(name, value):
+                    found[key, name] = value
+        return found
+
+    def _assign(self, values: dict[Name, Any]) -> None:
+        for (key, name), value in values.items():
+            if value is ABSENT:
+                self._live[key].pop(name, None)
+            else:
+                self._live[key][name] = value
+
+
+def _is_setting(value: Any) -> bool:
+    """Return True for a few scalars. A tensor may be in shared memory, where workers do see it."""
+    items = value if type(value) in (list, tuple) and len(value) <= MAX_BYTES else [value]
+    return SCALARS.issuperset(map(type, items)) and size_bytes(value) <= MAX_BYTES
