@@ -712,6 +712,15 @@ BUCKET_ORDER = Declaration(
     registered_in="training/own_loops/ddp_buckets",
 )
 
+REMOVED_PARAMETERS = Declaration(
+    Feature.RUN,
+    "register_post_accumulate_grad_hook",
+    "Notice if a parameter that has left the model is still trained.",
+    FROM_TRAINING,
+    is_permanent=True,
+    registered_in="state/removed_parameters",
+)
+
 BUCKET_REPLAY = Declaration(
     Feature.RUN,
     "<ddp>._run_ddp_forward",

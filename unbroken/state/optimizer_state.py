@@ -111,8 +111,8 @@ class OptimizerState:
             for i, group in enumerate(member.param_groups):
                 for j, parameter in enumerate(group["params"]):
                     if id(parameter) in self._names:
-                        continue
-                    if path:
+                        self._removed.known.add(id(parameter))
+                    elif path:
                         name = self._names[id(parameter)] = f"{path}:{i}:{j}"
                         self._parameters[name] = self._private[name] = parameter
                     elif self._removed.accepts(parameter):

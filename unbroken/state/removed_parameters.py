@@ -7,10 +7,7 @@ restore puts empty parameters there.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 import torch
-from torch.optim import Optimizer
 
 _PREFIX = ":"
 
@@ -26,26 +23,30 @@ def is_removed(name: str) -> bool:
 
 
 class RemovedParameters:
-    """Tells a removed parameter from one whose module the script has never registered."""
+    """Tells a removed parameter from one whose module the script has never registered.
+
+    Attributes:
+        known: The ids of the optimizers' parameters that have been seen in a model.
+    """
 
     def __init__(self) -> None:
-        self._registered: set[int] = set()
-        self._versions: dict[int, int] = {}
-
-    def register(self, optimizers: Iterable[Optimizer]) -> None:
-        """Call while the optimizers hold only parameters of the models."""
-        for optimizer in optimizers:
-            for group in getattr(optimizer, "param_groups", ()):
-                self._registered.update(map(id, group["params"]))
+        self.known: set[int] = set()
+        self._watched: set[int] = set()
 
     def accepts(self, parameter: torch.Tensor) -> bool:
-        """Return True if this parameter of no model was registered, and is no longer updated."""
-        if id(parameter) not in self._registered:
+        """Return True if this parameter of no model is known, and has had no gradient since."""
+        if id(parameter) not in self.known:
             return False
-        return self._versions.setdefault(id(parameter), parameter._version) == parameter._version
+        if parameter.requires_grad and id(parameter) not in self._watched:
+            self._watched.add(id(parameter))
+            parameter.register_post_accumulate_grad_hook(self._forget)  # type: ignore[no-untyped-call]
+        return True
 
     def placeholder(self) -> torch.Tensor:
         """Return a parameter for the position of a removed one."""
         parameter = torch.nn.Parameter(torch.empty(0))
-        self._registered.add(id(parameter))
+        self.known.add(id(parameter))
         return parameter
+
+    def _forget(self, parameter: torch.Tensor) -> None:
+        self.known.discard(id(parameter))

@@ -112,7 +112,6 @@ class TrainingState:
         self._removed = RemovedParameters()
         for optimizer in self.optimizer_views().values():
             optimizer.groups()  # raises for a parameter that belongs to no model
-        self._removed.register(parts.optimizers.values())
         is_partitioned = any(
             optimizer.is_partitioned for optimizer in self.optimizer_views().values()
         )

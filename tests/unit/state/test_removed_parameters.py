@@ -36,9 +36,31 @@ def test_snapshots_go_on_and_a_resume_is_exact(tmp_path, capsys, replacement):
     assert "WARNING" not in capsys.readouterr().err and not script.findings()
 
 
-def test_a_parameter_that_is_still_updated_outside_the_model_is_refused():
+@pytest.mark.parametrize("replacement", REPLACEMENTS.values(), ids=REPLACEMENTS)
+def test_so_they_do_after_several_replacements_in_one_process(tmp_path, capsys, replacement):
+    script = Script(tmp_path, TEXT.format(replacement))
+    expected = script.plain()
+    script.attached(11, every=1)
+    assert script.attached() == expected and script.num_updates <= 3
+    assert "WARNING" not in capsys.readouterr().err and not script.findings()
+
+
+class WritesData(torch.optim.Optimizer):
+    """Leaves the parameters' versions as they are, as optimizers did before torch 1.5."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            if parameter.grad is not None:
+                parameter.data -= parameter.grad
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SGD, WritesData])
+def test_a_parameter_that_is_still_updated_outside_the_model_is_refused(kind):
     model = nn.Sequential(nn.Linear(2, 2))
-    optimizer = torch.optim.SGD(model.parameters())
+    optimizer = kind(model.parameters())
     state = stack_of(model, optimizer)
     old, model[0] = model[0], nn.Linear(2, 2)
     pieces_of(state)
