@@ -184,7 +184,7 @@ def _show_run(
                 if cost is not None:
                     _print_cost(cost)
                 if health is not None:
-                    _print_health(health, now_s)
+                    _print_health(health, status.nodes, now_s)
                 if outlook is not None:
                     console().print(outlook.text)
             if not watch:
@@ -306,12 +306,12 @@ def _print_concerns(status: Status) -> None:
         out.print(styled(status.late.text, "bold"))
 
 
-def _print_health(health: JobHealth, now_s: float) -> None:
+def _print_health(health: JobHealth, num_nodes: int, now_s: float) -> None:
     out = console()
-    counts = ", ".join(
-        f"{count} {state}"
-        for state, count in Counter(verdict.state for verdict in health.nodes).items()
-    )
+    states = Counter[str](verdict.state for verdict in health.nodes)
+    # A node's first report may come just after node 0's review.
+    states["not checked"] = num_nodes - max(len(health.ranks), len(health.nodes))
+    counts = ", ".join(f"{count} {state}" for state, count in states.items() if count > 0)
     out.print(f"\nnode health: {counts} (checked {duration(max(0, now_s - health.checked_s))} ago)")
     for drain in health.drains:
         out.print(

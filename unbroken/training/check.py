@@ -52,6 +52,9 @@ PARENT_WAIT_S = 10.0
 FAILED_PARENT_WAIT_S = 60.0
 """Likewise if they have exited by themselves. The launcher may still be diagnosing a failure."""
 
+USAGE_EXIT_CODE = 2
+
+REFUSED = "the command was refused"
 FAILED_WITHOUT_RESTART = (
     "the job has failed before any restart. If the plain command gets past this point, the error "
     "is unbroken's"
@@ -346,7 +349,7 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
         if has_failed and not Path(trial.end_file).exists():
             errors.seek(0)
             tail = errors.read()[-OUTPUT_TAIL_CHARS:]
-            raise CheckFailed(f"{_describe_failure(trial)}:\n{tail}")
+            raise CheckFailed(f"{_describe_failure(trial, code)}:\n{tail}")
 
 
 def _has_finished(trial: Trial) -> bool:
@@ -357,10 +360,10 @@ def _has_finished(trial: Trial) -> bool:
     return is_finished(last_events(run.tier, run.lineage, run.log.state.generations))
 
 
-def _describe_failure(trial: Trial) -> str:
+def _describe_failure(trial: Trial, exit_code: int) -> str:
     """An attached script has no code for our resume, and the others may have."""
     if trial.copies:
-        return FAILED_WITHOUT_RESTART
+        return REFUSED if exit_code == USAGE_EXIT_CODE else FAILED_WITHOUT_RESTART
     text = FAILED_IN_OUR_RESTORE if trial.files else FAILED_AFTER_RESTART
     return text.format(step=trial.kill_step)
 

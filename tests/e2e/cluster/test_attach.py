@@ -465,7 +465,8 @@ def test_check_takes_an_attached_command(tmp_path):
 )
 def test_check_does_not_wait_for_a_second_node(tmp_path, launch):
     command = ["python", "-m", "unbroken", "check", "--attach", "run", *launch.split(), TRAINER]
-    assert "unbroken check runs on one node" in Job(tmp_path, command).finish(1).errors
+    errors = Job(tmp_path, command).finish(1).errors
+    assert "unbroken check runs on one node" in errors and "has failed" not in errors
 
 
 @pytest.mark.warm
