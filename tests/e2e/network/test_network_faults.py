@@ -172,11 +172,11 @@ def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_t
             return addresses
 
         cluster.until(
-            lambda: len(ports()) >= 9,
-            "2 stores, 1 coordinator, and a launcher, an agent and a monitor on each node",
+            lambda: len(ports()) >= 11,
+            "2 stores, 1 coordinator, and on each node a launcher, a monitor and 2 of the agent",
         )
         addresses = ports()
-        assert [address.ip for address in addresses] == ["127.0.0.1"] * 9, (
+        assert [address.ip for address in addresses] == ["127.0.0.1"] * 11, (
             "SECURITY.md lists every port"
         )
         for address in addresses:
