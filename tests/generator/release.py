@@ -82,6 +82,12 @@ class UpgradeTrial(Trial):
             outcome.problems.append(f"{repeated} steps were repeated after a stop")
         return outcome
 
+    def _write_files(self):
+        """An upgrade leaves each program at its path, which is part of a shell script's command."""
+        super()._write_files()
+        (self._folder / "bin").mkdir(exist_ok=True)
+        shutil.copy(self._runner.programs(self._program, True) / "torchrun", self._folder / "bin")
+
     def _relaunch(self):
         old, new = (
             str(one.programs(self._program, True)) for one in (self._runner, self._checkout)

@@ -170,7 +170,7 @@ class Trial(contextlib.ExitStack):
         env = self._runner.env | self._program.env
         programs = self._runner.programs(self._program, self._is_attached)
         env |= {
-            "PATH": f"{programs}:{self._folder}/bin:{env['PATH']}",
+            "PATH": f"{self._folder}/bin:{programs}:{env['PATH']}",
             "PYTHONPATH": f"{env['PYTHONPATH']}:{self._folder}/site-packages",
             "PROGRESS_SOCKET": self._listener.getsockname(),
             "XDG_RUNTIME_DIR": self._scratch,
