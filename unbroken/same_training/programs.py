@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from datetime import date, timedelta
 from typing import NamedTuple
@@ -81,12 +82,23 @@ class Description(NamedTuple):
 
 
 def describe(
-    argv: Sequence[str], variables: Mapping[str, str], inherited: Mapping[str, str]
+    argv: Sequence[str],
+    variables: Mapping[str, str],
+    inherited: Mapping[str, str],
+    stored: Collection[str],
 ) -> Description:
-    """Describe a program by what tells it from the command's others, at any launch."""
+    """Describe a program by what tells it from the command's others, at any launch.
+
+    The place of the Python environment does not, except in the `stored` words of 0.5.0 and earlier.
+    """
+    installed = re.compile(re.escape(sys.prefix) + "/(?=bin/|lib/)")
+
+    def whole_digest(text: str) -> str:
+        return short_digest(without_launch(text, inherited))
 
     def digest(text: str) -> str:
-        return short_digest(without_launch(text, inherited))
+        whole = whole_digest(text)
+        return whole if whole in stored else whole_digest(installed.sub("", text))
 
     pairs = itertools.pairwise(["", *without_addresses(argv)])
     arguments = [word if word.startswith("--") else f"{before} {word}" for before, word in pairs]
@@ -104,4 +116,4 @@ def describe(
             word: digest(_DATE.sub("", text)) for word, text in texts.items() if _DATE.search(text)
         },
     )
-    return Description(argv[0], digest("\0".join(arguments)), words, texts)
+    return Description(argv[0], whole_digest("\0".join(arguments)), words, texts)

@@ -3,6 +3,7 @@
 import itertools
 import os
 import shutil
+import sys
 from datetime import date
 
 import pytest
@@ -24,6 +25,7 @@ class Sweep:
         self.folder = folder
         self.finished = set()
         self.said = []
+        self.program = "train.py"
         self.launch()
 
     def launch(self, command="job.sh"):
@@ -36,7 +38,7 @@ class Sweep:
     def train(self, arguments, *, finishes=True, reads=("SEED",), **variables):
         """Return the training's number, or the refusal."""
         pid = next(PIDS)
-        self.launcher.answer(pid, Starting(["train.py", *arguments.split()], variables))
+        self.launcher.answer(pid, Starting([self.program, *arguments.split()], variables))
         answer = self.launcher.answer(os.getpid(), Training(None, True, True, placeholder=pid))
         self.is_guess = answer.is_guess
         if answer.refusal:
@@ -79,6 +81,23 @@ def test_a_relaunch_finds_each_run_although_the_script_skips_or_reorders(sweep, 
     assert [train(seed) for seed in order] == list(map(int, order))
     skipped = sweep.launcher.left_out(has_trained=True, has_opened=True)
     assert ("run-2 was not opened. The program" in skipped) == ("2" not in order)
+
+
+@pytest.mark.parametrize("program", ["bin/torchrun", "lib/python3.11/site-packages/trl/sft.py"])
+def test_an_installed_program_finds_its_runs_from_another_environment(sweep, monkeypatch, program):
+    for prefix in ("/envs/old", "/envs/new"):
+        monkeypatch.setattr(sys, "prefix", prefix)
+        sweep.program = f"{prefix}/{program}"
+        sweep.launch()
+        assert [sweep.train("--seed 1"), sweep.train("--seed 2", finishes=False)] == [1, 2]
+
+
+def test_runs_that_have_stored_its_whole_path_are_found_too(sweep, monkeypatch):
+    sweep.program = "/envs/old/bin/torchrun"
+    assert [sweep.train("--seed 1"), sweep.train("--seed 2", finishes=False)] == [1, 2]
+    monkeypatch.setattr(sys, "prefix", "/envs/old")
+    sweep.launch()
+    assert [sweep.train("--seed 2"), sweep.train("--seed 1")] == [2, 1]
 
 
 @pytest.mark.parametrize("command", ["job.sh", "edited.sh"])

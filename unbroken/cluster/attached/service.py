@@ -199,7 +199,8 @@ class AttachedCommand:
         placeholder = request.placeholder
         match request:
             case messages.Starting():
-                description = describe(request.argv, request.variables, whole_environment())
+                stored = {word for note in self._runs.notes().values() for word in note.words}
+                description = describe(request.argv, request.variables, whole_environment(), stored)
                 numbering.programs[pid] = Program(description)
                 self._preparations.started(description.key)
             case messages.Recording():
