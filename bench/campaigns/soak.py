@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import json
 import random
+import re
 import signal
 import sys
 import tempfile
@@ -39,6 +40,9 @@ WEIGHTS = {
 }
 LAST_FAULTS = ("kill an agent", "kill a node", "preempt a node")
 """These end the soak, and hit the node of rank 0."""
+
+SPARE = "waits as a spare"
+LEFT_OUT = "is left out"
 
 MAX_GROWTH = {"memory_mb": 8, "descriptors": 0, "threads": 0, "children": 0}
 
@@ -131,10 +135,9 @@ class Soak:
         return None
 
     def _replace(self, node: Node, *, is_killed: bool) -> None:
-        self._cluster.until(
-            lambda: any(one.stderr.rstrip().endswith("waits as a spare") for one in self.nodes),
-            "a spare",
-        )
+        if any(_role(one) == LEFT_OUT for one in self.nodes):  # after two kills in a row
+            self.nodes.append(self._cluster.start(1, *self._flags, nodes=SIZE))
+        self._cluster.until(lambda: any(_role(one) == SPARE for one in self.nodes), "a spare")
         self.seen.update(node.processes())
         if is_killed:
             node.kill()
@@ -143,6 +146,11 @@ class Soak:
             assert node.wait() == 128 + signal.SIGTERM, node.stderr
         self.nodes.remove(node)
         self.nodes.append(self._cluster.start(1, *self._flags, nodes=SIZE))
+
+
+def _role(node: Node) -> str:
+    """Return the last of a node's messages about its place in the job."""
+    return ["", *re.findall(f"{SPARE}|{LEFT_OUT}|: ranks ", node.stderr)][-1]
 
 
 def _settled(process: psutil.Process) -> list[psutil.Process]:

@@ -1,8 +1,11 @@
 """The report of a loader's error names the sample, also if a worker has read it."""
 
+import inspect
+
 import numpy as np
 import pytest
 from torch.utils.data import DataLoader, IterableDataset, Subset
+from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 import unbroken
 from tests.rigs.tiny_run import open_run
@@ -60,7 +63,9 @@ def test_the_sample_is_named(dataset, indices, named, workers):
 
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_the_script_gets_pytorchs_own_error(method):
+def test_the_script_gets_pytorchs_own_error(method, monkeypatch):
+    # An earlier test's run may have left its observer of fetches, which adds a frame.
+    monkeypatch.setattr(_MapDatasetFetcher, "fetch", inspect.unwrap(_MapDatasetFetcher.fetch))
     workers = {"multiprocessing_context": method, "worker_init_fn": WorkerStart(None)}
     text, error = report(DataLoader(Samples(), batch_sampler=[[417]], num_workers=1, **workers))
     assert text.endswith("sample 417")
