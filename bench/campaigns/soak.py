@@ -56,6 +56,7 @@ class Soak:
         self._flags = [f"--rdzv-conf=lease={run.parent / 'lease'}"]
         self.nodes = start_in_order(cluster, 3, SIZE, *self._flags)
         self.seen: set[psutil.Process] = set()
+        self._last_killed = 1
         self.wait_for_training()
 
     def committed(self) -> int:
@@ -76,12 +77,14 @@ class Soak:
     def inject(self, kind: str, *, at_first: bool = False) -> None:
         """Inject one fault at a random moment, and wait until the job trains again."""
         time.sleep(self._dice.uniform(0, 0.1))
-        index = (
-            self._dice.randrange(2) if "worker" in kind or "pause" in kind else int(not at_first)
-        )
+        index = int(not at_first)
+        # Two kills in a row could set node 0 aside, which ends its agent.
+        if kind == "pause a node" or (kind == "kill a worker" and self._last_killed != 0):
+            index = self._dice.randrange(2)
         node, worker = wait_until(lambda: self._holder(index), f"rank {index}", 60)
         self.seen.update(psutil.Process(node.process.pid).children(recursive=True))
         if kind.startswith("kill a worker"):
+            self._last_killed = index
             worker.kill()
             if kind.endswith("twice"):  # the second time during its recovery
                 _, worker = wait_until(
@@ -135,7 +138,7 @@ class Soak:
         return None
 
     def _replace(self, node: Node, *, is_killed: bool) -> None:
-        if any(_role(one) == LEFT_OUT for one in self.nodes):  # after two kills in a row
+        if any(_role(one) == LEFT_OUT for one in self.nodes):  # after kills in a row
             self.nodes.append(self._cluster.start(1, *self._flags, nodes=SIZE))
         self._cluster.until(lambda: any(_role(one) == SPARE for one in self.nodes), "a spare")
         self.seen.update(node.processes())
