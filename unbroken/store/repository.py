@@ -274,13 +274,14 @@ class Repository:
             self.holds.begin(hold)
         # A repeated share uses no base, because the committer may have found the base's packs
         # missing.
-        encoder = (
-            None
-            if encoding is None
-            else self._encoder(
-                encoding, base if is_first or not partial else None, remembered, node
-            )
-        )
+        if partial and not is_first:
+            base = None
+        try:
+            encoder = None if encoding is None else self._encoder(encoding, base, remembered, node)
+        except BaseException:
+            with self._lock:
+                self.holds.end(hold, None)
+            raise
         origin = self._origin(generation, nonce)
         try:
             written = self._writing.write(

@@ -5,6 +5,7 @@ need, damage found and named.
 from __future__ import annotations
 
 import time
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -13,8 +14,8 @@ from tests.rigs.delta_states import expected_pieces, flipped, state, stored_byte
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.store_run import WRITER, StillClock, Trainer, load, rank_state, start
 from unbroken.core.codec.planes import IDENTITY, Unpacked
-from unbroken.core.errors import Damaged, NewerFormat
-from unbroken.core.journal.records import CommitEntry, RootRecord
+from unbroken.core.errors import Damaged, NewerFormat, Transient
+from unbroken.core.journal.records import CommitEntry, Keep, RootRecord
 from unbroken.store import paths, sealed
 from unbroken.store.packs import loading
 from unbroken.store.packs.deltas import Encoding
@@ -48,6 +49,19 @@ def save(
         writer=WRITER,
         clock=StillClock(),
     )
+
+
+def test_a_save_that_cannot_read_its_base_keeps_no_checkpoint_from_retention(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    trainer = start(MemoryTier(), world_size=1)
+    save(trainer, 1)
+    with monkeypatch.context() as patch, pytest.raises(Transient):
+        patch.setattr("unbroken.store.repository.load_manifest", Mock(side_effect=Transient("503")))
+        save(trainer, 2)
+    save(trainer, 2)
+    trainer.repository.collect(Keep(newest=1), writer=WRITER, clock=StillClock())
+    assert [commit.step for commit in trainer.repository.visible()] == [2]
 
 
 def test_differences_are_smaller_and_read_exactly() -> None:
