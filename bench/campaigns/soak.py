@@ -138,9 +138,12 @@ class Soak:
         return None
 
     def _replace(self, node: Node, *, is_killed: bool) -> None:
-        if any(_role(one) == LEFT_OUT for one in self.nodes):  # after kills in a row
-            self.nodes.append(self._cluster.start(1, *self._flags, nodes=SIZE))
+        for other in [one for one in self.nodes if _role(one) == LEFT_OUT]:  # after kills in a row
+            self._start_in_place_of(other, is_killed=True)
         self._cluster.until(lambda: any(_role(one) == SPARE for one in self.nodes), "a spare")
+        self._start_in_place_of(node, is_killed=is_killed)
+
+    def _start_in_place_of(self, node: Node, *, is_killed: bool) -> None:
         self.seen.update(node.processes())
         if is_killed:
             node.kill()
