@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -138,9 +139,12 @@ class Soak:
         return None
 
     def _replace(self, node: Node, *, is_killed: bool) -> None:
-        for other in [one for one in self.nodes if _role(one) == LEFT_OUT]:  # after kills in a row
-            self._start_in_place_of(other, is_killed=True)
-        self._cluster.until(lambda: any(_role(one) == SPARE for one in self.nodes), "a spare")
+        busy = [wait_until(partial(self._holder, rank), f"rank {rank}", 60)[0] for rank in range(2)]
+        (third,) = (one for one in self.nodes if one not in busy)
+        if _role(third) == LEFT_OUT:  # after kills in a row
+            self._start_in_place_of(third, is_killed=True)
+            third = self.nodes[-1]
+        self._cluster.until(lambda: _role(third) == SPARE, "a spare")
         self._start_in_place_of(node, is_killed=is_killed)
 
     def _start_in_place_of(self, node: Node, *, is_killed: bool) -> None:
@@ -155,8 +159,8 @@ class Soak:
 
 
 def _role(node: Node) -> str:
-    """Return the last of a node's messages about its place in the job."""
-    return ["", *re.findall(f"{SPARE}|{LEFT_OUT}|: ranks ", node.stderr)][-1]
+    """Return what a node without ranks has last said of its place in the job."""
+    return ["", *re.findall(f"{SPARE}|{LEFT_OUT}", node.stderr)][-1]
 
 
 def _settled(process: psutil.Process) -> list[psutil.Process]:
