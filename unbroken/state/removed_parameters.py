@@ -32,6 +32,7 @@ class RemovedParameters:
     def __init__(self) -> None:
         self.known: set[int] = set()
         self._watched: set[int] = set()
+        self._first_seen: dict[int, tuple[int, torch.Tensor | None]] = {}
 
     def accepts(self, parameter: torch.Tensor) -> bool:
         """Return True if this parameter of no model is known, and has had no gradient since."""
@@ -40,7 +41,13 @@ class RemovedParameters:
         if parameter.requires_grad and id(parameter) not in self._watched:
             self._watched.add(id(parameter))
             parameter.register_post_accumulate_grad_hook(self._forget)  # type: ignore[no-untyped-call]
-        return True
+        # A script may assign gradients. An optimizer may also go on applying the last one.
+        version, gradient = self._first_seen.setdefault(
+            id(parameter), (parameter._version, parameter.grad)
+        )
+        return parameter._version == version or (
+            gradient is not None and parameter.grad is gradient
+        )
 
     def placeholder(self) -> torch.Tensor:
         """Return a parameter for the position of a removed one."""

@@ -68,3 +68,28 @@ def test_a_parameter_that_is_still_updated_outside_the_model_is_refused(kind):
     optimizer.step()
     with pytest.raises(ValueError, match="not in model="):
         pieces_of(state)
+
+
+def test_so_is_one_whose_gradient_the_script_assigns():
+    model = nn.Sequential(nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters())
+    state = stack_of(model, optimizer)
+    old, model[0] = model[0], nn.Linear(2, 2)
+    pieces_of(state)
+    (old.bias.grad,) = torch.autograd.grad(old(torch.ones(2)).sum(), old.bias)
+    optimizer.step()
+    optimizer.zero_grad()
+    with pytest.raises(ValueError, match="not in model="):
+        pieces_of(state)
+
+
+def test_one_that_only_follows_its_last_gradient_is_not():
+    model = nn.Sequential(nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters())
+    state = stack_of(model, optimizer)
+    model(torch.ones(2)).sum().backward()
+    model[0] = nn.Linear(2, 2)
+    before = pieces_of(state)
+    model.zero_grad()
+    optimizer.step()
+    assert len(pieces_of(state)) == len(before)
