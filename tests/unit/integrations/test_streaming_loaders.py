@@ -221,6 +221,41 @@ def test_a_trainer_resumes_inside_and_between_later_epochs(
     assert "inexact" not in capsys.readouterr().err
 
 
+class Scaled(torch.utils.data.Dataset):
+    def __init__(self):
+        self.level = 1.0
+
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        return ROWS[index] * self.level
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("train", [with_follow, with_lightning, with_trainer])
+def test_restarted_persistent_workers_miss_what_a_trainer_assigns_as_the_first_did(
+    directory, tmp_path, monkeypatch, train
+):
+    class Assigns(Model):
+        def forward(self, batch, step):
+            self.rows.level = 0.9**step
+            return super().forward(batch, step)
+
+    def weights(run, crash_after=None):
+        model = Assigns(crash_after)
+        model.rows = Scaled()
+        train(model, DataLoader(model.rows, 4, num_workers=1, persistent_workers=True), run)
+        return model.layer.weight.tolist()
+
+    monkeypatch.chdir(tmp_path)
+    expected = weights(None)
+    for step in (7, 10):
+        with pytest.raises(Crash):
+            weights(directory, step)
+    assert weights(directory) == expected
+
+
 @pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("kind", LOADERS)
 def test_a_loop_resumes_inside_and_between_later_epochs(tmp_path, capsys, kind):
