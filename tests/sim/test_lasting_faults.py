@@ -389,6 +389,19 @@ def test_I20_a_full_run_folder_is_held_against_no_node():
     assert (fleet.job.exit_code, set(fleet.rounds)) == (0, {"aw ax bw bx"})
 
 
+@pytest.mark.parametrize(("reporters", "left_out"), [("ab", {"b": "set_aside"}), ("a", {})])
+def test_I20_an_error_that_a_rank_only_repeats_is_not_held_against_it(reporters, left_out):
+    repeated = ODD | {"error": "exit code 1: rank 1: words that nobody knows", "is_relayed": True}
+
+    def fault(seat):
+        if seat.node in reporters and seat.step == 5 and len(fleet.failures) < 2:
+            return ODD if seat.node == "b" else repeated
+        return None
+
+    fleet = Fleet(fault, **SPARE_NODE)
+    assert (fleet.run().job.exit_code, fleet.left_out) == (0, left_out)
+
+
 def test_I20_a_lack_of_host_memory_is_held_against_no_device():
     fleet = Fleet(on_rank(1, KILL | {"kind": "host_memory"})).run()
     assert (fleet.job.exit_code, set(fleet.rounds)) == (5, {"aw ax"})

@@ -57,21 +57,21 @@ class AgentLost(errors.UnbrokenError):
     """The node agent has gone; training can go on, but nothing is saved until it is back."""
 
 
-def raise_error(error: Error) -> None:
-    """Raise the agent's refusal as the class that it names."""
+def as_exception(error: Error) -> Exception:
+    """Return the agent's refusal as the class that it names."""
     kind = getattr(errors, error.kind, None)
     if kind is errors.Damaged:
         path, _, reason = error.text.partition(": ")
-        raise errors.Damaged(path, reason)
+        return errors.Damaged(path, reason)
     if isinstance(kind, type) and issubclass(kind, errors.UnbrokenError):
         refusal = kind(error.text)
         refusal.exit_code = max(refusal.exit_code, error.code)
-        raise refusal
+        return refusal
     if error.kind in ("ValueError", "TypeError"):
-        raise ValueError(error.text)
+        return ValueError(error.text)
     failed = errors.UnbrokenError(f"{error.kind}: {error.text}")
     failed.exit_code = error.code
-    raise failed
+    return failed
 
 
 class Patience:
@@ -243,7 +243,7 @@ class AgentClient:
             if isinstance(message, answer):
                 return message, fds
             if isinstance(message, Error):
-                raise_error(message)
+                raise as_exception(message)
             self._note(message)
 
     def retry(self, refuse: Refuse, why: Exception, is_moot: Callable[[], bool] = bool) -> Verdict:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from datetime import datetime, timezone
 from types import TracebackType
 
+from unbroken.core.errors import is_relayed
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.readable.error_text import encodable
 from unbroken.diagnosis.batch import describe_batch
@@ -30,6 +31,7 @@ def error_report(error: BaseException, frames: TracebackType | None) -> str:
         # An extension: tells the launcher whether a retry can help.
         "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
         "batch": describe_batch(frames),
+        "relayed": "yes" if is_relayed(error) else "",
     }
     return json.dumps({"message": {"message": encodable(in_words(error)), "extraInfo": extra}})
 

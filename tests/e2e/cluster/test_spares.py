@@ -1,4 +1,6 @@
-"""What a spare does while it waits."""
+"""What a spare does while it waits, and whose place it takes."""
+
+import re
 
 import pytest
 
@@ -81,3 +83,33 @@ def test_an_attached_spare_that_was_never_needed_does_not_call_the_job_unprotect
             (0, True),
             (0, False),
         ]
+
+
+FAILS_TO_OPEN = """
+import os, sys, torch, unbroken
+torch.distributed.init_process_group("gloo")
+class Sensor:
+    def state_dict(self):
+        if os.environ["HOME_OF_NODE"] == "c":
+            raise RuntimeError("no reading")
+        return {}
+    def load_state_dict(self, state): pass
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters())
+run = unbroken.follow(sys.argv[1], model=model, optimizer=optimizer, extras={"sensor": Sensor()})
+for _ in run.steps(2):
+    run.step(0.0)
+"""
+
+
+def test_I20_the_node_that_all_ranks_errors_come_from_is_replaced(tmp_path):
+    (tmp_path / "train.py").write_text(FAILS_TO_OPEN)
+    with Cluster(tmp_path, [tmp_path / "train.py", tmp_path / "run"], workers=1) as cluster:
+        nodes = []
+        for index, name in enumerate("abcd"):
+            nodes.append(cluster.start(index, nodes="3:3", env={"HOME_OF_NODE": name}))
+            if name == "c":
+                cluster.until(lambda: all(": ranks " in one.stderr for one in nodes), "a round")
+        assert nodes[0].wait() == 0, nodes[0].stderr
+    assert re.findall(r"(\w+) is set aside", nodes[0].stderr) == ["host2"]

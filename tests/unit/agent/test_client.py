@@ -13,7 +13,7 @@ import pytest
 from tests.rigs.agent_end import AgentEnd, heard_on, line
 from unbroken.agent import client as module
 from unbroken.agent.channel import Channel
-from unbroken.agent.client import AgentClient, AgentLost, raise_error
+from unbroken.agent.client import AgentClient, AgentLost, as_exception
 from unbroken.core import errors
 from unbroken.core.errors import SaveWarning, StepLost
 from unbroken.core.host.os import memory_file
@@ -120,16 +120,21 @@ def test_a_refusal_is_raised_as_the_class_that_it_names(
 
 
 def test_damage_keeps_the_object_and_the_reason() -> None:
-    with pytest.raises(errors.Damaged) as caught:
-        raise_error(Error(kind="Damaged", text="packs/ab/x.pack: chunk 3: wrong digest", code=1))
-    assert (caught.value.path, caught.value.reason) == ("packs/ab/x.pack", "chunk 3: wrong digest")
+    error = as_exception(
+        Error(kind="Damaged", text="packs/ab/x.pack: chunk 3: wrong digest", code=1)
+    )
+    assert type(error) is errors.Damaged
+    assert (error.path, error.reason) == ("packs/ab/x.pack", "chunk 3: wrong digest")
 
 
 @pytest.mark.parametrize("kind", ["OSError", "KeyError", "__name__", "annotations", ""])
 def test_a_refusal_of_any_other_kind_keeps_its_name_and_exit_code(kind: str) -> None:
-    with pytest.raises(errors.UnbrokenError, match=f"^{kind}: broken$") as caught:
-        raise_error(Error(kind=kind, text="broken", code=5))
-    assert type(caught.value) is errors.UnbrokenError and caught.value.exit_code == 5
+    error = as_exception(Error(kind=kind, text="broken", code=5))
+    assert (type(error), str(error), error.exit_code) == (
+        errors.UnbrokenError,
+        f"{kind}: broken",
+        5,
+    )
     assert errors.UnbrokenError.exit_code == 1, "the class keeps its own"
 
 

@@ -184,8 +184,8 @@ def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
     """Return the rank whose failure explains the others, and a description of that failure.
 
     `failed` maps global ranks to their exit code and error file. A rank's own failure explains the
-    errors of ranks that lost their connection to it. Among own failures, a signal wins, and then
-    the earliest.
+    errors of ranks that lost their connection to it, or repeat its error. Among own failures, a
+    signal wins, and then the earliest.
     """
     ranked = []
     for rank, (code, path) in failed.items():
@@ -200,6 +200,7 @@ def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
         ranked.append(
             (
                 hearsay,
+                bool(_extra(path, "relayed")),
                 not is_own_signal,
                 not reading.broken,
                 moment_ns,
@@ -307,6 +308,7 @@ def _about_exception(failure: Failure, code: int, path: str) -> Failure:
         summary=without_class(summary) if is_refusal else summary,
         line=script_line(parse_traceback(_extra(path, "py_callstack"))),
         batch=_extra(path, "batch")[:MAX_ERROR_CHARS],
+        is_relayed=bool(_extra(path, "relayed")),
     )
 
 

@@ -77,7 +77,8 @@ def _located(
         and not cause.broken
         and (cause.kind == "network" or 2 * num_alike > len(members))
     )
-    if index is None or cause.kind in _NOT_A_PLACE or is_spread or cause.is_run_full:
+    is_elsewhere = cause.kind in _NOT_A_PLACE or cause.is_relayed or cause.is_run_full
+    if index is None or is_elsewhere or is_spread:
         return cause
     if cause.is_shared:
         return replace(cause, place=place_of(members[index]))
@@ -86,14 +87,15 @@ def _located(
     )
 
 
-def _precedence(failure: Failure) -> tuple[int, bool, bool, bool]:
+def _precedence(failure: Failure) -> tuple[int, ...]:
     """Order failures from different nodes, whose clocks cannot be compared: the likeliest root
     cause first.
     """
     is_certain = any(
         code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for _, code in failure.codes
     )
-    return HEARSAY.get(failure.kind, 0), not failure.broken, not is_certain, not failure.suspect
+    hearsay = HEARSAY.get(failure.kind, 0), failure.is_relayed
+    return *hearsay, not failure.broken, not is_certain, not failure.suspect
 
 
 def _exit_codes(cause: Failure, causes: Sequence[Failure]) -> tuple[tuple[int, int], ...]:

@@ -127,6 +127,7 @@ class Failure(Struct, frozen=True, kw_only=True):
             does. Most errors prove nothing.
         index: The node index of `rank`.
         is_shared: Other ranks of that node have the same error.
+        is_relayed: The rank has only repeated the error of another, which `error` names.
         is_cut_off: The node that was lost still reached the storage, so the fault is the network's.
         is_run_full: The run folder has no space. Only rank 0 may notice, but no other node would
             fare better.
@@ -180,6 +181,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     suspect: Suspect | None = None
     steps_down: StepDown | None = None
     takes_back: StepDown | None = None
+    is_relayed: bool = False
 
     @property
     def what(self) -> str:

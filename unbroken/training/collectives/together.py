@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from msgspec import Struct
 
-from unbroken.agent.client import raise_error
-from unbroken.core.errors import StepLost, UnbrokenError
+from unbroken.agent.client import as_exception
+from unbroken.core.errors import StepLost, UnbrokenError, relayed
 from unbroken.core.host.os import available_memory_bytes, boot_id
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS, TASK_TIMEOUT_S
 from unbroken.core.ports import Clock
@@ -51,7 +51,8 @@ def together(exchange: Exchange, action: Callable[[], T]) -> T:
         raise failure
     for rank, other in enumerate(outcomes):
         if other.kind:
-            raise_error(Error(kind=other.kind, text=f"rank {rank}: {other.text}", code=other.code))
+            said = Error(kind=other.kind, text=f"rank {rank}: {other.text}", code=other.code)
+            raise relayed(as_exception(said))
     return result  # type: ignore[return-value]
 
 

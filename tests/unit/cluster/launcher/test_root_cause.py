@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.rigs.thread_exchange import all_ranks
 from unbroken.cluster.launcher.root_cause import (
     EARLY_MISTAKES,
     MAX_ERROR_FILE_BYTES,
@@ -18,6 +19,8 @@ from unbroken.cluster.launcher.root_cause import (
     root_cause,
     whole_message,
 )
+from unbroken.training.collectives.together import together
+from unbroken.worker.error_report import error_report
 
 
 def error_file(folder: Path, text: str, written_ns: int) -> str:
@@ -42,6 +45,24 @@ def test_the_earliest_exception_is_the_cause(tmp_path: Path) -> None:
         error_file(tmp_path, "RuntimeError: Connection reset", 11),
     )
     assert root_cause({0: (1, later), 2: (1, first)}) == (2, "exit code 1: ValueError: bad shard")
+
+
+def test_an_error_that_a_rank_only_repeats_is_not_the_cause(tmp_path: Path) -> None:
+    def rank(exchange):
+        def act():
+            if exchange.rank == 2:
+                raise RuntimeError("no reading")
+
+        with pytest.raises(Exception, match="no reading") as raised:
+            together(exchange, act)
+        return error_report(raised.value, None)
+
+    failed = {}
+    for number, report in enumerate(all_ranks(3, rank)):
+        (path := tmp_path / str(number)).write_text(report)
+        os.utime(path, ns=(number, number))
+        failed[number] = (1, str(path))
+    assert root_cause(failed) == (2, "exit code 1: RuntimeError: no reading")
 
 
 def test_a_long_error_is_quoted_by_the_beginning_of_its_first_line(tmp_path: Path) -> None:
