@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from unbroken.training.anomalies import Spike as Spike
     from unbroken.training.run_loop.run import Run as Run
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _aliases.install()
 
