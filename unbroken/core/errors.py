@@ -35,8 +35,6 @@ from __future__ import annotations
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS
 from unbroken.core.readable import error_text
 
-_RELAYED = "_unbroken_is_relayed"
-
 
 class UnbrokenError(Exception):
     """Base class of unbroken's errors.
@@ -239,14 +237,3 @@ def describe(error: BaseException) -> str:
         if known
         else f"{text} (caused by {type(cause).__name__}: {str(cause)[:MAX_DESCRIPTION_CHARS]})"
     )
-
-
-def relayed(error: Exception) -> Exception:
-    """Mark an error that only repeats another rank's, so that it is not held against this one."""
-    vars(error)[_RELAYED] = True
-    return error
-
-
-def is_relayed(error: BaseException) -> bool:
-    """Return True for a result of `relayed`, or an error that was raised from one."""
-    return any(hasattr(one, _RELAYED) for one in (error, error.__cause__))

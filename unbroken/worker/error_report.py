@@ -9,9 +9,9 @@ from collections.abc import Callable
 from datetime import datetime, timezone
 from types import TracebackType
 
-from unbroken.core.errors import is_relayed
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.readable.error_text import encodable
+from unbroken.core.restarts.relayed import is_relayed
 from unbroken.diagnosis.batch import describe_batch
 
 STARTERS = (

@@ -11,11 +11,12 @@ from typing import TypeVar
 from msgspec import Struct
 
 from unbroken.agent.client import as_exception
-from unbroken.core.errors import StepLost, UnbrokenError, relayed
+from unbroken.core.errors import StepLost, UnbrokenError
 from unbroken.core.host.os import available_memory_bytes, boot_id
 from unbroken.core.limits import MAX_DESCRIPTION_CHARS, TASK_TIMEOUT_S
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import Error
+from unbroken.core.restarts.relayed import relayed
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 
 T = TypeVar("T")
