@@ -54,7 +54,7 @@ FAILED_PARENT_WAIT_S = 60.0
 
 USAGE_EXIT_CODE = 2
 
-REFUSED = "the command was refused"
+REFUSED = "the command has exited with code 2, as for a wrong argument"
 FAILED_WITHOUT_RESTART = (
     "the job has failed before any restart. If the plain command gets past this point, the error "
     "is unbroken's"
