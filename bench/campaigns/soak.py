@@ -108,8 +108,12 @@ class Soak:
     def usage(self, node: Node) -> dict[str, dict[str, float]]:
         """Return what a node's long-lived processes hold.
 
-        The least of several samples leaves out what is in use only for a moment.
+        The least of several samples leaves out what is in use only for a moment. A node that is
+        still starting has not made its connections to this one.
         """
+        self._cluster.until(
+            lambda: all(_role(one) or ": ranks " in one.stderr for one in self.nodes), "all nodes"
+        )
         processes = {"launcher": psutil.Process(node.process.pid), "agent": node.agents()[0]}
         samples: dict[str, list[tuple[float, ...]]] = {name: [] for name in processes}
         for _ in range(20):
