@@ -193,6 +193,12 @@ class LoaderRegistry:
         self.mismatch = ""
         self.version = POSITION_VERSION
 
+    def end_setup(self, path_of: Callable[[Any], str | None]) -> None:
+        """Call when the run is opened."""
+        self.path_of = path_of
+        for tracker in self.trackers.values():
+            tracker.is_as_set_up = True
+
     def use_version(self, version: int) -> None:
         """Continue a run whose positions have this version.
 
@@ -320,6 +326,8 @@ class LoaderTracker:
         owners: The cursors that were active when the newest pass began or was last fetched from.
         replay: During a restart, the replay of the saved pass.
         settings: What `late_iter` needs for a pass that has begun during a replay.
+        is_as_set_up: The loader has not been read since the run was opened. A restart's set-up
+            brings it to the same position.
         is_dropped: Tracking has been given up, and this loader's passes act as plain iterators.
     """
 
@@ -329,7 +337,7 @@ class LoaderTracker:
         self.path = self.variable = ""
         self.positioner = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
         self.positioner.show_sampler_state()
-        self.is_dropped = False
+        self.is_as_set_up = self.is_dropped = False
         self.settings: dict[str, Any] = {}
         self.fetched = self.length = self._num_passes = 0
         self.owners: list[weakref.ref[Any]] = []
@@ -456,11 +464,13 @@ class LoaderTracker:
     def adopt(self, newest: Pass) -> None:
         """Make this the newest pass, without keeping it alive longer than the script does."""
         self._pass = weakref.ref(newest)
+        self.is_as_set_up = False
 
     def record(self, batch: Any) -> None:
         """Count a fetch of the newest pass. A cursor's fetch also enters the step's digest."""
         loaders = self.loaders
         self.fetched += 1
+        self.is_as_set_up = False
         if not loaders.active_cursors:
             return
         digest = chain = ""

@@ -152,7 +152,8 @@ def position_of(
         if tracker.key and not is_as_constructed:
             loaders[tracker.key] = tracker.state()
         # The script is in the middle of a pass through an iterator that has no cursor.
-        if tracker.open_pass() is not None and not tracker.keeps_pass and not is_finished:
+        is_read = tracker.open_pass() is not None and not tracker.is_as_set_up
+        if is_read and not tracker.keeps_pass and not is_finished:
             lost.append(f"the position in {tracker.name}")
     states = [cursor.state() for cursor in cursors]
     return Position(

@@ -315,7 +315,7 @@ class LoopRun(Adapter):
         Returns False if the job trains without a run.
         """
         LOADERS.install()
-        LOADERS.path_of = self._graph.path_of
+        LOADERS.end_setup(self._graph.path_of)
         for cursor in self._setup_cursors.values():
             cursor.forget_dropped_loaders()  # those of an earlier training
         for path, loader in self._graph.loaders.items():

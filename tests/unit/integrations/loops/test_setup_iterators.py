@@ -134,3 +134,28 @@ def test_an_iterator_that_is_read_again_gets_advice_that_fits(tmp_path, capsys, 
     script_of(tmp_path, "import_training_code()\nbatches = [iter(new_loader())].pop()").attached()
     message = capsys.readouterr().err
     assert "`batches = iter(loader)`" in message and "use a DataLoader" not in message
+
+
+TEST_DATA = """
+import_training_code()
+def train(batches, read_test_data):
+    for _ in range(12):
+        update(model, optimizer, next(batches))
+        read_test_data()
+def main():
+    tests = iter(new_loader())
+    next(tests)
+    train(iter(new_loader()), {})
+    return next(tests).tolist()
+"""
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_one_out_of_the_loops_reach_is_lost_only_if_training_reads_it(tmp_path, capsys, is_read):
+    reader = "functools.lru_cache(0)(tests.__next__)" if is_read else "int"
+    loop = "import functools\nresult = main()"
+    script = script_of(tmp_path, TEST_DATA.format(reader), loop=loop)
+    expected = script.plain()
+    script.attached(fail_after=7)
+    assert (script.attached() == expected) != is_read
+    assert ("the position in" in capsys.readouterr().err) == is_read
