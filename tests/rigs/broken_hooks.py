@@ -48,7 +48,7 @@ def _broken(row, hook):
     is_wanted = BROKEN in ("", NAMES[row])
     if not is_wanted or not callable(hook) or isinstance(hook, type | types.ModuleType):
         return hook
-    if type(hook) is Hook:
+    if isinstance(hook, Hook):
         return Hook(hook._original, _broken(row, hook.handler))
     if isinstance(hook, types.MethodType):
         return types.MethodType(_broken(row, hook.__func__), hook.__self__)

@@ -198,3 +198,10 @@ habit(
     "VAR",
     setup='Path(out, "print.txt").write_text(str(type(print) == type(open)))',
 )
+habit(
+    "setup",
+    "imports_hooked_functions",
+    6,
+    "NeMo Automodel",
+    setup="from shutil import rmtree\nfrom uuid import uuid4",
+)

@@ -266,7 +266,7 @@ def fingerprint(name: str) -> int:
     origins = [str(namespace.get("__file__"))]
     for key, found in namespace.items():
         # Only a worker has the launch record's hooks.
-        value = vars(found)["__wrapped__"] if type(found) is Hook else found
+        value = vars(found)["__wrapped__"] if issubclass(type(found), Hook) else found
         if type(value) is FunctionType:
             origins.append(f"{key} {value.__globals__.get('__name__')} {value.__code__.co_name}")
         elif issubclass(type(value), type):

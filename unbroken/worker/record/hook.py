@@ -11,30 +11,16 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.interpreter.meter import METER, metered, unmetered
 
 
-class _LikeBuiltinType(type):
-    """Makes a class compare as the type of built-in functions.
-
-    Programs use `type(open)` as a name for that type. For example, one replaces `print` only if
-    `type(print) == type(open)`, so that it never wraps `print` twice.
-    """
-
-    def __eq__(cls, other: object) -> bool:
-        return other is cls or other is BuiltinFunctionType
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return type(instance) in (cls, BuiltinFunctionType)
-
-    # Tables by type, such as those of `dill`, must still lead to a hook's own `__reduce__`.
-    __hash__ = type.__hash__
-
-
-class Hook(metaclass=_LikeBuiltinType):
+class Hook:
     """Calls `handler(original, ...)`.
 
     Unlike a Python function, it does not become a method when a class stores it, and it is found in
-    sets such as `os.supports_fd`. Recognise one by `type(value) is Hook`, because `isinstance` also
-    accepts a built-in function.
+    sets such as `os.supports_fd`.
     """
+
+    def __new__(cls, original: Callable[..., Any], _handler: Callable[..., Any]) -> Hook:
+        """Only the hook of a built-in function passes for one."""
+        return super().__new__(_BuiltinHook if isinstance(original, BuiltinFunctionType) else cls)
 
     def __init__(self, original: Callable[..., Any], handler: Callable[..., Any]) -> None:
         functools.update_wrapper(self, original)
@@ -57,16 +43,6 @@ class Hook(metaclass=_LikeBuiltinType):
         self.handler = lambda original, /, *args, **kwargs: original(*args, **kwargs)
         self._metered = functools.partial(self._original)
 
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        """The type that `isinstance` and `inspect.isbuiltin` see."""
-        return BuiltinFunctionType if isinstance(self._original, BuiltinFunctionType) else Hook
-
-    @property
-    def __self__(self) -> object:
-        """The original's module, which code may read of any built-in function."""
-        return self._original.__self__  # type: ignore[attr-defined]
-
     def __eq__(self, other: object) -> bool:
         return other is self or other == self._original
 
@@ -78,3 +54,32 @@ class Hook(metaclass=_LikeBuiltinType):
         module = self._original.__module__
         self.__module__ = {"posix": "os", "_io": "io", "torch.random": "torch"}.get(module, module)
         return self._original.__name__
+
+
+class _LikeBuiltinType(type):
+    """Makes a class compare as the type of built-in functions.
+
+    Programs use `type(open)` as a name for that type. For example, one replaces `print` only if
+    `type(print) == type(open)`, so that it never wraps `print` twice.
+    """
+
+    def __eq__(cls, other: object) -> bool:
+        return other is cls or other is BuiltinFunctionType
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return type(instance) in (cls, BuiltinFunctionType)
+
+    # Tables by type, such as those of `dill`, must still lead to a hook's own `__reduce__`.
+    __hash__ = type.__hash__
+
+
+class _BuiltinHook(Hook, metaclass=_LikeBuiltinType):
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """The type that `isinstance` and `inspect.isbuiltin` see."""
+        return BuiltinFunctionType
+
+    @property
+    def __self__(self) -> object:
+        """The original's module, which code may read of any built-in function."""
+        return self._original.__self__  # type: ignore[attr-defined]
