@@ -203,5 +203,5 @@ habit(
     "imports_hooked_functions",
     6,
     "NeMo Automodel",
-    setup="from shutil import rmtree\nfrom uuid import uuid4",
+    imports="from shutil import rmtree\nfrom uuid import uuid4",
 )
