@@ -46,7 +46,7 @@ bench-steering: $(STAMP) ## Time lost with and without --steer when the fault ra
 bench-twin: $(STAMP) ## How well `simulate --from` forecasts the second half of a run with kills. 14 minutes.
 	$(call record,twin)
 
-campaign-soak: $(STAMP) ## Inject 200 seeded faults into one job on three nodes. Its run must be exact, and nothing may leak. About 6 minutes.
+campaign-soak: $(STAMP) ## Inject 200 seeded faults into one job on three nodes. Its run must be exact, and nothing may leak. About 10 minutes.
 	$(call record,soak)
 
 bench-nodes: $(STAMP) ## The cost of a transfer between nodes, and of leading and coordinating up to 12,500 simulated nodes. 3 minutes.
