@@ -3,7 +3,7 @@ BENCH := $(BIN)/python -W ignore -m bench
 # $(call record,NAME[,MODULE AND ARGUMENTS[,VARIABLES]]) runs a benchmark and writes bench/results/NAME.json with its commit.
 record = $3 $(BENCH).record $1 $2
 
-bench-short-steps: $(STAMP) $(ENGINES) ## The default: what attaching costs three jobs with short steps. 16 minutes on an idle machine.
+bench-short-steps: $(STAMP) $(ENGINES) ## The default: what attaching costs three jobs with short steps. 10 minutes on an idle machine.
 	$(call record,short_steps)
 
 campaign-exact: $(STAMP) ## The long form of the exactness tests.
@@ -92,7 +92,7 @@ bench-many-runs: $(STAMP) monitoring ## status, report and the dashboard on a fo
 bench-launchers: $(NVRX) ## The first start, the calls of a step and a kill, beside torchrun and NVRx. 8 minutes on an idle machine.
 	$(call record,launchers,launchers,PYTHONPATH=$(abspath $(NVRX)))
 
-bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3, against torchrun. 20 minutes.
+bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3, against torchrun. 15 minutes.
 	$(call record,random_kills,random_kills --layouts zero3 --span 8)
 
 bench-compared-resumes: $(STAMP) $(ENGINES) ## What the resumes after 30 kills of a small Trainer job are compared by. 8 minutes.
