@@ -86,7 +86,8 @@ def test_an_attached_spare_that_was_never_needed_does_not_call_the_job_unprotect
 
 
 FAILS_TO_OPEN = """
-import os, sys, torch, unbroken
+import os, sys, time, torch, unbroken
+while not os.path.exists(sys.argv[1] + ".go"): time.sleep(0.1)
 torch.distributed.init_process_group("gloo")
 class Sensor:
     def state_dict(self):
@@ -111,5 +112,7 @@ def test_I20_the_node_that_all_ranks_errors_come_from_is_replaced(tmp_path):
             nodes.append(cluster.start(index, nodes="3:3", env={"HOME_OF_NODE": name}))
             if name == "c":
                 cluster.until(lambda: all(": ranks " in one.stderr for one in nodes), "a round")
+        cluster.until(lambda: "waits as a spare" in nodes[3].stderr, "the spare")
+        (tmp_path / "run.go").touch()
         assert nodes[0].wait() == 0, nodes[0].stderr
     assert re.findall(r"(\w+) is set aside", nodes[0].stderr) == ["host2"]
