@@ -33,7 +33,7 @@ from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.journal import events as journal_events
-from unbroken.core.launch.permissions import Permission
+from unbroken.core.options.permissions import Permission
 from unbroken.core.options.settings import OTHER_VARIABLES
 from unbroken.core.ports import SystemClock
 from unbroken.planner.quantities import Money

@@ -15,7 +15,7 @@ import torch
 
 from unbroken.cluster.attached.service import AttachedCommand
 from unbroken.core.launch.attachment import Attachment
-from unbroken.core.launch.permissions import permissions_in_force
+from unbroken.core.options.permissions import permissions_in_force
 from unbroken.core.ports import SystemClock
 from unbroken.worker.attached_link import Training
 from unbroken.worker.job_files import current

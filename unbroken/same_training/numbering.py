@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import is_alive
-from unbroken.core.launch.permissions import EVERYTHING, Permission, Permissions, allowing
+from unbroken.core.options.permissions import EVERYTHING, Permission, Permissions, allowing
 from unbroken.same_training.programs import Description, Words
 from unbroken.same_training.runs import Runs
 from unbroken.worker.record.inputs import MAX_FILE_BYTES, sampled_digest

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.launch.permissions import Permission, allowing
+from unbroken.core.options.permissions import Permission, allowing
 from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.record.storage import FOLDER, decoded, encoded
 

@@ -25,7 +25,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from unbroken.core.launch.permissions import (
+from unbroken.core.options.permissions import (
     Permission,
     Permissions,
 )

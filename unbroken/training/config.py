@@ -21,11 +21,6 @@ from unbroken.checkpoint.importing.spec import StartFrom, check_start_from
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.errors import MissingExtra
 from unbroken.core.journal.records import MAIN_LINEAGE, Best, Keep
-from unbroken.core.launch.permissions import (
-    Permissions,
-    check_permissions,
-    parse_permissions,
-)
 from unbroken.core.launch.replay import Replay, replay_in_force
 from unbroken.core.launch.trial import Trial, trial_in_force
 from unbroken.core.limits import (
@@ -39,6 +34,11 @@ from unbroken.core.limits import (
     MIN_HANG_TIMEOUT_S,
 )
 from unbroken.core.options.intervals import Interval, to_interval, to_interval_or_both, to_steps
+from unbroken.core.options.permissions import (
+    Permissions,
+    check_permissions,
+    parse_permissions,
+)
 from unbroken.core.options.settings import (
     Found,
     Table,

@@ -19,11 +19,11 @@ from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import attachment_in_force
-from unbroken.core.launch.permissions import (
-    permissions_in_force,
-)
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
+from unbroken.core.options.permissions import (
+    permissions_in_force,
+)
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import environment
 from unbroken.core.scheduler.platforms import own_copy

@@ -21,7 +21,7 @@ from unbroken.core.host.os import descendants, is_alive
 from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import Attachment
-from unbroken.core.launch.permissions import (
+from unbroken.core.options.permissions import (
     Permission,
     allowing,
     permissions_in_force,

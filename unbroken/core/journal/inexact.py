@@ -1,7 +1,10 @@
 """What is known against a resume, and how the journal stores it. See docs/format.md.
 
-A resume is inexact only if a comparison has differed, or if a known change alters the result. A
-suspicion makes it "not verified".
+| The finding                   | The start                        | Its grade    |
+|-------------------------------|----------------------------------|--------------|
+| `suspected`                   | goes on                          | not verified |
+| `changed`                     | goes on                          | inexact      |
+| `lost`, `differed`            | stops, unless the user allows it | inexact      |
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from msgspec import Struct
 
 from unbroken.core.journal.events import DIVERGED, UNCHECKED
 from unbroken.core.journal.records import EventRecord
+from unbroken.core.options.permissions import Permission
 
 INEXACT_RESUME: Final = "inexact resume"
 """Part of the storage format. Never reword it."""
@@ -41,18 +45,31 @@ class Finding(Struct, frozen=True):
     Attributes:
         reason: A clause that names it, such as "`loader.table` could not be restored".
         advice: Sentences that tell the user what to do. They are logged, but not journalled.
+        needs: The word of `if_changed` without which training may not go on, if any.
     """
 
     evidence: Evidence
     reason: str
     advice: str = ""
+    needs: Permission | None = None
 
     @classmethod
-    def differed(cls, reason: str, advice: str = "") -> Finding:
-        return cls(Evidence.DIFFERED, reason, advice)
+    def differed(
+        cls, reason: str, advice: str = "", needs: Permission = Permission.LOST
+    ) -> Finding:
+        """Something that training uses is not what it was in the first attempt."""
+        return cls(Evidence.DIFFERED, reason, advice, needs)
+
+    @classmethod
+    def lost(cls, reason: str, advice: str = "", needs: Permission = Permission.LOST) -> Finding:
+        """State or a file is known to be lost. Pass `Permission.DATA` for a sample that would be
+        used twice or never, and `Permission.SETTINGS` for a setting that would be ignored.
+        """
+        return cls(Evidence.CHANGED, reason, advice, needs)
 
     @classmethod
     def changed(cls, reason: str, advice: str = "") -> Finding:
+        """Only the rounding or the random draws are different."""
         return cls(Evidence.CHANGED, reason, advice)
 
     @classmethod

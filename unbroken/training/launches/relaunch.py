@@ -27,11 +27,11 @@ from unbroken.core.host.hosts import LOCAL_DISK_VARIABLE
 from unbroken.core.interpreter.installed import is_in_site_packages
 from unbroken.core.journal.records import MAIN_LINEAGE, StepRecord
 from unbroken.core.launch.attachment import Attachment
-from unbroken.core.launch.permissions import (
+from unbroken.core.log import logger
+from unbroken.core.options.permissions import (
     Permission,
     allowing,
 )
-from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.core.protocol.messages import Plan
 from unbroken.reporting.timeline import to_unix

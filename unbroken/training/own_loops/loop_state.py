@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from unbroken.core.launch.permissions import (
+from unbroken.core.log import logger
+from unbroken.core.options.permissions import (
     Permission,
 )
-from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.messages import Plan
 from unbroken.data.split import SplitChange

@@ -47,7 +47,7 @@ from msgspec.structs import replace
 
 from unbroken.core.errors import Refused
 from unbroken.core.host.os import try_lock
-from unbroken.core.launch.permissions import (
+from unbroken.core.options.permissions import (
     Permission,
     allowing,
 )

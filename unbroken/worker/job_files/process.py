@@ -20,8 +20,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from unbroken.core.launch.permissions import Permission
 from unbroken.core.log import logger
+from unbroken.core.options.permissions import Permission
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.attached_link import Continuing, HandedOver, Overwriting, Repeating, Updating

@@ -35,11 +35,11 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from unbroken.core.errors import Refused, UnbrokenError
-from unbroken.core.launch.permissions import (
+from unbroken.core.log import logger
+from unbroken.core.options.permissions import (
     Permission,
     allowing,
 )
-from unbroken.core.log import logger
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Declaration, Patch
 from unbroken.patching.phase import ProcessPhase

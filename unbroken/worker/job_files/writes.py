@@ -43,7 +43,7 @@ from functools import partial
 from typing import IO, Any, NamedTuple
 
 from unbroken.core.errors import Refused
-from unbroken.core.launch.permissions import Permission, allowing
+from unbroken.core.options.permissions import Permission, allowing
 from unbroken.worker.attached_link import Continuing
 from unbroken.worker.exits import uncatchable
 from unbroken.worker.job_files.classify import Kind, is_of_kind

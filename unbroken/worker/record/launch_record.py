@@ -16,7 +16,7 @@ from xxhash import xxh32_hexdigest
 
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.interpreter.optional_part import OptionalPart
-from unbroken.core.launch.permissions import (
+from unbroken.core.options.permissions import (
     EVERYTHING,
     Permission,
     Permissions,

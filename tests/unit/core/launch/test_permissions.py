@@ -3,7 +3,7 @@
 import pytest
 
 from tests.rigs.paths import ROOT
-from unbroken.core.launch.permissions import Permission, check_permissions
+from unbroken.core.options.permissions import Permission, check_permissions
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
 from tests.rigs.recorded import RecordedJob
 from tests.rigs.tiny_run import end_agent
-from unbroken.core.launch.permissions import EVERYTHING, Permission
+from unbroken.core.options.permissions import EVERYTHING, Permission
 from unbroken.same_training.inputs import arguments_by_name
 from unbroken.same_training.rule import Action, Difference, Kind, Progress, Start, decide, lacking
 from unbroken.same_training.settings import (

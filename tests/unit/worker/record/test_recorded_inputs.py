@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from unbroken.core.errors import Refused
-from unbroken.core.launch.permissions import Permission
+from unbroken.core.options.permissions import Permission
 from unbroken.worker.forkserver.imports import fingerprint
 from unbroken.worker.record import inputs
 from unbroken.worker.record.credentials import has_credentials
