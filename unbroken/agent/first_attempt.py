@@ -15,6 +15,7 @@ from unbroken.checkpoint.restore_plan import Choice, MemoryCut, newest
 from unbroken.core.codec.losses import NO_LOSS
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.journal.events import CLOSED, ROLLBACK, STOPPED
+from unbroken.core.journal.inexact import Halt
 from unbroken.core.journal.interrupted import PartialStep, partial_steps
 from unbroken.core.journal.records import EventRecord, Record, StepRecord
 from unbroken.store.logs.journal import read_ends
@@ -30,10 +31,15 @@ REPEATING = (
 
 
 class FirstAttempt:
-    """The end of one generation's journal."""
+    """The end of one generation's journal.
+
+    Attributes:
+        halt: Why that start has stopped, if a finding has stopped it.
+    """
 
     def __init__(self, records: Sequence[Record]) -> None:
         self._records = records
+        self.halt = Halt.among(records)
         self._losses = {one.step: one.loss for one in records if isinstance(one, StepRecord)}
         self._events = {one.name for one in records if isinstance(one, EventRecord)}
 

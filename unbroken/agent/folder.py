@@ -18,6 +18,7 @@ from msgspec import UNSET
 from unbroken.agent.disk_space import DiskSpace
 from unbroken.agent.first_attempt import FirstAttempt
 from unbroken.agent.remover import Remover
+from unbroken.checkpoint import restore_plan
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.restore_plan import Choice, Key, MemoryCut, choose
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, StoreError, UnbrokenError
@@ -562,6 +563,14 @@ class RunFolder:
 
         unjournalled = self.events_of_followers(choice.generation)
         first_attempt = FirstAttempt.read(self.repository, choice.generation, unjournalled)
+        if (halt := first_attempt.halt) is not None:
+            commits = self.repository.visible()
+            without = exclude | {choice.key: halt.finding.reason}
+            if halt.discards and restore_plan.newest(memory, commits, without, None):
+                return self._decide(request, memory, witnessed, without, last_step)
+            plan = self._plan(request, choice, last_step)
+            return choice, msgspec.structs.replace(plan, lost=halt.finding)
+
         is_first_resume = len(self.repository.log.state.generations) == 1
         if request.repeats_from is not None and is_first_resume and not exclude:
             # A slow restart finds the newest snapshot stored already. Going back gives that

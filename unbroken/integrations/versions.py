@@ -11,6 +11,7 @@ from unbroken.core.errors import MissingExtra, MissingNames, Refused
 from unbroken.core.interpreter.floors import FLOORS, installed, numbers, require_floor
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
+from unbroken.worker import stepped_down
 
 Version = tuple[int, ...]
 
@@ -79,7 +80,7 @@ def allows_shortcuts() -> bool:
     untested = untested_for_shortcuts(*SHORTCUTS_BELOW)
     if untested and environment("RANK", "0") == "0":
         _log_shortcuts_off(" and ".join(untested))
-    return not untested
+    return not untested and stepped_down.allows_shortcuts()
 
 
 @functools.cache

@@ -10,7 +10,6 @@ from typing import Literal
 
 from msgspec import Struct
 
-from unbroken.core.restarts.step_down import NEXT_LAUNCH
 from unbroken.core.scheduler.scheduler_job import OVER_BUDGET
 from unbroken.planner.quantities import duration
 from unbroken.reporting.spending import REMEDY
@@ -83,7 +82,7 @@ def status_concerns(
         yield Concern("unprotected", text, f"{problem.remedy}.")
     for part in status.step_downs:
         kind = "unprotected" if part.level == "snapshots" else "stepped_down"
-        yield Concern(kind, part.notice, NEXT_LAUNCH)
+        yield Concern(kind, part.notice, part.advice)
     if failure := status.copy_failure:
         remedy = failure.outlook if status.state in ("running", "recovering") else _COPY_LATER
         yield Concern("copy_failed", failure.text, remedy)

@@ -12,18 +12,20 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Iterable, Sequence
+from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from unbroken.core.codec.losses import NO_LOSS, from_bits
 from unbroken.core.errors import UnbrokenError
-from unbroken.core.journal.events import ROLLBACK
-from unbroken.core.journal.inexact import is_inexact
-from unbroken.core.journal.records import BeginRecord, EventRecord, StepRecord
+from unbroken.core.journal.events import NOISY, ROLLBACK
+from unbroken.core.journal.inexact import Halt, is_inexact
+from unbroken.core.journal.records import BeginRecord, EventRecord, Record, StepRecord
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT, fold_digests, units_differ
 from unbroken.core.ports import Clock, Tier
 from unbroken.core.protocol.messages import Plan
-from unbroken.core.tensors.rounding import FORWARD_TOLERANCE, TOLERANCE, are_close
+from unbroken.core.tensors.rounding import FORWARD_TOLERANCE, TOLERANCE, are_close, relative_gap
 from unbroken.store.logs.journal import read_ends
 from unbroken.training.progress import Applied
 
@@ -36,6 +38,11 @@ MAX_GENERATIONS = 32
 """A restart reads the journals of at most this many earlier ones."""
 
 CLOSE_STEPS = 3
+
+BEYOND_NOISE = 100.0
+"""Two starts give one sample of the noise, which is small by chance now and then. Gaussian noise
+exceeds this multiple of it once in about 150 times.
+"""
 
 _PART_DIGITS = 8
 _UNROUNDED_PARTS = 2
@@ -71,11 +78,16 @@ class Comparison(Struct, frozen=True, kw_only=True):
 
     Attributes:
         differing: The first result that differs, such as "loss", or "".
+        evidence: Whether that is the "batch", or a "result" of it. It is "" if the difference says
+            nothing against the restore, as when only a generator has other numbers to come.
+        gap: The relative difference of the two losses.
     """
 
     equal: tuple[str, ...] = ()
     close: tuple[str, ...] = ()
     differing: str = ""
+    evidence: Literal["", "batch", "result"] = ""
+    gap: float = 0.0
 
 
 class RecomputedSteps:
@@ -90,6 +102,7 @@ class RecomputedSteps:
     Attributes:
         rounded_step: The first step that has differed by rounding alone, or 0.
         generation: The generation of the first attempt that `compare` has used last.
+        tried: The steps of the last start that has ended at a difference, if there is one.
     """
 
     def __init__(
@@ -103,6 +116,7 @@ class RecomputedSteps:
         self._clock = clock
         self.generation = plan.stored_generation
         self._before: dict[int, tuple[int, StepRecord]] = {}
+        self.tried: dict[int, StepRecord] = {}
         self._is_complete = False
         self._reads_left = MAX_READS
         self._read()
@@ -125,16 +139,19 @@ class RecomputedSteps:
         oldest = max(min(plan.stored_generation, previous), previous - MAX_GENERATIONS + 1)
         before: dict[int, tuple[int, StepRecord]] = {}
         is_meant_to_differ = has_other_settings = False
+        halt = None
         with contextlib.suppress(UnbrokenError, OSError):  # `certify` reports an unreadable journal
             for generation in range(oldest, plan.generation):
                 head, records = read_ends(self._tier, self._lineage, generation)
+                if (halt := Halt.among(records)) and generation != plan.stored_generation:
+                    if halt.discards:
+                        self.tried = {r.step: r for r in records if isinstance(r, StepRecord)}
+                    continue
                 # Such as another batch split. This start has the snapshot's settings again.
                 has_other_settings |= generation != plan.stored_generation and any(
                     is_inexact(one.differences) for one in head if isinstance(one, BeginRecord)
                 )
-                is_meant_to_differ = any(
-                    isinstance(one, EventRecord) and one.name == ROLLBACK.name for one in records
-                )
+                is_meant_to_differ = _has_event(records, ROLLBACK.name)
                 if is_meant_to_differ:
                     before.clear()
                 elif not has_other_settings:
@@ -143,7 +160,7 @@ class RecomputedSteps:
                             before.setdefault(one.step, (generation, one))
             self._before = before
             has_all = plan.last_step <= plan.step or plan.last_step in before
-            self._is_complete = has_all or is_meant_to_differ or has_other_settings
+            self._is_complete = has_all or is_meant_to_differ or has_other_settings or bool(halt)
 
     def compare(
         self, step: int, applied: Applied, parts: Sequence[str] | None = None
@@ -173,8 +190,8 @@ class RecomputedSteps:
         loss_agrees = before.loss in (applied.loss_bits, NO_LOSS)
         if not differing and loss_agrees and before.status == applied.status:
             return Comparison(equal=(*known, *same_loss))
+        number = step - self._plan.step
         if self._may_round and before.status == applied.status:
-            number = step - self._plan.step
             exact_parts = parts and parts[: _UNROUNDED_PARTS if number <= CLOSE_STEPS else 1]
             differing = _differing(*units, exact_parts)
             if not differing and _is_loss_close(before.loss, applied.loss_bits, number):
@@ -185,7 +202,50 @@ class RecomputedSteps:
         self._is_complete = True
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return Comparison()
-        return Comparison(differing=differing or "loss")
+        gap = 0.0 if loss_agrees else relative_gap(from_bits(before.loss), applied.loss)
+        found = Comparison(differing=differing or "loss", gap=gap)
+        if _differing(*units, parts and parts[:1]):
+            return replace(found, evidence="batch")
+        if self._may_round:
+            has_other_result = not _is_loss_close(before.loss, applied.loss_bits, number)
+        else:
+            has_other_result = not loss_agrees or _has_other_state(*units, parts)
+        was_sound = before.loss == NO_LOSS or math.isfinite(from_bits(before.loss))
+        return replace(found, evidence="result") if has_other_result and was_sound else found
+
+    def is_noise(
+        self, step: int, applied: Applied, found: Comparison, parts: Sequence[str] | None
+    ) -> bool:
+        """Return True if the step differs by itself: from the start that was `tried`, too."""
+        if (tried := self.tried.get(step)) is None:  # that start has differed in an earlier step
+            return True
+        units = fold_digests(tried.units), fold_digests(applied.units)
+        if found.evidence == "batch":
+            return bool(_differing(*units, parts and parts[:1]))
+        if not self._may_round:
+            return tried.loss != applied.loss_bits or _has_other_state(*units, parts)
+        spread = relative_gap(from_bits(tried.loss), applied.loss)
+        return not found.gap > BEYOND_NOISE * spread  # an unknown loss gives a NaN
+
+
+def has_found_noise(tier: Tier, lineage: str, plan: Plan) -> bool:
+    """Return True if one of the last starts has journalled that the run's steps are noisy."""
+    with contextlib.suppress(UnbrokenError, OSError):
+        for generation in reversed(range(plan.generation)[-MAX_GENERATIONS:]):
+            if _has_event(read_ends(tier, lineage, generation)[0], NOISY.name):
+                return True
+    return False
+
+
+def _has_event(records: Sequence[Record], name: str) -> bool:
+    return any(isinstance(one, EventRecord) and one.name == name for one in records)
+
+
+def _has_other_state(
+    before: Sequence[str], now: Sequence[str], parts: Sequence[str] | None
+) -> bool:
+    """Return True if a part after the batch and the generators differs."""
+    return bool(parts and _differing(before, now, parts, _UNROUNDED_PARTS))
 
 
 def _known_results(units: Sequence[str], parts: Sequence[str] | None) -> tuple[str, ...]:
@@ -204,11 +264,13 @@ def _is_loss_close(before: str, now: str, number: int) -> bool:
     return are_close(from_bits(before), from_bits(now), tolerance)
 
 
-def _differing(before: Sequence[str], now: Sequence[str], parts: Sequence[str] | None) -> str:
+def _differing(
+    before: Sequence[str], now: Sequence[str], parts: Sequence[str] | None, start: int = 0
+) -> str:
     """Name the first part that differs. With parts, a small job has one unit for each rank."""
     if parts is None:
         return "batch" if units_differ(before, now) else ""
-    for number, name in enumerate(parts):
+    for number, name in enumerate(parts[start:], start):
         for rank, pair in enumerate(zip(before, now, strict=False)):
             if len({PartedDigest(digest).parts()[number] for digest in pair} - {UNKNOWN_PART}) > 1:
                 return f"{name} on rank {rank}" if len(now) > 1 else name

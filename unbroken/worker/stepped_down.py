@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unbroken.core.restarts.step_down import StepDown
+from unbroken.core.restarts.step_down import SHORTCUTS, StepDown
 from unbroken.patching.patch import leave_out
 from unbroken.patching.table import ROWS
 from unbroken.store.tiers.choose import absolute
@@ -28,6 +28,6 @@ def is_plain(directory: str) -> bool:
     return bool(folders) and absolute(directory) in folders
 
 
-def own_checkpoint() -> str:
-    """Return the program's own checkpoint if it has to resume from that, or ""."""
-    return next((part.checkpoint for part in step_downs() if part.checkpoint), "")
+def allows_shortcuts() -> bool:
+    """Return False once a repeated step has differed, and a shortcut may be why."""
+    return SHORTCUTS not in step_downs()

@@ -26,10 +26,11 @@ from unbroken.core.errors import CheckFailed, Damaged, StepLost, UnbrokenError, 
 from unbroken.core.interpreter.meter import UNMETERED_CODE
 from unbroken.core.interpreter.optional_part import PACKAGE
 from unbroken.core.launch.trial import trial_in_force
+from unbroken.core.options.permissions import Permission, allowing, permissions_in_force
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import failpoint
 from unbroken.core.readable.error_text import encodable
-from unbroken.core.restarts.step_down import StepDown, Suspect
+from unbroken.core.restarts.step_down import SHORTCUTS, StepDown, Suspect
 from unbroken.diagnosis.stacks import Frame
 from unbroken.patching.patch import Declaration, is_replaced, row_of
 from unbroken.patching.table import ROWS
@@ -38,11 +39,15 @@ from unbroken.worker import exits
 from unbroken.worker.attach.trainings import has_trained, nearest_training
 from unbroken.worker.error_report import STARTERS
 from unbroken.worker.link import Suspected, tell
-from unbroken.worker.plain_command import fallback_advice, has_trained_steps, newest_own_checkpoint
+from unbroken.worker.plain_command import fallback_advice, has_trained_steps
 from unbroken.worker.stepped_down import is_plain
 
 MAX_TEXT_CHARS = 80
 """So much of an error's text tells the launcher which error a suspect belongs to."""
+
+_EPOCH_AGAIN = (
+    "To read that data from the start of its epoch, which repeats samples, set {allowing}"
+)
 
 _CYCLE = slice(-120, -20)
 """The frames of an endless recursion that are surely part of its cycle."""
@@ -101,22 +106,31 @@ def is_from_outside(error: BaseException) -> bool:
 def is_callers_mistake(error: BaseException) -> bool:
     """Return True if a script has called unbroken with a bad argument, or with unreadable state."""
     # An attached script has passed us no arguments, and would not have been asked for its state.
-    if has_trained() or error.__traceback__ is None:
+    if has_trained():
         return False
     if any(
         code.co_name in _STATE_METHODS and not code.co_filename.startswith(PACKAGE)
         for code in _codes(error)
     ):
         return True
+    is_plain_error = type(error) in (ValueError, TypeError, RuntimeError)
+    return is_plain_error and _file_with_raise(error).startswith(PACKAGE)
+
+
+def is_raised_by_script(error: BaseException) -> bool:
+    """Return True for the error of a `raise` or an `assert` in the program's own code."""
+    file = _file_with_raise(error)
+    return bool(file) and not file.startswith(PACKAGE) and Frame(file, 0, "").is_script
+
+
+def _file_with_raise(error: BaseException) -> str:
+    """Return the file whose `raise` or `assert` has made the error, or "" if an operation has."""
     last = error.__traceback__
-    while last.tb_next is not None:
+    while last is not None and last.tb_next is not None:
         last = last.tb_next
-    code = last.tb_frame.f_code
-    return (
-        type(error) in (ValueError, TypeError, RuntimeError)
-        and code.co_filename.startswith(PACKAGE)
-        and dis.opname[code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
-    )
+    if last is None or dis.opname[last.tb_frame.f_code.co_code[last.tb_lasti]] != "RAISE_VARARGS":
+        return ""
+    return last.tb_frame.f_code.co_filename
 
 
 def report_suspect(
@@ -138,14 +152,23 @@ def report_suspect(
     if is_reported(error):
         return
     _reported = error
-    wish = if_unprotected or early_option("run", "if_unprotected")
-    may_step_down = wish != "stop" and trial_in_force() is None
-    if part.level == "snapshots" and has_trained_steps(directory):
-        part = StepDown(part.level, part.name, newest_own_checkpoint())
-        may_step_down &= bool(part.checkpoint) and not is_plain(directory)
+    may_step_down = _may_do_without(part, directory, if_unprotected)
+    way_out = fallback_advice(directory)
+    if part.level == "data":
+        way_out = f"{_EPOCH_AGAIN.format(allowing=allowing(Permission.DATA))}\n{way_out}".strip()
     suspect = Suspect(part=part, is_guess=guessed_step is not None, may_step_down=may_step_down)
     text = str(error).strip().partition("\n")[0][:MAX_TEXT_CHARS] or type(error).__name__
-    tell(Suspected(suspect, encodable(text), fallback_advice(directory), guessed_step))
+    tell(Suspected(suspect, encodable(text), way_out, guessed_step))
+
+
+def _may_do_without(part: StepDown, directory: str, if_unprotected: str | None) -> bool:
+    if part == SHORTCUTS:
+        return True
+    if (if_unprotected or early_option("run", "if_unprotected")) == "stop" or trial_in_force():
+        return False
+    if part.level == "data":
+        return Permission.DATA in permissions_in_force()
+    return part.level == "hook" or (has_trained() and not has_trained_steps(directory))
 
 
 def whole_run(directory: str) -> StepDown:

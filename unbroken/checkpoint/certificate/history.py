@@ -27,6 +27,7 @@ from unbroken.core.journal.events import (
     COMPARED,
     CONTINUED,
     DIVERGED,
+    HALTED,
     IRREPRODUCIBLE,
     LOADED,
     ROLLBACK,
@@ -34,7 +35,7 @@ from unbroken.core.journal.events import (
     START,
     UNCHECKED,
 )
-from unbroken.core.journal.inexact import Finding
+from unbroken.core.journal.inexact import Finding, Halt
 from unbroken.core.journal.records import (
     BeginRecord,
     BranchEntry,
@@ -97,6 +98,8 @@ class Attempt:
     equals: set[int] = field(default_factory=set)
     """The generations with which it has compared a loss or the weights, and found no difference."""
     has_rounded: bool = False
+    is_halted: bool = False
+    """A finding has ended it, so its steps need not equal any others."""
     irreproducible: str = ""
     verified_step: int | None = None
     """If it ended with a corruption or other wrong steps: the last step that was not suspect."""
@@ -333,6 +336,9 @@ class _Reader:
             self._attempt.has_rounded = True
         elif record.name in (DIVERGED.name, UNCHECKED.name):
             self._attempt.findings.append(Finding.of_record(record))
+        elif record.name == HALTED.name and (halt := Halt.among([record])):
+            self._attempt.is_halted = True
+            self._attempt.findings.append(halt.finding)
         elif record.name == COMPARED.name:
             self._take_comparison(record)
         elif (

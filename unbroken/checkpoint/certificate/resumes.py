@@ -66,7 +66,7 @@ def repeated_steps(history: History) -> Iterator[RepeatedStep]:
     trusted = len(surviving)
     for attempt in reversed(history.attempts):
         trusted = trusted if attempt.verified_step is None else min(trusted, attempt.verified_step)
-        for step, loss in attempt.superseded():
+        for step, loss in () if attempt.is_halted else attempt.superseded():
             if step > trusted or (step in attempt.skipped) != (step in skipped):
                 break
             if any(
@@ -79,7 +79,7 @@ def repeated_steps(history: History) -> Iterator[RepeatedStep]:
 
 def unreported_difference(history: History, repeated: Sequence[RepeatedStep]) -> int | None:
     """Return the first step with another loss than before, unless the journal explains that."""
-    for attempt in history.attempts:
+    for attempt in filter(_counts, history.attempts):
         if attempt.has_rounded or any(finding.is_inexact for finding in attempt.findings):
             return None
     return min((one.step for one in repeated if not one.is_equal), default=None)
@@ -94,6 +94,8 @@ def judge_resumes(
     resumes = []
     for part in history.chain():
         for attempt, following in zip_longest(part.own, part.own[1:]):
+            if not _counts(attempt):
+                continue
             findings = _findings(part, attempt, options)
             if differing_step is not None and attempt.base < differing_step <= attempt.end:
                 reason = f"step {differing_step} was recomputed with a different loss"
@@ -122,6 +124,11 @@ def _judge(attempt: Attempt, findings: Sequence[Finding], *, is_compared: bool) 
         compared=is_compared and not certain,
         reasons=list(dict.fromkeys(finding.reason for finding in certain or findings)),
     )
+
+
+def _counts(attempt: Attempt) -> bool:
+    """Return False for a start that was stopped, and of which no step survives."""
+    return not attempt.is_halted or attempt.end > attempt.base
 
 
 def _has_restored(attempt: Attempt) -> bool:

@@ -18,7 +18,6 @@ from unbroken.core.protocol.messages import Posted
 from unbroken.core.restarts.board import Board, Waiting
 from unbroken.core.restarts.failures import Failure, Move, describe
 from unbroken.core.restarts.isolation import excluded
-from unbroken.core.restarts.step_down import NEXT_LAUNCH
 from unbroken.diagnosis.causes import Cause
 from unbroken.reporting.launches import LaunchRecorder
 from unbroken.store.logs.board import RENEW_S, advanced
@@ -81,7 +80,7 @@ class Announcer:
                 self._say(f"{move.outcome}: {move.reason}")
         for part in job.step_downs:
             if part not in self._board.step_downs:
-                self._say(f"WARNING: {part.notice} {NEXT_LAUNCH}")
+                self._say(f"WARNING: {part.notice} {part.advice}")
         if is_training:
             self._over = job.waiting
         waiting = job.absence or (None if job.waiting == self._over else job.waiting)

@@ -37,6 +37,7 @@ from unbroken.core.host.os import (
 )
 from unbroken.core.ports import Clock, whole_environment
 from unbroken.core.restarts.devices import VARIABLES, Devices
+from unbroken.core.restarts.step_down import SHORTCUTS
 from unbroken.worker.forkserver.server import Order
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
@@ -186,7 +187,8 @@ class WorkerPool:
 
     @property
     def can_fork(self) -> bool:
-        return self.setup.can_fork(self._inherited())
+        is_allowed = SHORTCUTS not in self.links.launch.step_downs
+        return is_allowed and self.setup.can_fork(self._inherited())
 
     @property
     def can_stand_by(self) -> bool:

@@ -1,8 +1,8 @@
-"""Name the parts of a restore that a restart can do without.
+"""Name the parts of a restore that a user may choose to do without.
 
     restore_value("the callback EarlyStopping", lambda: callback.load_state_dict(saved))
 
-If that call raises in two starts, the third leaves it out: see `core/restarts/step_down.py`. Code
+If that call raises, the job stops with this name, unless `if_changed` has the word "lost". Code
 that is in no such call is as essential as the weights.
 """
 
@@ -31,11 +31,11 @@ _runners: list[PartRunner] = []
 
 
 def restore_value(name: str, action: Callable[[], object]) -> bool:
-    """Call `action`, which restores one value, callback or attribute. False if it is left out.
+    """Call `action`, which restores one value, callback or attribute. False if that has failed.
 
     Args:
         name: Completes "the restore of ...". It must be the same at each start and on all ranks.
-        action: If it is left out, the value must remain usable as the set-up has made it.
+        action: If it fails, the value must remain usable as the set-up has made it.
     """
     return run_part(StepDown("value", name), action)
 

@@ -327,6 +327,10 @@ DIVERGED = EventType[Found]("diverged")
 """A resume is not exact. The reason has the phrase of `core.journal.inexact`."""
 UNCHECKED = EventType[Found]("unchecked")
 """A suspicion, which makes a resume "not verified". See `core.journal.inexact`."""
+HALTED = EventType[Open]("halted")
+"""A start has ended because of a finding. See `core.journal.inexact.Halt`."""
+NOISY = EventType[Nothing]("noisy")
+"""Two starts from one snapshot have computed different results, so a difference proves nothing."""
 ROUNDED = EventType[Nothing]("rounded")
 """The first recomputed step that differs, but no more than nondeterministic kernels explain."""
 CORRUPTION = EventType[Open]("corruption")

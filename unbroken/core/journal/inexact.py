@@ -15,14 +15,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from unbroken.core.journal.events import DIVERGED, UNCHECKED
-from unbroken.core.journal.records import EventRecord
+from unbroken.core.journal.events import DIVERGED, HALTED, UNCHECKED
+from unbroken.core.journal.records import EventRecord, Record
 from unbroken.core.options.permissions import Permission
 
 INEXACT_RESUME: Final = "inexact resume"
 """Part of the storage format. Never reword it."""
 
-FINDINGS: Final = (DIVERGED.name, UNCHECKED.name)
+FINDINGS: Final = (DIVERGED.name, UNCHECKED.name, HALTED.name)
 """The names of the events that store a `Finding`."""
 
 _WITH = f"{INEXACT_RESUME} with "
@@ -106,6 +106,36 @@ class Finding(Struct, frozen=True):
         reason = f"{INEXACT_RESUME}: {self.reason}" if self.is_inexact else self.reason
         kind = DIVERGED if self.is_inexact else UNCHECKED
         return kind.record(step, {"reason": reason, "evidence": self.evidence.value})
+
+
+class Halt(Struct, frozen=True):
+    """Why a start has ended instead of training on. No later start is compared with its steps.
+
+    Attributes:
+        discards: The next start goes back to before this one. Otherwise it may use this one's
+            snapshots, and then has the same finding.
+    """
+
+    finding: Finding
+    discards: bool = False
+
+    @classmethod
+    def among(cls, records: Iterable[Record]) -> Halt | None:
+        """Return the first one in a generation's records."""
+        for record in records:
+            if isinstance(record, EventRecord) and record.name == HALTED.name:
+                facts = record.facts
+                needs = next((one for one in Permission if one.value == facts.get("needs")), None)
+                finding = Finding.lost(str(facts.get("reason")), needs=needs or Permission.LOST)
+                return cls(finding, facts.get("discards") == "true")
+        return None
+
+    @property
+    def facts(self) -> dict[str, str]:
+        """The facts of its `HALTED` event."""
+        needs = self.finding.needs or Permission.LOST
+        discards = "true" if self.discards else "false"
+        return {"reason": self.finding.reason, "needs": needs.value, "discards": discards}
 
 
 def is_inexact(texts: Iterable[str]) -> bool:

@@ -20,6 +20,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct
 
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.journal.interrupted import PartialStep
 from unbroken.core.journal.records import Generation, Keep, Record
 from unbroken.core.journal.step_point import StepPoint
@@ -159,7 +160,7 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     joined: on the local disks, or in their memory if the coordinator is new.
 
     `interrupted` has what the ranks had computed of the step after `step`, if its first attempt
-    was never finished.
+    was never finished. `lost` has stopped the start that took this snapshot.
     """
 
     generation: int
@@ -178,6 +179,7 @@ class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
     is_on_local_disks: bool = False
     early: bool = False
     interrupted: tuple[PartialStep, ...] = ()
+    lost: Finding | None = None
 
     @property
     def point(self) -> StepPoint:

@@ -65,12 +65,7 @@ def in_force_after(failure: Failure, in_force: Sequence[StepDown]) -> tuple[Step
 def _after_step_down(before: Failure, last: Failure) -> Ruling | None:
     """Judge the first failure after a step down, if it shows that the step has not helped."""
     part = before.steps_down
-    assert part is not None and before.suspect is not None
-    # The plain command was stopped at its first step. The error to report is the one before.
-    if part.checkpoint and last.kind == "refused" and not last.summary:
-        failure = replace(before, at_s=last.at_s, steps_down=None, takes_back=part)
-        cause = f"{before.suspect.blame}, and the program does not resume from its own checkpoint"
-        return Ruling("stop", failure, f"{cause}: {before.what}")
+    assert part is not None
     if last.suspect is None and last.is_like(before):
         failure = replace(last, takes_back=part, is_mistake=last.is_mistake or before.is_mistake)
         return Ruling("go on", failure, f"{part.subject} was not the cause, and is on again")

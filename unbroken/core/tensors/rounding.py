@@ -26,6 +26,11 @@ def is_rounding(
     return abs(difference) <= max(tolerance * scale, NOISE_FACTOR * noise)
 
 
+def relative_gap(one: float, other: float) -> float:
+    """Return the difference of two numbers as a share of the larger one."""
+    return 0.0 if one == other else abs(one - other) / (max(abs(one), abs(other)) or 1.0)
+
+
 def are_close(one: float, other: float, tolerance: float = TOLERANCE) -> bool:
     """Like `is_rounding`, for two numbers."""
     scale = min(abs(one), abs(other))

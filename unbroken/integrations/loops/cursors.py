@@ -50,6 +50,7 @@ from unbroken.integrations.loops.passes import (
     batch_digest,
 )
 from unbroken.state.packing import fingerprint_of
+from unbroken.worker.stepped_down import allows_shortcuts
 
 MAX_DRAWS = 8
 """For how many of an iterator's latest items the global random generators are saved (10 KB each).
@@ -385,7 +386,7 @@ class Cursor:
         if factory is not None and goal is not None and not LOADERS.is_resplit:
             factory.load(goal)
             bookmarks = factory.bookmarks_between(self.count, count)
-            if bookmarks and not self._reaches_soon(bookmarks[0].taken):
+            if bookmarks and allows_shortcuts() and not self._reaches_soon(bookmarks[0].taken):
                 digests = {
                     number: digest
                     for bookmark in bookmarks

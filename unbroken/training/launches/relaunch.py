@@ -229,6 +229,11 @@ class Relaunch:
             sampled_start=self._job.sampled_start,
         )
 
+    @property
+    def has_differences(self) -> bool:
+        """True if the run goes on although this launch differs from the one that has trained it."""
+        return bool(self._found.differences)
+
     def before_open(self, directory: str, config: RunConfig) -> None:
         """Begin anew if that is due. Call on rank 0 with the folder that the script has named."""
         self._directory = directory

@@ -1,72 +1,64 @@
-"""Collect what is known against a resume on each rank, and pass it to the log and the journal."""
+"""Collect what is known against a resume on each rank, and pass it to the decision."""
 
 from __future__ import annotations
 
-import contextlib
-
-from unbroken.agent.client import AgentLost
-from unbroken.core.journal.inexact import INEXACT_RESUME, Finding
-from unbroken.core.log import logger
-from unbroken.core.protocol.messages import Note
-from unbroken.training.session.journal_client import MAX_FACT_CHARS
+from unbroken.core.journal.inexact import Finding
+from unbroken.training.session.decision import log_finding, require_allowed, send_event
 from unbroken.training.session.session import Session
-from unbroken.worker.attach.wrapping import process_rank
 
 
 class ResumeFindings:
     """The findings about one resume.
 
-    Any rank may `add` one at any time, also before the run is open. Rank 0 logs its own at once. At
-    the end of the first step it also logs the other ranks', and journals all of them.
+    Any rank may `add` one at any time. As soon as the run is open, one that the user has not
+    allowed stops the job. Rank 0 logs its others at once. At the end of the first step it also logs
+    the other ranks', and journals all of them.
     """
 
     def __init__(self) -> None:
         self._known: list[Finding] = []
+        self._early: list[tuple[Finding, Exception | None]] = []
         self._session: Session | None = None
+        self._is_shared = False
 
-    def add(self, *findings: Finding | None) -> None:
-        """Report findings. Repeated ones and None are ignored."""
+    def add(self, *findings: Finding | None, cause: Exception | None = None) -> None:
+        """Report findings. Repeated ones and None are ignored. Raises Refused."""
         for finding in findings:
             if finding is None or finding in self._known:
                 continue
             self._known.append(finding)
-            if self._session is not None:
-                self._journal_late(self._session, finding)
-            if self._session is not None or process_rank() == 0:
-                log_finding(finding, process_rank())
+            if self._session is None:
+                self._early.append((finding, cause))
+            else:
+                self._decide(self._session, finding, cause)
+
+    def opened(self, session: Session) -> None:
+        """Decide on the findings of the restore. Raises Refused."""
+        self._session = session
+        while self._early:
+            self._decide(session, *self._early.pop(0))
 
     def share(self, session: Session) -> None:
         """Journal the findings of all ranks. Call once on all ranks, after the first step."""
-        self._session = session
+        self._is_shared = True
         first_ranks: dict[Finding, int] = {}
         for rank, findings in enumerate(session.exchange.share(self._known, list[Finding])):
             for finding in findings:
                 first_ranks.setdefault(finding, rank)
         self._known = list(first_ranks)
         for finding, rank in first_ranks.items():
-            self._journal(session, finding)
+            session.journal.found(finding)
             if rank != 0 and session.exchange.rank == 0:
                 log_finding(finding, rank)
 
-    def _journal(self, session: Session, finding: Finding) -> None:
-        session.journal.note(finding.record(session.counters.step))
-
-    def _journal_late(self, session: Session, finding: Finding) -> None:
-        """The ranks share nothing after the first step, and only rank 0 writes the journal."""
-        if session.exchange.rank == 0:
-            self._journal(session, finding)
-            return
-        record = finding.record(session.counters.step)
-        facts = {key: text[:MAX_FACT_CHARS] for key, text in record.facts.items()}
-        with contextlib.suppress(AgentLost):  # the log has it
-            session.context.connections.link.send(Note(name=record.name, at={}, facts=facts))
-
-
-def log_finding(finding: Finding, rank: int = 0) -> None:
-    """Log a finding. Only an inexact resume is a warning."""
-    where = f" on rank {rank}" if rank else ""
-    text = f"{where}: {finding.reason}. {finding.advice}".rstrip()
-    if finding.is_inexact:
-        logger.warning(f"WARNING: {INEXACT_RESUME}{text}")
-    else:
-        logger.info(f"This resume is not verified{text}")
+    def _decide(self, session: Session, finding: Finding, cause: Exception | None) -> None:
+        require_allowed(finding, session.context, session.generation.plan, cause)
+        rank = session.exchange.rank
+        if self._is_shared or rank == 0:
+            log_finding(finding, rank)
+        # The ranks share nothing after the first step, and only rank 0 writes the journal.
+        if self._is_shared and rank == 0:
+            session.journal.found(finding)
+        elif self._is_shared:
+            record = finding.record(session.counters.step)
+            send_event(session.context, record.name, record.facts)

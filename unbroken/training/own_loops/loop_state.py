@@ -145,6 +145,7 @@ class LoopState:
         """
         generation = session.generation
         self._session = session
+        self.findings.opened(session)
         self._completed = completed
         self._saved = generation.loader_state
         is_resumed = generation.plan.source != "fresh"
@@ -190,6 +191,11 @@ class LoopState:
         self.findings.add(self._named.restore(self._saved.pop("named", {})))
         self._data.named_state = lambda: self._named.state(has_stepped=self._completed() > 0)
         self.logs.resume()
+
+    def before_forward(self) -> None:
+        """Decide on the data of a resume's first step, before that step's update."""
+        if self._is_unchecked:
+            self.findings.add(*self._data.mismatch())
 
     def check_restore(self) -> None:
         """Journal what all ranks have found against the resume.

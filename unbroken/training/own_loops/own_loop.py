@@ -365,6 +365,7 @@ class OwnLoop:
             self.checks.before_quiet_forward()
         else:
             step = self.completed + 1
+            self.state.before_forward()
             self.checks.before_forward(step)
             self._first_results.computing(step, digest)
         failpoint("step.forward")

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.journal.inexact import Finding
-from unbroken.core.log import logger
+from unbroken.core.options.permissions import Permission
 from unbroken.core.restarts.step_down import StepDown
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.training.own_loops.findings import ResumeFindings
@@ -28,7 +28,7 @@ class RestoreErrors:
     Args:
         directory: The run folder.
         if_unprotected: The run's option.
-        findings: Hears of each part that is left out.
+        findings: Hears of each part that has failed, or is left out.
 
     Attributes:
         at_work: The part that the script's own code is carrying out, if any. For example, a loader
@@ -44,7 +44,7 @@ class RestoreErrors:
         self._if_unprotected = if_unprotected
         self._findings = findings
         self._left_out = set(step_downs())
-        self._has_lost_values = any(part.level == "value" for part in self._left_out)
+        self._has_lost_values = False
         self._last_reread_step = 0
         """Up to this step, the loop gets samples that an earlier start has trained on."""
 
@@ -52,7 +52,7 @@ class RestoreErrors:
         """Call after a restore. It may have depended on a hook that the job runs without."""
         for part in self._left_out:
             if part.level == "hook":
-                self._note(part)
+                self._findings.add(Finding.suspected(f"{part.subject} was left out after an error"))
 
     def is_left_out(self, part: StepDown) -> bool:
         """Return True if this start does without the part."""
@@ -60,21 +60,22 @@ class RestoreErrors:
         return part in self._left_out or (part.level == "check" and self._has_lost_values)
 
     def run(self, part: StepDown, action: Callable[[], object]) -> bool:
-        """Call `action` unless the part is left out. Returns True if it has succeeded."""
+        """Call `action` unless the part is left out. Returns True if it has succeeded.
+
+        Raises:
+            Refused: A value is lost, and the user has not allowed that.
+        """
         if self.is_left_out(part):
-            if part in self._left_out and part.level != "data":  # see `begin_epoch_again`
-                self._note(part)
             return False
         try:
             action()
         except Exception as error:
             if suspects.is_reported(error) or not suspects.may_be_ours(error):
                 raise
-            # One cause often affects many values, and two restarts for each would take hours.
-            if part.level == "value" and self._has_lost_values:
-                logger.warning(f"WARNING: {part.subject} has failed too ({describe(error)}).")
-                self._left_out.add(part)
-                self._note(part)
+            if part.level in ("value", "check"):
+                self._has_lost_values = True
+                reason = f"{part.subject} has failed ({describe(error)})"
+                self._findings.add(Finding.lost(reason), cause=error)
                 return False
             self._report(error, part)
             if has_trained():  # an attached script must not catch this error (I28)
@@ -89,7 +90,7 @@ class RestoreErrors:
         num_samples = round(num_steps * counters.samples / max(1, counters.step))
         what = f"about {num_samples:,} samples" if num_samples else f"{num_steps:g} steps"
         reason = f"{data.name} is read from the start of the epoch, which repeats {what}"
-        self._findings.add(Finding.changed(reason))
+        self._findings.add(Finding.lost(reason, needs=Permission.DATA))
 
     def judge(self, error: BaseException, session: Session, completed: int) -> None:
         """Report the suspect of an error that ends the loop, or record it as the script's.
@@ -123,6 +124,8 @@ class RestoreErrors:
             return False
         if is_repeated or self.at_work is not None:
             return True  # an earlier start has got past this point
+        if suspects.is_raised_by_script(error):  # the restored state may be why it stops
+            return False
         is_computing = bool(session.context.bad_steps.computing)
         may_be_batch = completed > plan.step and is_computing and not isinstance(error, NameError)
         return kind_of_exception(error) == "script" and not may_be_batch
@@ -131,6 +134,3 @@ class RestoreErrors:
         suspects.report_suspect(
             error, part, self._directory, self._if_unprotected, guessed_step=guessed_step
         )
-
-    def _note(self, part: StepDown) -> None:
-        self._findings.add(Finding.suspected(f"{part.subject} was left out after an error"))

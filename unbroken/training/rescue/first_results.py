@@ -22,7 +22,7 @@ from unbroken.core.codec.losses import bits, from_bits
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.journal.interrupted import PartialStep
-from unbroken.core.tensors.rounding import FORWARD_TOLERANCE, are_close
+from unbroken.core.tensors.rounding import FORWARD_TOLERANCE, are_close, relative_gap
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.state import sharded
@@ -184,7 +184,7 @@ class FirstResults:
         batches = list(filter(None, map(_if_arrived, step.batches)))
         if before.batch and batches:
             if before.batch not in batches:
-                return Comparison(differing="batch")
+                return Comparison(differing="batch", evidence="batch")
             equal.append("batch")
         if not before.loss or not step.losses:
             return Comparison(equal=tuple(equal))
@@ -196,7 +196,8 @@ class FirstResults:
             return Comparison(equal=(*equal, "loss"))
         if self._may_round and any(one.is_close(loss) for one in step.losses):
             return Comparison(equal=tuple(equal), close=("loss",))
-        return Comparison(differing="loss")
+        gap = min(relative_gap(float(one.on_host), loss) for one in step.losses)
+        return Comparison(differing="loss", evidence="result", gap=gap)
 
 
 def _if_arrived(digest: str | LaterDigest) -> str:

@@ -10,12 +10,15 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from unbroken.core.errors import SaveWarning
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.journal.events import (
     CLOSED,
     COMPARED,
     EVALUATION,
+    NOISY,
     OVERHEAD,
     ROUNDED,
     STARTED_FROM,
@@ -24,7 +27,7 @@ from unbroken.core.journal.events import (
     Overhead,
     StartedFrom,
 )
-from unbroken.core.journal.inexact import INEXACT_RESUME, Finding, is_inexact
+from unbroken.core.journal.inexact import Finding, is_inexact
 from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.log import logger
 from unbroken.core.protocol.messages import Plan
@@ -32,14 +35,15 @@ from unbroken.state.environment import nondeterminism
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.progress import Applied
-from unbroken.training.recomputed import Comparison, PartedDigest, RecomputedSteps
+from unbroken.training.recomputed import Comparison, PartedDigest, RecomputedSteps, has_found_noise
 from unbroken.training.session.context import RunContext
+from unbroken.training.session.decision import is_allowed, log_finding, require_allowed
+from unbroken.training.session.differing_step import NOISE_ADVICE, finding_of, start_again
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.journal_client import JournalClient
 from unbroken.training.session.reporter import Reporter
 from unbroken.training.snapshots.snapshotter import Taken
 from unbroken.training.timing import EvaluationTimer, latest_moments, start_facts
-from unbroken.worker.attach.trainings import nearest_training
 
 OVERHEAD_INTERVAL_S = 60.0
 MIN_OVERHEAD_S = 10.0
@@ -85,6 +89,8 @@ class StepJournal:
         models = context.live.state.parts.models.values()
         self.may_round = bool(nondeterminism(context.settings.device, models))
         self._has_changes = bool(generation.differences) or context.config.allow_lossy
+        self._is_inexact = False
+        self._applied: Applied | None = None
         self._agreeing: set[str] = set()
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
@@ -97,7 +103,7 @@ class StepJournal:
             )
 
     def start(self) -> None:
-        """Journal the startup. Call on all ranks."""
+        """Journal the startup. Call on all ranks. Raises Refused if the snapshot has a loss."""
         context = self._context
         plan = self.plan
         origin = plan.options.get("started_from")
@@ -112,11 +118,22 @@ class StepJournal:
                 "root": origin["root"],
             }
             self.note(STARTED_FROM.record(0, facts))
+        if plan.lost is not None:
+            require_allowed(plan.lost, context, plan)
+            self.found(plan.lost)
+            if context.exchange.rank == 0:
+                log_finding(plan.lost)
+
+    def found(self, finding: Finding) -> None:
+        """Journal a finding with which training goes on."""
+        self._is_inexact |= finding.is_inexact
+        self.note(finding.record(self._counters.step))
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
         """Journal a step that all ranks applied."""
         context = self._context
         step = self._counters.step
+        self._applied = applied
 
         # A checkpoint needs the step's record, but not its timing. A bug in either turns off only
         # its own part.
@@ -265,7 +282,7 @@ class StepJournal:
             if self._has_changes:
                 return
             where = f" on rank {rank}" if len(of_ranks) > 1 else ""
-            comparison = Comparison(differing=one.differing + where)
+            comparison = replace(one, differing=one.differing + where)
             break
         if comparison.close:
             self.note(ROUNDED.record(self._counters.step, {}))
@@ -274,9 +291,7 @@ class StepJournal:
     def _journal_comparison(self, comparison: Comparison, generation: int) -> None:
         step = self._counters.step
         if comparison.differing:
-            self._report_difference(
-                f"step {step} was recomputed with a different {comparison.differing}"
-            )
+            self._judge_difference(comparison)
         elif not self._agreeing.issuperset(comparison.equal + comparison.close):
             self._agreeing.update(comparison.equal, comparison.close)
             facts: Compared = {
@@ -286,24 +301,40 @@ class StepJournal:
             }
             self.write(COMPARED.record(step, facts))
 
-    def _report_difference(self, difference: str) -> None:
-        self.note(Finding.differed(difference).record(self._counters.step))
-        steps = 2 * max(1, self.plan.step)
-        attached = nearest_training()
-        if attached is None:
-            advice = (
-                "Check that all state is passed to the run, or try `unbroken check --steps "
-                f"{steps} SCRIPT`"
-            )
-        else:
-            advice = (
-                f"To tell which, run `unbroken check --steps {steps} "
-                f"{attached.attachment.arguments}`"
-            )
-        logger.warning(
-            f"WARNING: {INEXACT_RESUME}: {difference}. Some state is not saved, the script has "
-            f"changed, or kernels are nondeterministic. {advice}"
+    def _judge_difference(self, comparison: Comparison) -> None:
+        """Go on as inexact, or end this start. See `differing_step`."""
+        context, plan, step = self._context, self.plan, self._counters.step
+        finding = finding_of(comparison, step, plan)
+        is_evidence = comparison.evidence and not self._may_differ(comparison)
+        if is_evidence and not is_allowed(finding, context.config):
+            if not self._is_noise(comparison):
+                is_repeated = self._recomputed is not None and bool(self._recomputed.tried)
+                start_again(finding, context, plan, is_repeated=is_repeated)
+            self.note(NOISY.record(step, {}))
+            finding = replace(finding, advice=NOISE_ADVICE)
+        self.found(finding)
+        log_finding(finding)
+
+    def _may_differ(self, comparison: Comparison) -> bool:
+        """Return True if something that is known and allowed explains the difference."""
+        context = self._context
+        if self._has_changes or self._is_inexact or context.relaunch.has_differences:
+            return True
+        # DDP then adds in another order, or the first attempt was an approximation.
+        may_reorder = (
+            self.plan.options.get("buckets") == "moving" and context.exchange.world_size > 2
         )
+        is_approximate = context.settings.policy.compensate != "replay"
+        return is_approximate or (may_reorder and comparison.evidence == "result")
+
+    def _is_noise(self, comparison: Comparison) -> bool:
+        context, recomputed = self._context, self._recomputed
+        assert self._applied is not None
+        if recomputed is not None and recomputed.tried:
+            step = self._counters.step
+            return recomputed.is_noise(step, self._applied, comparison, self._digest_parts)
+        tier = tier_at(context.settings.directory)
+        return has_found_noise(tier, context.config.lineage, self.plan)
 
 
 def _digest_parts(context: RunContext, generation: Generation) -> list[str] | None:

@@ -39,7 +39,6 @@ from unbroken.worker.job_files.current import before_native_write, job_files
 from unbroken.worker.job_files.writes import do_nothing
 from unbroken.worker.link import LAUNCH_FILE, Ask, tell
 from unbroken.worker.start_reason import attempt
-from unbroken.worker.stepped_down import own_checkpoint
 
 OWN_CHECKPOINT = "UNBROKEN_OWN_CHECKPOINT"
 """Names a checkpoint of an earlier launch, which is guarded like one of an earlier attempt."""
@@ -106,7 +105,7 @@ class OwnCheckpoints:
         self._resumed = path.with_suffix(f".resumed-{attempt}")
         lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
         entries = [entry for entry in map(json.loads, lines) if entry["attempt"] < attempt]
-        if named := _named_checkpoint():
+        if named := environment(OWN_CHECKPOINT):
             entries += _entries_beside(os.path.abspath(named))
         self.earlier = {
             entry["path"]: entry["since"]
@@ -225,7 +224,7 @@ def watch_restart() -> None:
     # In this order, because a single standby waits at the lookup of the attempt. `start_reason`
     # cannot tell, because an unprotected loop has no run.
     is_restart = path.exists() and attempt() > 0
-    if not is_restart and not _named_checkpoint():
+    if not is_restart and not environment(OWN_CHECKPOINT):
         return
     launch = tell(Ask())
     if launch is not None:
@@ -248,11 +247,6 @@ def stepped_unprotected() -> None:
             (_files or _watch(path)).stepped()
     if files is not None and _is_turned_off:  # only now, because the guard may stop this start
         files.record.call(files.continue_without_run)
-
-
-def _named_checkpoint() -> str:
-    """Return the checkpoint that the launcher or a person expects the program to load, or ""."""
-    return own_checkpoint() or environment(OWN_CHECKPOINT)
 
 
 def _list_path() -> Path | None:

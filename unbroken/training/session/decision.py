@@ -1,0 +1,85 @@
+"""Decide whether a start may train on with what is known against its resume (I38).
+
+For example, a scheduler's `load_state_dict` raises. The restore reports a `Finding` that needs the
+word "lost". Without `UNBROKEN_IF_CHANGED=lost`, the rank that has found it ends the job before the
+first update. The snapshots stay, so a launch with a repaired script resumes exactly.
+
+`core/journal/inexact.py` has the table. Every driver's findings come here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import NoReturn
+
+from unbroken.agent.client import AgentLost
+from unbroken.core.errors import Refused
+from unbroken.core.journal.events import HALTED
+from unbroken.core.journal.inexact import INEXACT_RESUME, Finding, Halt
+from unbroken.core.log import logger
+from unbroken.core.options.permissions import allowing
+from unbroken.core.protocol.messages import Note, Plan
+from unbroken.training.config import RunConfig
+from unbroken.training.session.context import RunContext
+from unbroken.training.session.journal_client import MAX_FACT_CHARS
+from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.exits import uncatchable
+
+_STOPPED = (
+    "{directory} cannot be resumed exactly from step {step}: {reason}. {advice}The run keeps its "
+    "snapshots. To train on all the same, set {allowing}"
+)
+
+
+def is_allowed(finding: Finding, config: RunConfig) -> bool:
+    """Return True if training may go on. `check` and `replay` exist to show what follows."""
+    is_rehearsal = config.trial is not None or config.replay is not None
+    return is_rehearsal or finding.needs is None or finding.needs in config.permissions
+
+
+def require_allowed(
+    finding: Finding, context: RunContext, plan: Plan, cause: Exception | None = None
+) -> None:
+    """Raise Refused unless training may go on. Any rank may call it alone, once the run is open."""
+    if not is_allowed(finding, context.config):
+        error = refusal_error(finding, context, plan)
+        error.__cause__ = cause
+        end_start(Halt(finding), error, context)
+
+
+def refusal_error(finding: Finding, context: RunContext, plan: Plan) -> Refused:
+    """Return the error that names the loss, and the word that allows it."""
+    assert finding.needs is not None
+    return Refused(
+        _STOPPED.format(
+            directory=context.settings.directory,
+            step=plan.step,
+            reason=finding.reason,
+            advice=f"{finding.advice} " if finding.advice else "",
+            allowing=allowing(finding.needs),
+        )
+    )
+
+
+def end_start(halt: Halt, error: Exception, context: RunContext) -> NoReturn:
+    """Journal the halt, and raise the error. An attached script cannot catch it."""
+    send_event(context, HALTED.name, halt.facts)
+    with uncatchable(has_trained(), context.leave):
+        raise error
+
+
+def send_event(context: RunContext, name: str, facts: dict[str, str]) -> None:
+    """Journal an event from any rank, through its node's agent."""
+    cut = {key: text[:MAX_FACT_CHARS] for key, text in facts.items()}
+    with contextlib.suppress(AgentLost):  # the log has it
+        context.connections.link.send(Note(name=name, at={}, facts=cut))
+
+
+def log_finding(finding: Finding, rank: int = 0) -> None:
+    """Log a finding with which training goes on. Only an inexact resume is a warning."""
+    where = f" on rank {rank}" if rank else ""
+    text = f"{where}: {finding.reason}. {finding.advice}".rstrip()
+    if finding.is_inexact:
+        logger.warning(f"WARNING: {INEXACT_RESUME}{text}")
+    else:
+        logger.info(f"This resume is not verified{text}")

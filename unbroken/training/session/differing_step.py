@@ -1,0 +1,69 @@
+"""Find out why a repeated step differs from its first attempt, and stop if state was lost.
+
+One difference proves little: the script may draw from an unseeded generator, or a kernel may not
+repeat its bits. So the job runs an experiment, which costs at most two restarts:
+
+    start 1   differs from the first attempt    restart from the same snapshot
+    start 2   differs from start 1 too          that is noise: go on, as inexact
+              equals start 1                    restart without shortcuts such as the fork server
+    start 3   equals start 1                    the restore lacks something: stop
+
+A start that agrees with the first attempt goes on, and nothing of the others is kept. After noise
+has been found once, later resumes go on at once.
+"""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from msgspec.structs import replace
+
+from unbroken.core.errors import StepLost
+from unbroken.core.journal.inexact import Finding, Halt
+from unbroken.core.options.permissions import Permission
+from unbroken.core.protocol.messages import Plan
+from unbroken.core.restarts.step_down import SHORTCUTS
+from unbroken.training.recomputed import Comparison
+from unbroken.training.session.context import RunContext
+from unbroken.training.session.decision import end_start, refusal_error
+from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.stepped_down import allows_shortcuts
+from unbroken.worker.suspects import report_suspect
+
+_AGAIN = "Another start from step {step} will show whether the result differs by itself."
+_REPEATED = "Two starts have had the same result, so some state is not restored."
+NOISE_ADVICE = "Two starts differ from each other too, so it has unseeded draws or noisy kernels."
+
+
+def finding_of(comparison: Comparison, step: int, plan: Plan) -> Finding:
+    """Describe the difference, with the command that looks for its cause."""
+    reason = f"step {step} was recomputed with a different {comparison.differing}"
+    check = f"unbroken check --steps {2 * max(1, plan.step)}"
+    if (attached := nearest_training()) is None:
+        advice = f"Check that all state is passed to the run, or try `{check} SCRIPT`."
+    else:
+        advice = f"To find the cause, run `{check} {attached.attachment.arguments}`."
+    needs = Permission.DATA if comparison.evidence == "batch" else Permission.LOST
+    return Finding.differed(reason, advice, needs)
+
+
+def start_again(
+    finding: Finding, context: RunContext, plan: Plan, *, is_repeated: bool
+) -> NoReturn:
+    """End this start, and give up what it has saved.
+
+    Args:
+        is_repeated: An earlier start from this snapshot has had the same other result.
+    """
+    verdict = _REPEATED if is_repeated else _AGAIN.format(step=plan.step)
+    error: Exception = refusal_error(
+        replace(finding, advice=f"{verdict} {finding.advice}"), context, plan
+    )
+    # Under a policy that continues, the other ranks would train on without this one.
+    if context.connections.launcher.is_connected and not context.settings.policy.continues:
+        if not is_repeated:
+            error = StepLost(f"{finding.reason}. {verdict}")
+            error.__cause__ = ValueError(finding.reason)  # with a cause, no traceback is printed
+        elif allows_shortcuts():
+            report_suspect(error, SHORTCUTS, context.settings.directory, None)
+    end_start(Halt(finding, discards=True), error, context)
