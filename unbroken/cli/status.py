@@ -49,6 +49,7 @@ _STYLES = {
     "stopped": "bold",
     "finished": "bold green",
     "dead": "bold red",
+    "unprotected": "bold red",
 }
 
 
@@ -244,6 +245,9 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     if clear:
         out.clear()
     state = "finished" if status.finished else status.state
+    if state == "unprotected":
+        out.print(styled(state, _STYLES[state], f": {status.detail}."))
+        return
     out.print(styled(state, _STYLES[state], f": {_answer(status)}"))
     _print_concerns(status)
     if status.state == "running" and health is not None and (wait := health.data_wait()):

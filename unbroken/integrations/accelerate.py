@@ -32,8 +32,7 @@ from unbroken.core.interpreter.frames import is_break
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.hooks import length_of
-from unbroken.integrations.library_changes import fits_libraries, live_objects
-from unbroken.integrations.unprotected_run import UnprotectedRun
+from unbroken.integrations.library_changes import live_objects, require_libraries
 from unbroken.integrations.versions import require, require_attributes
 from unbroken.state.parts import keyed_parts
 from unbroken.training.config import Options
@@ -83,10 +82,7 @@ def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) ->
         Refused: The accelerator uses Megatron-LM or XLA, the folder is in use, or its state does
             not fit the objects.
     """
-    live, loader = live_objects(given.get("model")), given.get("loader")
-    if not fits_libraries(directory, [accelerator, *live, loader], options=given):
-        unprotected = UnprotectedRun(live, loader, lambda: bool(accelerator.sync_gradients))
-        return cast("AcceleratedRun", unprotected)
+    require_libraries(live_objects(accelerator, given.get("model"), given.get("loader")))
     return AcceleratedRun(directory, accelerator, **given)
 
 

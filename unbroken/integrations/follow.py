@@ -37,8 +37,7 @@ from unbroken.data.plain import PlainLoader
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.batch import current as current_batch
 from unbroken.integrations.adapter import Adapter, Roots, TrainingSetup
-from unbroken.integrations.library_changes import fits_libraries, live_objects
-from unbroken.integrations.unprotected_run import UnprotectedRun
+from unbroken.integrations.library_changes import live_objects, require_libraries
 from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.stages import undo_shape_inference, unpack_stages
 from unbroken.training.config import Options
@@ -102,11 +101,10 @@ def follow(
 
     Raises:
         NoCheckpoint: A checkpoint is required, and none is usable.
-        Refused: The folder is in use, or its state does not fit the objects.
+        Refused: The folder is in use, its state does not fit the objects, or an installed library
+            lacks a name that unbroken needs.
     """
-    live = live_objects(model, optimizer, scaler)
-    if not fits_libraries(directory, [*live, loader], options=options):
-        return cast("FollowedRun", UnprotectedRun(live, loader))
+    require_libraries(live_objects(model, optimizer, scaler, loader))
     models, stages = unpack_stages(keyed_parts(model, "model"))
     parts = Parts(
         models=models,

@@ -1,4 +1,4 @@
-"""Let a new job train unprotected if an installed library lacks a name that we need (I23).
+"""Let a new attached job train unprotected if an installed library lacks a name that we need (I23).
 
 Every entry point asks `fits_libraries` before it changes anything. All ranks have the same
 libraries, so they decide alike without a message.
@@ -16,11 +16,10 @@ from typing import Any
 from unbroken.compat.private_names import missing_names
 from unbroken.core.errors import MissingNames, Refused, describe
 from unbroken.core.interpreter.floors import FLOORS, installed, too_old
-from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
-from unbroken.worker.attach.trainings import has_run
+from unbroken.worker.attach.trainings import has_run, may_train_plain
+from unbroken.worker.attach.unprotected import train_without_run
 from unbroken.worker.attach.wrapping import process_rank
-from unbroken.worker.job_files.own_checkpoints import train_without_run
 from unbroken.worker.link import WentPlain, tell
 from unbroken.worker.stepped_down import is_plain, step_downs
 
@@ -57,14 +56,15 @@ def fits_libraries(
         options: Those that the script has passed.
 
     Raises:
-        Refused: The folder holds a run, or the user has ruled out training without one.
+        Refused: The folder holds a run, the script relies on our saves, or the user has ruled out
+            training without a run.
     """
 
     def folder() -> str:
         return directory() if callable(directory) else os.fspath(directory)
 
     if step_downs() and is_plain(folder()):  # the launcher has warned of it
-        train_without_run()
+        train_without_run(folder(), "an error in unbroken has prevented its run")
         tell(WentPlain())
         return False
     try:
@@ -74,6 +74,14 @@ def fits_libraries(
         _go_on_unprotected(folder(), error, (options or {}).get("if_unprotected"))
         return False
     return True
+
+
+def require_libraries(objects: Iterable[object]) -> None:
+    """Raise Refused unless a job with these objects can be protected."""
+    try:
+        _require_names(objects, "")
+    except MissingNames as error:
+        raise _refusal(error) from error
 
 
 def warn_of_old_libraries(objects: Iterable[object]) -> None:
@@ -135,13 +143,18 @@ def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) ->
             f"{directory} holds a run that cannot be resumed, because {error}. Install the "
             "versions that it was trained with, or a newer unbroken"
         ) from error
-    remedy = _remedy(error)
     wish = wish or configure(None, None, Options()).if_unprotected
-    if trial_in_force() is not None or wish == "stop":
-        raise Refused(f"the job cannot be protected, because {error}. {remedy}") from error
-    train_without_run()
+    if wish == "stop" or not may_train_plain(directory):
+        raise _refusal(error) from error
+    train_without_run(directory, str(error))
     if process_rank() == 0:
-        logger.warning(f"WARNING: the job trains without snapshots, because {error}. {remedy}.")
+        logger.warning(
+            f"WARNING: the job trains without snapshots, because {error}. {_remedy(error)}."
+        )
+
+
+def _refusal(error: MissingNames) -> Refused:
+    return Refused(f"the job cannot be protected, because {error}. {_remedy(error)}")
 
 
 def _remedy(error: MissingNames) -> str:

@@ -22,9 +22,9 @@ from unbroken.integrations.existing_run import start_record
 from unbroken.training.collectives.turned_off import STORE_WAIT_S
 from unbroken.training.config import Options, configure
 from unbroken.training.internal_faults import is_own_fault
-from unbroken.worker.attach.trainings import has_run, has_trained
+from unbroken.worker.attach.trainings import has_run, has_trained, may_train_plain
+from unbroken.worker.attach.unprotected import train_without_run
 from unbroken.worker.exits import uncatchable
-from unbroken.worker.job_files.own_checkpoints import train_without_run
 
 
 def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
@@ -33,15 +33,15 @@ def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None])
     Returns False on all of them if the training must go on without a run.
     """
     with uncatchable(has_trained()):
-        is_open = _open_unless_faulty(directory, open_run)
+        is_open = _open_unless_faulty(os.fspath(directory), open_run)
     is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
     if is_open and is_first_rank and trial_in_force() is None and has_run(os.fspath(directory)):
         start_record(os.fspath(directory))
     return is_open
 
 
-def _open_unless_faulty(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
-    is_optional = has_trained() and trial_in_force() is None and not has_run(os.fspath(directory))
+def _open_unless_faulty(directory: str, open_run: Callable[[], None]) -> bool:
+    is_optional = may_train_plain(directory) and not has_run(directory)
     if not is_optional:
         open_run()
         return True
@@ -59,13 +59,12 @@ def _open_unless_faulty(directory: str | os.PathLike[str], open_run: Callable[[]
         return getattr(error, "exit_code", 1) not in FINAL_EXIT_CODES and _is_posted(notice)
 
     def warn(reason: str) -> None:
+        train_without_run(directory, reason)
         if is_first:
             warn_of(f"{reason}, so the job has no snapshots")
 
     part = OptionalPart("unbroken", is_own=counts, on_off=warn)
     part.call(open_run)
-    if part.is_off:
-        train_without_run()
     return not part.is_off
 
 

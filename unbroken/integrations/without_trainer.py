@@ -14,7 +14,8 @@ from unbroken.core.ports import environment
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker.attach.placeholder import expect_training
-from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.attach.trainings import has_trained, next_directory
+from unbroken.worker.attach.unprotected import show_unprotected
 from unbroken.worker.job_files.own_checkpoints import is_turned_off, stepped_unprotected
 from unbroken.worker.link import Ask, tell
 
@@ -152,6 +153,7 @@ def _warn_if_unprotected(warning: str = "") -> None:
     stepped_unprotected()
     if environment("RANK", "0") == "0" and environment("LOCAL_RANK", "0") == "0":
         logger.warning(warning or f"{NOT_ATTACHED} {_remedy(attachment)}")
+        show_unprotected(next_directory(attachment), "its loop has no trainer to attach to")
 
 
 def _remedy(attachment: Attachment) -> str:

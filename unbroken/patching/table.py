@@ -700,8 +700,7 @@ OPTIMIZER_HOOKS = Declaration(
     "See each update, scale its learning rate if asked, and hold it until a snapshot has left "
     "the device.",
     ALWAYS,
-    registered_in="training/optimizer_hooks training/batch_scaling snapshot/capture/device_copy "
-    "integrations/unprotected_run",
+    registered_in="training/optimizer_hooks training/batch_scaling snapshot/capture/device_copy",
 )
 
 BUCKET_ORDER = Declaration(

@@ -120,6 +120,8 @@ def _about_state(status: Status, idle_s: float | None, *, is_stalled: bool) -> I
     elif status.late is not None and status.late.kind != "working":
         wait = f"Training has made no progress for {duration(status.late.seconds)}."
         yield Concern("late", status.late.text, wait)
+    elif status.state == "unprotected":
+        yield Concern("unprotected", f"The job has no run: {status.detail}.")
     elif status.state == "recovering":
         yield Concern("recovering", f"The run is recovering: {status.detail}.")
     elif status.state == "stopped" and is_unfinished and status.stop_cause != OVER_BUDGET:

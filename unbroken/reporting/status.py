@@ -50,7 +50,7 @@ from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import newest_generation
 from unbroken.store.repository import Repository
 
-State = Literal["running", "recovering", "stopped", "dead"]
+State = Literal["running", "recovering", "stopped", "dead", "unprotected"]
 
 
 class TierStatus(Struct, frozen=True, kw_only=True):
@@ -204,10 +204,13 @@ def _posted(facts: dict[str, Any], now_s: float) -> Board:
 
 
 def status_before_run(tier: Tier, now_s: float) -> Status | None:
-    """Return the status of a job that has met an outage before it could create its run, or None."""
+    """Return the status of a job that cannot have a run or waits to create it, or else None."""
     board = read_board(tier, now_s)
-    if board.waiting is None or Repository.exists(tier):
+    if (board.waiting is None and not board.unprotected) or Repository.exists(tier):
         return None
+    if board.unprotected:
+        detail = f"the last launch has no snapshots, because {board.unprotected}"
+        return Status(state="unprotected", detail=detail, step=0)
     return with_board(Status(state="recovering", detail="", step=0), board)
 
 

@@ -36,7 +36,7 @@ from unbroken.patching.patch import Declaration, is_replaced, row_of
 from unbroken.patching.table import ROWS
 from unbroken.store.tiers.choose import absolute
 from unbroken.worker import exits
-from unbroken.worker.attach.trainings import has_trained, nearest_training
+from unbroken.worker.attach.trainings import has_trained, may_train_plain, nearest_training
 from unbroken.worker.error_report import STARTERS
 from unbroken.worker.link import Suspected, tell
 from unbroken.worker.plain_command import fallback_advice, has_trained_steps
@@ -168,7 +168,7 @@ def _may_do_without(part: StepDown, directory: str, if_unprotected: str | None) 
         return False
     if part.level == "data":
         return Permission.DATA in permissions_in_force()
-    return part.level == "hook" or (has_trained() and not has_trained_steps(directory))
+    return part.level == "hook" or (may_train_plain(directory) and not has_trained_steps(directory))
 
 
 def whole_run(directory: str) -> StepDown:
@@ -196,7 +196,7 @@ def suspect_by_traceback(
     training = nearest_training()
     directory = directory or ("" if training is None else training.directory)
     # A script that has asked for a run by itself must not lose it for a feature that it can drop.
-    is_waived = has_trained() and training is not None and training.is_in_numbered_folder
+    is_waived = has_trained() and may_train_plain(directory)
     if not directory or (is_unsupported and not is_waived):
         return
     # A hook that protection needs is still in place once the job trains without its run.

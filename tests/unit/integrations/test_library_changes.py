@@ -3,6 +3,7 @@
 import importlib
 import os
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -14,9 +15,10 @@ from tests.rigs.forked_ranks import engine
 from unbroken.compat import private_names
 from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
 from unbroken.integrations import library_changes
-from unbroken.integrations.follow import FollowedRun
 from unbroken.integrations.megatron import kept_batch
-from unbroken.integrations.unprotected_run import UnprotectedRun
+from unbroken.reporting.status import status_before_run
+from unbroken.store.tiers.choose import tier_at
+from unbroken.worker.job_files import own_checkpoints
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -78,18 +80,31 @@ def train(directory, **options):
     return run.completed, model.weight.tolist()
 
 
-def test_a_new_job_trains_unprotected_and_a_run_is_not_started_afresh(
-    directory, monkeypatch, capsys
-):
-    expected = train(directory)
+def test_a_script_that_relies_on_our_saves_is_refused(directory, monkeypatch):
     monkeypatch.setitem(TORCH, "torch:Tensor", "_gone")
-    new = directory.with_name("new")
-    assert train(new) == expected and not new.exists()
-    assert capsys.readouterr().err.count("have no torch.Tensor._gone") == 1
-    with pytest.raises(unbroken.Refused, match="holds a run"):
+    with pytest.raises(unbroken.Refused, match=r"cannot be protected.*torch.Tensor._gone"):
         train(directory)
     with pytest.raises(unbroken.Refused, match="cannot be protected"):
-        train(new, if_unprotected="stop")
+        library_changes.fits_libraries(directory)
+    assert not directory.exists()
+
+
+def test_a_new_attached_job_trains_unprotected_and_its_status_says_why(
+    directory, monkeypatch, capsys
+):
+    train(directory)
+    monkeypatch.setitem(TORCH, "torch:Tensor", "_gone")
+    monkeypatch.setattr(library_changes, "may_train_plain", lambda _: True)
+    monkeypatch.setattr(own_checkpoints, "_is_turned_off", False)
+    new = directory.with_name("new")
+    assert not library_changes.fits_libraries(new)
+    assert capsys.readouterr().err.count("have no torch.Tensor._gone") == 1
+    status = status_before_run(tier_at(new), time.time() + 3600)
+    assert status.state == "unprotected" and "torch.Tensor._gone" in status.detail
+    with pytest.raises(unbroken.Refused, match="holds a run"):
+        library_changes.fits_libraries(directory)
+    with pytest.raises(unbroken.Refused, match="cannot be protected"):
+        library_changes.fits_libraries(new, options={"if_unprotected": "stop"})
 
 
 @pytest.mark.parametrize(
@@ -103,17 +118,15 @@ def test_a_new_job_trains_unprotected_and_a_run_is_not_started_afresh(
     ],
 )
 def test_the_remedy_is_an_upgrade_if_the_library_that_lacks_a_name_is_too_old(
-    directory, tmp_path, monkeypatch, capsys, module, old_package, remedy
+    directory, tmp_path, monkeypatch, module, old_package, remedy
 ):
     record = tmp_path / "site" / f"{old_package.replace('-', '_')}-0.1.dist-info"
     record.mkdir(parents=True)
     (record / "METADATA").write_text(f"Name: {old_package}\nVersion: 0.1\n")
     monkeypatch.syspath_prepend(record.parent)
     monkeypatch.setattr(library_changes, "missing_names", lambda _: [f"{module}.Trainer._gone"])
-    assert not library_changes.fits_libraries(directory)
-    assert remedy in capsys.readouterr().err
     with pytest.raises(unbroken.Refused, match=remedy):
-        library_changes.fits_libraries(directory, options={"if_unprotected": "stop"})
+        library_changes.fits_libraries(directory)
 
 
 def test_megatrons_batch_is_described_without_its_private_globals(monkeypatch):
@@ -121,8 +134,3 @@ def test_megatrons_batch_is_described_without_its_private_globals(monkeypatch):
         monkeypatch.setitem(sys.modules, name, SimpleNamespace())
     assert kept_batch.keep_default_batch(None, lambda split: split) is None
     assert kept_batch._ramp_sizes(SimpleNamespace(rampup_batch_size=["8", "4", "100"])) == [8, 4]
-
-
-def test_the_unprotected_run_has_all_members_of_the_real_one():
-    public = {name for name in dir(FollowedRun) if not name.startswith("_")}
-    assert public <= set(dir(UnprotectedRun([], None)))

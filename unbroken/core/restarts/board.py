@@ -48,7 +48,7 @@ class Board(Struct, frozen=True, kw_only=True):
     a round until the next one's training loop. While it `lacks_coordinator`, the run's lease and
     journal are those of an earlier launch, or of a node 0 that has lost its ranks.
     `stopped_by` names the signal that has ended the launch, because the journal has a stop only if
-    workers were training then.
+    workers were training then. `unprotected` says why an attached job has no run.
     """
 
     time_s: float = 0.0
@@ -59,6 +59,7 @@ class Board(Struct, frozen=True, kw_only=True):
     is_restarting: bool = False
     lacks_coordinator: bool = False
     stopped_by: str = ""
+    unprotected: str = ""
 
     @property
     def lasting(self) -> Board:

@@ -38,7 +38,7 @@ from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
-from unbroken.worker.job_files.own_checkpoints import train_without_run
+from unbroken.worker.attach.unprotected import train_without_run
 from unbroken.worker.plain_command import find_resume_arguments
 from unbroken.worker.stepped_down import is_plain
 
@@ -71,7 +71,7 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         f"the protection of the loop at {site.place}", is_own=lambda _: not has_run(directory)
     ).call(lambda: _find_objects(root, selected, bindings))
     if found is None:
-        train_without_run()
+        train_without_run(directory, f"the search of the loop at {site.place} has failed")
         return None
     graph, trained = found
     # There is no model yet, because each iteration builds its own, as in a cross-validation. The
@@ -85,7 +85,7 @@ def open_run(site: Site, frame: FrameType, bindings: Bindings | None = None) -> 
         exits.callback(REPEATING.clear)
         warn_of_old_libraries([*graph.objects.values(), *trained.engines])
         if trained.megatron is not None and not trained.megatron.prepare(directory, exits):
-            train_without_run()
+            train_without_run(directory, "it uses a feature of Megatron-Core that cannot be saved")
             return None
         run = LoopRun(root, graph, trained, directory, bindings)
         if not run.start():

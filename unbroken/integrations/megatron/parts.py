@@ -22,6 +22,7 @@ from unbroken.state.megatron.records import Parallel
 from unbroken.training.config import Options, configure
 from unbroken.training.live_state import device_of
 from unbroken.worker.attach.trainings import has_run
+from unbroken.worker.attach.unprotected import show_unprotected
 
 UNPROTECTED = (
     "WARNING: unbroken cannot take snapshots of {program} with {feature}. The job gets restarts, "
@@ -164,6 +165,7 @@ def find_parts(
             "unset UNBROKEN_IF_UNPROTECTED"
         )
     if first == dist.get_rank():
+        show_unprotected(str(directory), f"{program} uses {feature}")
         logger.warning(UNPROTECTED.format(program=program, feature=feature))
     return None
 

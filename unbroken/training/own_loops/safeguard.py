@@ -1,4 +1,4 @@
-"""Let an external loop train on without unbroken after a bug in one of its hooks (I23).
+"""Let an attached loop train on without unbroken after a bug in one of its hooks (I23).
 
 The hooks contain collectives, so all ranks must stop calling them. The rank that meets the error
 says so in the store, and then drops our private process group. Its peers' next collective fails,
@@ -20,7 +20,7 @@ from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.turned_off import REMEDY, has_turned_off, post_notice
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.session.session import Session
-from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.attach.trainings import has_trained, may_train_plain
 from unbroken.worker.exits import uncatchable
 
 P = ParamSpec("P")
@@ -45,6 +45,7 @@ class Safeguard(OptionalPart):
         self._session = session
         self._has_given_up = has_given_up
         self._stop_driver = stop_driver
+        self._may_train_plain = may_train_plain(session.context.settings.directory)
 
     def call(self, action: Callable[[], T]) -> T | None:
         return super().call(functools.partial(_run, action))
@@ -81,8 +82,7 @@ class Safeguard(OptionalPart):
         for step in steps:
             with contextlib.suppress(Exception):  # the bug may be in any of them
                 step()
-        # `unbroken check` would take the missing steps for a fault of the script.
-        if context.config.if_unprotected == "stop" or context.config.trial is not None:
+        if context.config.if_unprotected == "stop" or not self._may_train_plain:
             raise GaveUp(reason)
         if session.stop.requested:  # no boundary will obey it
             signal.raise_signal(signal.Signals[session.stop.name])

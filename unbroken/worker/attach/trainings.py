@@ -76,6 +76,19 @@ def nearest_training() -> Training | None:
     return _training(attachment, _next_place(attachment).number)
 
 
+def may_train_plain(directory: str) -> bool:
+    """Return True if this is the run folder of a training that saves as its plain command does.
+
+    A script that names a folder itself, to `follow`, a callback or `Run`, relies on our saves.
+    """
+    from unbroken.store.tiers.choose import absolute
+
+    coming = nearest_training()
+    if coming is None or not coming.is_in_numbered_folder:
+        return False
+    return absolute(coming.directory) == absolute(directory)
+
+
 def next_directory(attachment: Attachment) -> str:
     """Return the run folder of the training that this process starts next."""
     return _training(attachment, _next_place(attachment).number).directory

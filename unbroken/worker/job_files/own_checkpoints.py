@@ -199,7 +199,7 @@ _files: OwnCheckpoints | None = None
 _is_turned_off = False
 
 
-def train_without_run() -> None:
+def turn_off() -> None:
     """Note that a bug of unbroken has left the coming training without a run.
 
     The user has been told, and only the guard is missing.
@@ -209,7 +209,7 @@ def train_without_run() -> None:
 
 
 def is_turned_off() -> bool:
-    """Return True after `train_without_run`."""
+    """Return True after `turn_off`."""
     return _is_turned_off
 
 
