@@ -21,7 +21,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from types import FrameType
-from typing import Any, cast
+from typing import Any
 
 import torch
 from typing_extensions import Unpack

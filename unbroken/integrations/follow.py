@@ -17,7 +17,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import islice
 from types import FrameType
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist

@@ -37,8 +37,8 @@ from unbroken.training.config import Options, configure
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import has_run, nearest_training, training
-from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.attach.unprotected import train_without_run
+from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.plain_command import find_resume_arguments
 from unbroken.worker.stepped_down import is_plain
 
