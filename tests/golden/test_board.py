@@ -13,7 +13,7 @@ WRITTEN_S = 1_750_000_000
 def test_a_stored_board_stays_readable_and_its_step_downs_outlast_the_launcher():
     tier = MemoryTier()
     tier.create(".launcher/000000000001", [Path(__file__).with_name("board.json").read_bytes()])
-    step_downs = (StepDown("snapshots", "/data/run", checkpoint="out/last.pt"),)
+    step_downs = (StepDown("snapshots", "/data/run"),)
     assert read_board(tier, WRITTEN_S) == Board(
         time_s=WRITTEN_S,
         step_downs=step_downs,

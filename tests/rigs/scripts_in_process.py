@@ -11,6 +11,7 @@ from types import ModuleType
 from unittest import mock
 
 import numpy as np
+import pytest
 import torch
 from torch.utils.data import DataLoader
 
@@ -78,6 +79,17 @@ class Script:
                 )
             except Crash:
                 return None
+
+    def refusal(self):
+        """Return why the next start stops."""
+        with pytest.raises(unbroken.Refused) as raised:
+            self.attached()
+        return str(raised.value)
+
+    def allowing(self, words):
+        """Like `attached`, with these words in `if_changed`."""
+        with mock.patch.dict(os.environ, UNBROKEN_IF_CHANGED=words):
+            return self.attached()
 
     def until_done(self, *errors, most=6):
         """Start again after each of these errors, as the launcher would."""

@@ -52,7 +52,9 @@ def update(model, optimizer):
 def plain_weight(rate, step):
     model, optimizer = new_model(rate)
     for _ in range(step):
-        update(model, optimizer)
+        # The loss of a backward pass would count as that of a job's step in progress.
+        model.weight.grad = 2 * model.weight.detach()
+        optimizer.step()
     return model.weight.tolist()
 
 

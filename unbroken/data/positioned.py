@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
+from unbroken.core.options.permissions import Permission
 from unbroken.data.epoch_counters import EpochCounters
 from unbroken.data.epoch_order import size_of
 from unbroken.data.failed import tolerant_iterator
@@ -363,8 +364,9 @@ def other_samples(loader: Any) -> Finding:
     name = type(getattr(loader, "dataset", loader)).__name__
     return Finding.differed(
         f"the dataset ({name}) did not repeat its samples",
-        "This epoch may repeat or omit some. Shuffle with a generator of its own, or give it "
-        "state_dict() and load_state_dict().",
+        "This epoch would repeat or omit some. Seed its generators, or give it state_dict() and "
+        "load_state_dict().",
+        Permission.DATA,
     )
 
 

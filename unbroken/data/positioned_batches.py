@@ -33,6 +33,7 @@ from torch.utils.data import BatchSampler
 
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.journal.inexact import Finding
+from unbroken.core.options.permissions import Permission
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.dataset_state import Attributes
 from unbroken.data.epoch_order import Dealer, Record
@@ -387,12 +388,11 @@ class PositionedBatches(BatchSampler):
     def _note_other_order(self) -> None:
         names = ", ".join(type(one).__name__ for one in self._order.samplers.values())
         advice = (
-            "This epoch may repeat or omit samples. Keep its state in attributes, or derive the "
+            "This epoch would repeat or omit samples. Keep its state in attributes, or derive the "
             "order from set_epoch()."
         )
-        self.mismatch = [
-            Finding.differed(f"the sampler ({names}) did not repeat its order", advice)
-        ]
+        reason = f"the sampler ({names}) did not repeat its order"
+        self.mismatch = [Finding.differed(reason, advice, Permission.DATA)]
 
     def _with_globals(self, state: dict[str, Any]) -> dict[str, Any]:
         return state | {"streams": self._globals.read()}

@@ -44,6 +44,7 @@ from unbroken.core.codec.metrics import with_valid_names
 from unbroken.core.interpreter.meter import METER, decorated, metered, unmetered
 from unbroken.core.interpreter.restore_parts import TRAINING_DATA, is_left_out
 from unbroken.core.journal.inexact import Finding
+from unbroken.core.options.permissions import Permission
 from unbroken.core.order.ledger import UNKNOWN_UNIT
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
@@ -710,7 +711,7 @@ class Adapter:
         order = self.resume_order
         found = order.loader.mismatch() if order.has_loader else self._described.mismatch()
         if isinstance(found, str):
-            found = [Finding.differed(found)] if found else []
+            found = [Finding.differed(found, needs=Permission.DATA)] if found else []
         return found + order.evaluation.mismatch()
 
     def _roots(self) -> Roots:

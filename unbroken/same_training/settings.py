@@ -24,6 +24,7 @@ from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.attach.trainings import current_training
 from unbroken.worker.job_files.current import is_output
 from unbroken.worker.record.current import record_of_program
+from unbroken.worker.record.inputs import sampled_digest
 from unbroken.worker.record.shell_settings import inline_program
 from unbroken.worker.record.storage import FOLDER, decoded, encoded
 
@@ -49,6 +50,7 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
         seed: That of torch's generator.
         start: A digest of the initial weights and all rows of the data, if those could be read.
         sampled_start: One of the weights and of some rows, which every launch can compute.
+        script: A digest of the main script, if no launch record has put it into `inputs`.
     """
 
     launch: str = ""
@@ -63,6 +65,7 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     seed: int | None = None
     start: str = ""
     sampled_start: str = ""
+    script: str = ""
 
 
 def own_command() -> LaunchSettings:
@@ -83,6 +86,7 @@ def own_command() -> LaunchSettings:
         ),
         inputs=inputs,
         has_all_variables=record is not None,
+        script="" if record else sampled_digest(getattr(sys.modules["__main__"], "__file__", "")),
     )
 
 

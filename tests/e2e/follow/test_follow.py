@@ -66,12 +66,14 @@ def test_early_stopping_is_saved_and_a_restart_by_the_launcher_trains_no_further
 
 
 @pytest.mark.checkpoints_only
-def test_lost_state_is_reported_at_once_and_lowers_the_grade(directory, capsys):
-    for kill_at in (3, None):
+def test_lost_state_stops_the_resume_or_else_lowers_the_grade(directory, capsys):
+    def train(kill_at=None, **options):
         torch.manual_seed(0)
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters())
-        run = unbroken.follow(directory, model=model, optimizer=optimizer, lose_at_most="2 steps")
+        run = unbroken.follow(
+            directory, model=model, optimizer=optimizer, lose_at_most="2 steps", **options
+        )
         with contextlib.suppress(Killed):
             for untracked, step in enumerate(run.steps(5)):
                 if step == kill_at:
@@ -80,6 +82,11 @@ def test_lost_state_is_reported_at_once_and_lowers_the_grade(directory, capsys):
                 loss.backward()
                 optimizer.step()
                 run.step(loss)
+
+    train(kill_at=3)
+    with pytest.raises(unbroken.Refused, match="UNBROKEN_IF_CHANGED=lost"):
+        train()
+    train(if_changed="lost")
     assert capsys.readouterr().err.count("step 3 was recomputed with a different loss") == 1
     assert unbroken.open(directory).certify().grade == "inexact"
 

@@ -69,7 +69,7 @@ def test_a_loop_that_runs_its_epochs_itself_is_refused_before_its_first_update(d
         scripts.hugging_face(directory, Loading(), trainer_type=own)
 
 
-def test_a_trainer_whose_epoch_takes_other_arguments_gets_no_run(directory, monkeypatch, capsys):
+def test_a_trainer_whose_epoch_takes_other_arguments_is_refused(directory, monkeypatch):
     epochs = []
 
     def run_epoch(self, epoch, train_dataloader):
@@ -80,9 +80,9 @@ def test_a_trainer_whose_epoch_takes_other_arguments_gets_no_run(directory, monk
 
     tolerant.__signature__ = inspect.signature(run_epoch)
     monkeypatch.setattr(Trainer, "_run_epoch", tolerant)
-    scripts.hugging_face(directory, Loading())
-    assert "has no _run_epoch(steps_in_epoch=)" in capsys.readouterr().err
-    assert epochs and not (directory / "run.json").exists()
+    with pytest.raises(unbroken.Refused, match=r"has no _run_epoch\(steps_in_epoch=\)"):
+        scripts.hugging_face(directory, Loading())
+    assert not epochs and not (directory / "run.json").exists()
 
 
 @pytest.mark.long

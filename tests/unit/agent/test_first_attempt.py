@@ -38,7 +38,7 @@ def test_I34_only_the_first_resume_repeats_a_step(directory):
 
 def test_I34_the_repeated_step_finds_lost_state(directory):
     train(directory, fails="forward")
-    train(directory, scale=1.5)
+    train(directory, scale=1.5, if_changed="lost")
     assert [step for step, _ in events(directory, "diverged")] == [3]
 
 

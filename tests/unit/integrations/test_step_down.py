@@ -1,4 +1,4 @@
-"""I33: a job goes on without each part of a restore that raises, and says what it has lost."""
+"""I33, I38: a part of a restore that raises stops the job, unless the user allows its loss."""
 
 import pytest
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
@@ -26,10 +26,15 @@ def parts_of(tmp_path, driver):
     return plain, list(healthy.parts)
 
 
+@pytest.fixture
+def allows_losses(monkeypatch):
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "lost,data")
+
+
 def check_step_down(folder, driver, part, plain):
     launch = Launch(folder, driver, broken=[part])
     assert launch.until_end(KILL_AT) == "done", part
-    assert launch.in_force == (part,) and len(launch.history) == 3
+    assert len(launch.history) == (3 if part.level == "data" else 1)
     certificate = unbroken.open(folder / "run").certify()
     (resume,) = certificate.resumes
     assert resume.verdict != "verified", part
@@ -42,7 +47,7 @@ def check_step_down(folder, driver, part, plain):
 
 @pytest.mark.long
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_each_part_of_a_restore_can_be_left_out(tmp_path, driver):
+def test_each_part_of_a_restore_can_be_left_out(tmp_path, driver, allows_losses):
     plain, parts = parts_of(tmp_path, driver)
     separable = [part for part in parts if part.level != "snapshots"]
     assert SCHEDULER in separable
@@ -52,13 +57,15 @@ def test_each_part_of_a_restore_can_be_left_out(tmp_path, driver):
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("driver", DRIVERS[1:])
-def test_a_trainers_epoch_begins_again_and_keeps_its_length(tmp_path, driver):
+def test_a_trainers_epoch_begins_again_and_keeps_its_length(tmp_path, driver, allows_losses):
     resume = check_step_down(tmp_path, driver, TRAINING_DATA, plain=None)
     assert resume.verdict == "inexact" and "repeats about 4 samples" in resume.reasons[0]
     assert (tmp_path / "log.txt").read_text().split()[-1] == str(LAST_STEP)
 
 
-def test_a_loops_epoch_begins_again_if_its_loader_cannot_be_replayed(tmp_path, monkeypatch):
+def test_a_loops_epoch_begins_again_if_its_loader_cannot_be_replayed(
+    tmp_path, monkeypatch, allows_losses
+):
     advance = Cursor.advance
 
     def advance_without_loaders(cursor, count):
@@ -76,7 +83,9 @@ def test_a_loops_epoch_begins_again_if_its_loader_cannot_be_replayed(tmp_path, m
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_no_sample_is_blamed_that_an_epoch_reads_for_the_second_time(tmp_path, monkeypatch, driver):
+def test_no_sample_is_blamed_that_an_epoch_reads_for_the_second_time(
+    tmp_path, monkeypatch, driver, allows_losses
+):
     launch = Launch(tmp_path, driver)
     with pytest.raises(Killed):
         launch.start(KILL_AT, [])
@@ -108,10 +117,25 @@ def test_no_sample_is_blamed_that_an_epoch_reads_for_the_second_time(tmp_path, m
     assert [report.suspect.part.level for report in reports] == ["snapshots"]
 
 
-def test_further_values_that_raise_cost_no_further_restart(tmp_path):
+@pytest.mark.matrix(quick=1)
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_a_value_that_raises_stops_the_job_and_a_repair_resumes_exactly(tmp_path, driver):
+    with pytest.raises(unbroken.Refused, match=r"the scheduler has failed.*IF_CHANGED=lost"):
+        Launch(tmp_path / "hit", driver, [SCHEDULER]).until_end(KILL_AT)
+    repaired = Launch(tmp_path / "hit", driver)
+    assert repaired.until_end() == "done"
+    assert repaired.weights == Launch(tmp_path / "plain", driver).start(is_plain=True).weights
+
+
+def test_an_epoch_does_not_begin_again_without_consent(tmp_path):
+    launch = Launch(tmp_path, "trainer", [TRAINING_DATA])
+    assert launch.until_end(KILL_AT) == "stop" and launch.in_force == ()
+
+
+def test_values_that_may_be_lost_cost_no_further_restart(tmp_path, allows_losses):
     broken = [SCHEDULER, StepDown("value", "`tally`"), StepDown("value", "the gradients")]
     launch = Launch(tmp_path, "loop", broken)
-    assert launch.until_end(KILL_AT) == "done" and len(launch.history) == 3
+    assert launch.until_end(KILL_AT) == "done" and len(launch.history) == 1
     (resume,) = unbroken.open(tmp_path / "run").certify().resumes
     assert all(part.name in str(resume.reasons) for part in broken)
 

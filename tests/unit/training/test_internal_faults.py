@@ -18,6 +18,7 @@ from unbroken.core.launch.trial import TRIAL, Trial
 from unbroken.core.options.intervals import Interval
 from unbroken.core.ports import SystemClock
 from unbroken.training.collectives.exchange import ExchangeFailed
+from unbroken.training.own_loops import safeguard
 from unbroken.training.session import session
 from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule
 from unbroken.training.snapshots.snapshotter import Snapshotter
@@ -88,6 +89,7 @@ def train(folder, at_step_3=lambda: None, **options):
 def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(
     tmp_path, monkeypatch, caplog, target
 ):
+    monkeypatch.setattr(safeguard, "may_train_plain", lambda _: True)  # as in an attached job
     assert train(tmp_path / "run", lambda: inject(monkeypatch, target, bug)) == train(None)
     assert (
         caplog.text.count("after an unexpected error") == 1
@@ -179,6 +181,11 @@ def test_the_error_of_the_scripts_signal_handler_passes_through(tmp_path, monkey
 def test_a_run_that_must_stay_protected_stops(tmp_path, monkeypatch, target):
     with pytest.raises(GaveUp, match="after an unexpected error"):
         train(tmp_path / "run", lambda: inject(monkeypatch, target, bug), if_unprotected="stop")
+
+
+def test_a_script_that_relies_on_our_saves_does_not_train_on_without_them(tmp_path, monkeypatch):
+    with pytest.raises(GaveUp, match="after an unexpected error"):
+        train(tmp_path / "run", lambda: inject(monkeypatch, HOOK, bug))
 
 
 def test_a_bug_in_a_restore_stops_the_job(tmp_path, monkeypatch):

@@ -40,6 +40,8 @@ from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleP
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.interpreter.meter import metered, unmetered_next
+from unbroken.core.journal.inexact import Finding
+from unbroken.core.options.permissions import Permission
 from unbroken.data.batch_copy import copy_batch, copy_containers
 from unbroken.data.failed import FailedBatch, loaded
 from unbroken.data.foreign import num_samples
@@ -128,7 +130,7 @@ class LoaderRegistry:
         digest, samples: The combined digest and the number of samples of the batches that cursors
             have fetched since `take_step_batches`.
         num_fetches: The number of fetches from all tracked loaders.
-        mismatch: How a replay has differed from the first attempt, or "".
+        mismatch: How a replay has differed from the first attempt, or None.
         may_skip: The run may skip bad steps. A batch that cannot be loaded then becomes a
             `FailedBatch`, and the outermost cursor raises its error.
         is_dropping: A skipped step's batches are being dropped, so that error is not raised.
@@ -147,7 +149,7 @@ class LoaderRegistry:
         self.is_replaying = self.is_fetching = False
         self.digest = ""
         self.samples = 0
-        self.mismatch = ""
+        self.mismatch: Finding | None = None
         self.num_fetches = 0
         self.is_resplit = self.may_skip = self.is_dropping = False
         self.step = 0
@@ -190,7 +192,7 @@ class LoaderRegistry:
         self.active_cursors = []
         self.is_replaying = self.is_resplit = self.may_skip = self.is_quiet = False
         self.step = 0
-        self.mismatch = ""
+        self.mismatch = None
         self.version = POSITION_VERSION
 
     def end_setup(self, path_of: Callable[[Any], str | None]) -> None:
@@ -639,7 +641,13 @@ class PassReplay:
         has_chain = not self._num_skipped and self.saved["chain"]
         is_same = self._chain == self.saved["chain"] if has_chain else digest == saved_digest
         if is_last and saved_digest and not is_same:
-            self._tracker.loaders.mismatch = f"{self._tracker.name} did not repeat its batches"
+            reason = f"{self._tracker.name} did not repeat its batches"
+            # A sampler's order is compared by itself, so only the augmentation has differed.
+            self._tracker.loaders.mismatch = (
+                Finding.changed(reason)
+                if self._tracker.positioner.can_skip
+                else Finding.differed(reason, needs=Permission.DATA)
+            )
         return batch
 
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from types import FrameType
 from typing import Any, cast
@@ -30,6 +30,8 @@ import torch
 
 from unbroken.core.errors import Damaged
 from unbroken.core.interpreter.restore_parts import restore_value
+from unbroken.core.journal.inexact import Finding
+from unbroken.core.options.permissions import Permission
 from unbroken.integrations.loops.cursors import BodyStandIn, Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.iterator_factory import last_assigned, new_iterator
@@ -40,7 +42,10 @@ from unbroken.integrations.loops.restoring import BetweenItemsRestorer, Restorer
 from unbroken.integrations.loops.saving import Capture, lost_paths
 from unbroken.state import packing
 from unbroken.state.discovery.comparison import checking
+from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.worker.signal_flags import keeping_signal_flags
+
+_OTHER_ITEMS = Finding.differed("an iterator did not repeat its items", needs=Permission.DATA)
 
 
 class SavedCapture(msgspec.Struct):
@@ -87,6 +92,7 @@ class Position(msgspec.Struct):
         loaders: A packed dict, with the `LoaderTracker.state` of each loader that no cursor is
             reading, by `LoaderTracker.key`.
         lost: The paths of the objects that may have changed but could not be saved.
+        lost_data: Those of them that are known to be data which the training has changed.
         version: Version 1 has no position for a loader with `state_dict`, or for a pass that a
             loader's constructor has begun.
     """
@@ -98,6 +104,7 @@ class Position(msgspec.Struct):
     loaders: bytes
     lost: list[str]
     version: int = 1
+    lost_data: list[str] = []
 
 
 def position_of(
@@ -106,12 +113,12 @@ def position_of(
     now: Capture,
     *,
     is_finished: bool,
-    also_lost: Iterable[str],
+    also_lost: Collection[str],
 ) -> tuple[Position, list[torch.Tensor]]:
     """Return the current position, and the tensors that it refers to.
 
     Call it between two iterations of the innermost level. `now` has the variables at this moment.
-    `also_lost` has the paths of unsaved state that neither `graph` nor `now` knows of.
+    `also_lost` has the paths of changed data that neither `graph` nor `now` knows of.
     """
     cursors: dict[Cursor, int] = {}
     tensors: list[torch.Tensor] = []
@@ -156,14 +163,20 @@ def position_of(
         if is_read and not tracker.keeps_pass and not is_finished:
             lost.append(f"the position in {tracker.name}")
     states = [cursor.state() for cursor in cursors]
+    lost = sorted({path for path in lost if not graph.selected.names(path)})
     return Position(
         saved_levels,
         is_finished,
         saved_now,
         _packed(states),
         _packed(loaders),
-        sorted({path for path in lost if not graph.selected.names(path)}),
+        lost,
         LOADERS.version,
+        [
+            one
+            for one in lost
+            if one in also_lost or kind_of(now.unsaved.get(one)) is Kind.OPTIMIZER
+        ],
     ), tensors
 
 
@@ -190,7 +203,8 @@ class Resume:
 
     Attributes:
         position: The decoded position.
-        missing: The paths of what could not be restored, or differs from the snapshot afterwards.
+        missing: The paths of what could not be restored.
+        differing: The paths of the restored values that are not the snapshot's.
     """
 
     def __init__(
@@ -204,6 +218,7 @@ class Resume:
         self._goals = packing.decode(self.position.cursors)
         self._replayed_cursors: dict[int, Cursor] = {}
         self.missing: list[str] = []
+        self.differing: list[str] = []
         LOADERS.use_version(self.position.version)
         LOADERS.is_replaying = True
 
@@ -282,19 +297,19 @@ class Resume:
     def restore_snapshot(self, stack: Stack) -> None:
         """Restore the snapshot's variables and loaders, check them, and end the replay.
 
-        Differences are added to `missing`, or recorded in `LOADERS.mismatch`.
+        Differences are recorded in `missing`, `differing` and `LOADERS.mismatch`.
         """
         position = self.position
         with keeping_signal_flags():
             restorer = self._restore(position.now, stack)
             with checking():
-                self.missing += restorer.differences(stack.read())
+                self.differing = restorer.differences(stack.read())
         # Only these cursors are checked. The script may have replaced others since the epoch began.
         in_use = {*position.now.cursors, *(level.cursor for level in position.levels)}
         for number, cursor in self._replayed_cursors.items():
             has_arrived = cursor.finish_replay()
             if number in in_use and not has_arrived:
-                LOADERS.mismatch = LOADERS.mismatch or "an iterator did not repeat its items"
+                LOADERS.mismatch = LOADERS.mismatch or _OTHER_ITEMS
             elif number in in_use:
                 saved = self._goals[number].get("counters", {})
                 counters = cursor.counters().items()
@@ -302,7 +317,7 @@ class Resume:
         LOADERS.name_new_loaders(stack.read())  # the restore may have replaced some
         self._restore_loaders(packing.decode(self.position.loaders))
         if LOADERS.is_resplit:  # the ranks read other batches now
-            LOADERS.mismatch = ""
+            LOADERS.mismatch = None
         LOADERS.is_replaying = False
         LOADERS.take_step_batches()
 

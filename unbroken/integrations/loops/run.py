@@ -24,6 +24,7 @@ import contextlib
 import os
 import traceback
 from collections.abc import Iterator, Mapping
+from itertools import filterfalse
 from types import FrameType
 from typing import Any, cast
 
@@ -38,7 +39,7 @@ from unbroken.core.interpreter.meter import metered
 from unbroken.core.interpreter.restore_parts import is_left_out, restore_value
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
-from unbroken.core.log import logger
+from unbroken.core.options.permissions import Permission
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
 from unbroken.core.restarts.step_down import StepDown
 from unbroken.data.split import SplitChange
@@ -100,6 +101,8 @@ SHORT_CUT_ADVICE = (
     "Reading it from the start would take minutes, so it continues from the position in its "
     "arguments. A few items were compared."
 )
+NOT_RESTORED = "{} could not be restored"
+LEAVE_IT = "If the training does not depend on it, set UNBROKEN_VARIABLES=-NAME."
 LEAVE_OUT_TOGETHER = "Make all ranks leave out a batch together."
 
 
@@ -808,19 +811,17 @@ class LoopRun(Adapter):
                 loop.checks.restart_from(drift.common_step, reason)
 
     def _catch_up(self, drift: RankDrift, level: Level) -> None:
-        """Drop as many batches as this rank is behind the foremost rank, and warn.
+        """Drop as many batches as this rank is behind the foremost rank, if that is allowed.
 
         This is the fallback when no checkpoint from before the drift is left. The foremost rank's
         epoch ends first, so this rank could not train on all of its batches anyway.
         """
         problem = f"{drift.description}, and no recent checkpoint is from before that"
+        finding = Finding.lost(problem, LEAVE_OUT_TOGETHER, Permission.DATA)
+        self.own_loop.state.findings.add(finding)
         if level.cursor is not None and level.cursor.trackers and can_drop(level):
             take_batches(level, drift.lag, ())
             LOADERS.take_step_batches()
-            problem += ", so the other ranks leave out as many"
-            self.own_loop.state.findings.add(Finding.changed(problem, LEAVE_OUT_TOGETHER))
-        elif process_rank() == 0:
-            logger.warning(f"WARNING: {problem}. {LEAVE_OUT_TOGETHER}")
 
     def _continue_resume(self, resume: Resume, level: Level) -> None:
         """Move the innermost level to its saved iteration, and restore the variables for it.
@@ -879,16 +880,15 @@ class LoopRun(Adapter):
         if LOADERS.is_resplit:
             end_accumulation(self._graph)
         self._referenced = self._capture(self._live_names).referenced
-        unrestored = sorted(
-            path
-            for path in {*resume.position.lost, *resume.missing}
-            if not self._graph.selected.leaves(path)
-        )
-        self._setup_check.report_lost(unrestored, is_silent=True)
-        if unrestored:
-            findings.add(Finding.suspected(f"{join_names(unrestored)} could not be restored"))
-        if LOADERS.mismatch:
-            findings.add(Finding.differed(LOADERS.mismatch))
+        leaves = self._graph.selected.leaves
+        lost = set(filterfalse(leaves, [*resume.position.lost_data, *resume.differing]))
+        doubtful = set(filterfalse(leaves, [*resume.position.lost, *resume.missing])) - lost
+        self._setup_check.report_lost(sorted(lost | doubtful), is_silent=True)
+        if lost:
+            findings.add(Finding.lost(NOT_RESTORED.format(join_names(sorted(lost))), LEAVE_IT))
+        if doubtful:  # live things, which the comparison of a repeated step decides on
+            findings.add(Finding.suspected(NOT_RESTORED.format(join_names(sorted(doubtful)))))
+        findings.add(LOADERS.mismatch)
 
     def _not_reached_error(self, resume: Resume) -> Refused:
         """Return the error for a restarted script that has not come to the saved loop."""

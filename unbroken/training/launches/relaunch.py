@@ -139,6 +139,7 @@ class _Assessment(Struct, frozen=True):
     differences: list[Difference] = []
     start: Start = Start()
     guest: PendingTakeover | None = None
+    is_edited: bool = False
 
 
 def begin_anew_if_untrained(
@@ -232,7 +233,7 @@ class Relaunch:
     @property
     def has_differences(self) -> bool:
         """True if the run goes on although this launch differs from the one that has trained it."""
-        return bool(self._found.differences)
+        return bool(self._found.differences) or self._found.is_edited
 
     def before_open(self, directory: str, config: RunConfig) -> None:
         """Begin anew if that is due. Call on rank 0 with the folder that the script has named."""
@@ -347,6 +348,8 @@ class Relaunch:
                 reason=reason, allowed=config.permissions, is_guess=_is_guess(), is_guest=is_guest
             ),
             guest,
+            is_edited=Permission.EDITS in config.permissions
+            or (before is not None and before.script != now.script),
         )
 
     def _ignored(self, before: LaunchSettings | None) -> list[Edit]:

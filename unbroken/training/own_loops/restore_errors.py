@@ -124,8 +124,8 @@ class RestoreErrors:
             return False
         if is_repeated or self.at_work is not None:
             return True  # an earlier start has got past this point
-        if suspects.is_raised_by_script(error):  # the restored state may be why it stops
-            return False
+        if completed > plan.step and suspects.is_raised_by_script(error):
+            return False  # the restored state has trained, and may be why the script stops
         is_computing = bool(session.context.bad_steps.computing)
         may_be_batch = completed > plan.step and is_computing and not isinstance(error, NameError)
         return kind_of_exception(error) == "script" and not may_be_batch

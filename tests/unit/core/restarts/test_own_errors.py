@@ -8,12 +8,11 @@ from unbroken.core.restarts.restart_policy import Options, decide, exit_code
 from unbroken.core.restarts.step_down import StepDown, Suspect
 from unbroken.diagnosis.causes import Cause
 
-VALUE = StepDown("value", "a callback")
+DATA = StepDown("data", "the training data")
 HOOK = StepDown("hook", "log_files")
-PLAIN = StepDown("snapshots", "/run", "/out/last.pt")
+PLAIN = StepDown("snapshots", "/run")
 ERROR = Failure(at_s=0, codes=((0, 1),), rank=0, error="exit code 1: KeyError", kind="script")
 KILL = Failure(at_s=0, codes=((0, -9),), rank=0, error="SIGKILL", step=7)
-STOPPED_BY_GUARD = replace(ERROR, codes=((0, 4),), error="exit code 4", kind="refused")
 
 
 def ours(part, **fields):
@@ -36,16 +35,16 @@ class Launch:
 
 
 def test_one_error_gives_nothing_up():
-    assert Launch(KILL, ours(VALUE)).in_force == ()
+    assert Launch(KILL, ours(DATA)).in_force == ()
 
 
 def test_the_second_error_steps_down_for_the_rest_of_the_launch():
-    launch = Launch(KILL, ours(VALUE), ours(VALUE), replace(KILL, step=9))
-    assert launch.in_force == (VALUE,) and set(launch.decisions) == {"restart"}
+    launch = Launch(KILL, ours(DATA), ours(DATA), replace(KILL, step=9))
+    assert launch.in_force == (DATA,) and set(launch.decisions) == {"restart"}
 
 
 def test_an_error_that_moves_to_another_part_steps_down_again_at_once():
-    assert Launch(ours(VALUE), ours(VALUE), ours(PLAIN)).in_force == (VALUE, PLAIN)
+    assert Launch(ours(DATA), ours(DATA), ours(PLAIN)).in_force == (DATA, PLAIN)
 
 
 def test_a_part_that_is_left_out_and_still_fails_stops_the_job():
@@ -60,7 +59,7 @@ def test_a_job_that_may_not_step_down_stops_without_blaming_the_script():
 
 
 def test_a_job_without_restarts_gives_nothing_up():
-    launch = Launch(ours(VALUE), ours(VALUE), max_restarts=1)
+    launch = Launch(ours(DATA), ours(DATA), max_restarts=1)
     assert launch.decisions == ["restart", "stop"] and launch.in_force == ()
 
 
@@ -86,9 +85,3 @@ def test_a_guess_is_dropped_if_the_error_came_before_any_restore():
     guess = replace(ours(PLAIN, is_guess=True), step=7)
     launch = Launch(replace(ERROR, step=7), guess, guess)
     assert launch.in_force == () and launch.decisions[-1] == "stop" and launch.blamed == "script"
-
-
-def test_a_program_that_does_not_load_its_checkpoint_stops_with_our_error():
-    launch = Launch(ours(PLAIN), ours(PLAIN), STOPPED_BY_GUARD)
-    assert launch.decisions[-1] == "stop" and launch.in_force == ()
-    assert launch.blamed == "unbroken" and exit_code(launch.history, None) == 5

@@ -342,8 +342,8 @@ def test_I24_a_generators_counter_that_the_restart_cannot_repeat_is_named(
         ("totals = []", "totals.append({'all': torch.full((2,), step)})", "totals"),
     ],
 )
-def test_I24_a_value_that_the_restore_has_changed_is_named(
-    state, body, name, tmp_path, runtime, capsys, monkeypatch
+def test_I24_a_value_that_the_restore_has_changed_stops_the_resume(
+    state, body, name, tmp_path, runtime, monkeypatch
 ):
     script = Script(tmp_path, state + STEPS.format(body=body, result=state.split()[0]))
     script.attached(fail_after=8)
@@ -354,9 +354,7 @@ def test_I24_a_value_that_the_restore_has_changed_is_named(
         return value + 1 if content[0] == "tensor" else value
 
     monkeypatch.setattr(decoder.Decoder, "new", new_with_a_fault)
-    script.attached()
-    assert f"{name} could not be restored" in capsys.readouterr().err
-    assert script.verdict() != "verified"
+    assert f"{name} could not be restored" in script.refusal() and not script.num_updates
 
 
 LOSSES = {

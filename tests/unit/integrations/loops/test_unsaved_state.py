@@ -31,11 +31,6 @@ HIDDEN = {
         "cached(step % 2)",
         "",
     ),
-    "entropy": (
-        "import os",
-        "os.urandom(1)[0] + os.urandom(4)[3] / 7 + os.urandom(2)[1] / 999",
-        "",
-    ),
     "running hash": (
         "import hashlib; running = hashlib.md5()",
         "(running.update(b'x') or running.digest()[0])",
@@ -95,13 +90,16 @@ def clean_environment(monkeypatch):
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("fail_after", [8, 7], ids=["a step is repeated", "no step is repeated"])
 @pytest.mark.parametrize("case", HIDDEN)
-def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail_after):
+def test_I38_hidden_state_that_changes_the_result_stops_the_resume(
+    tmp_path, capsys, case, fail_after
+):
     script, name = script_with(tmp_path, case), HIDDEN[case][2]
     script.attached(fail_after)
     at_first_snapshot = capsys.readouterr().err
     assert (f"Snapshots leave out {name}" if name in UNWATCHED else name) in at_first_snapshot
     assert ("WARNING" in at_first_snapshot) == bool(name and name not in UNWATCHED)
-    assert script.attached() is not None
+    assert "was recomputed with a different" in script.refusal()
+    assert script.allowing("lost") is not None
     said = capsys.readouterr().err
     assert not name or f"not verified: {name} could not be restored" in said
     assert script.verdict() == "inexact" and "WARNING" in said
@@ -151,8 +149,28 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
     script = Script(tmp_path, text)
     script.attached(fail_after=8)
     assert "WARNING: optimizer cannot be saved" in capsys.readouterr().err
-    script.attached()
-    assert script.verdict() != "verified"
+    assert "optimizer could not be restored" in script.refusal() and not script.num_updates
+
+
+def test_I38_a_step_that_differs_by_itself_goes_on_at_the_second_start(tmp_path):
+    script = Script(tmp_path, LOOP_WITH_LOSS.replace("hidden", "random.SystemRandom().random()"))
+    script.attached(fail_after=8)
+    assert "Another start from step 6" in script.refusal()
+    assert script.attached(fail_after=5) is None
+    assert script.attached() is not None, "noise is remembered"
+    assert script.certificate().grade == "inexact"
+
+
+def test_I38_a_repaired_script_resumes_exactly_after_any_number_of_stops(tmp_path):
+    script = Script(tmp_path, LOOP_WITH_LOSS.replace("hidden", "len(list(folder.glob('*.on')))"))
+    expected = script.plain()
+    script.attached(fail_after=8)
+    (tmp_path / "fault.on").touch()
+    assert "Another start" in script.refusal()
+    assert "Two starts have had the same result" in script.refusal()
+    (tmp_path / "fault.on").unlink()
+    assert script.attached() == expected
+    assert [resume.verdict for resume in script.certificate().resumes] == ["verified"]
 
 
 def test_a_list_of_native_objects_is_named_once(tmp_path, capsys):
@@ -195,7 +213,7 @@ def test_a_data_file_that_has_changed_is_reported_by_what_it_changes_first(tmp_p
     (tmp_path / "data").write_text("1")
     script.attached(fail_after=8)
     (tmp_path / "data").write_text("2")
-    script.attached()
+    script.allowing("data,lost")
     assert f"step 7 was recomputed with a different {part}." in capsys.readouterr().err
     assert script.certificate().grade == "inexact"
 
@@ -207,7 +225,7 @@ def test_an_edited_script_continues_with_a_warning(tmp_path, capsys):
     assert script.attached(fail_after=2) is None
     assert "has changed" not in capsys.readouterr().err
     script.write(LOOP.replace("hidden", "2"))
-    assert script.attached() is not None and script.num_updates == 9
+    assert script.allowing("edits") is not None and script.num_updates == 9
     assert "train.py has changed since step 6" in capsys.readouterr().err
     assert script.certificate().grade == "inexact"
 
@@ -252,13 +270,12 @@ def test_a_librarys_object_that_counts_is_restored(tmp_path, capsys, tick):
     assert not script.findings()
 
 
-def test_a_counter_beside_something_opaque_is_named_although_no_step_is_repeated(tmp_path, capsys):
+def test_a_counter_beside_something_opaque_is_named(tmp_path, capsys):
     script = Script(tmp_path, SOBOL + "\npoints.handle = object()" + SOBOL_LOOP)
     script.attached(fail_after=7)
     assert "WARNING" not in capsys.readouterr().err
-    script.attached()
+    assert "step 7 was recomputed with a different loss" in script.refusal()
     assert "not verified: points.num_generated could not be given" in capsys.readouterr().err
-    assert script.verdict() != "verified"
 
 
 @pytest.mark.filterwarnings(

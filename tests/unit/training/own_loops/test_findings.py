@@ -16,18 +16,20 @@ def test_an_older_release_reads_only_a_measured_or_known_change_as_inexact():
 
 
 def test_rank_0_logs_and_journals_the_findings_of_all_ranks_once(capsys):
-    common, of_last, late = Finding.suspected("a"), Finding.differed("b"), Finding.changed("c")
+    common, of_last, late = Finding.suspected("a"), Finding.changed("b"), Finding.changed("c")
     journal = []
     session = SimpleNamespace(
         exchange=SimpleNamespace(rank=0, share=lambda own, _: [own, [common], [common, of_last]]),
-        journal=SimpleNamespace(note=journal.append),
-        counters=SimpleNamespace(step=3),
+        journal=SimpleNamespace(found=journal.append),
+        context=SimpleNamespace(config=SimpleNamespace(trial=None, replay=None)),
+        generation=SimpleNamespace(plan=None),
     )
     findings = ResumeFindings()
     findings.add(common, None)
+    findings.opened(session)
     findings.share(session)
     findings.add(common, of_last, late)
-    assert list(map(Finding.of_record, journal)) == [common, of_last, late]
+    assert journal == [common, of_last, late]
     assert capsys.readouterr().err.splitlines() == [
         "unbroken: This resume is not verified: a.",
         "unbroken: WARNING: inexact resume on rank 2: b.",
@@ -39,12 +41,18 @@ def test_a_later_finding_of_another_rank_reaches_the_certificate(tmp_path, runti
     def differ_late(run, place, model):
         if place == "step" and run.completed == 5:
             session = run._loop.session
+            findings = ResumeFindings()
             other_rank = SimpleNamespace(
-                exchange=SimpleNamespace(rank=2), counters=session.counters, context=session.context
+                exchange=SimpleNamespace(rank=2, share=lambda own, _: [own]),
+                counters=session.counters,
+                context=session.context,
+                generation=session.generation,
             )
-            ResumeFindings()._journal_late(other_rank, Finding.differed("a cache has other rows"))
+            findings.opened(other_rank)
+            findings.share(other_rank)
+            findings.add(Finding.differed("a cache has other rows"))
 
-    under_follow(tmp_path / "run", differ_late)
+    under_follow(tmp_path / "run", differ_late, if_changed="lost")
     certificate = unbroken.open(tmp_path / "run").certify()
     assert certificate.grade == "inexact"
     assert certificate.resumes[0].reasons == ["a cache has other rows"]

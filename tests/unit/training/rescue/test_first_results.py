@@ -101,7 +101,7 @@ def test_I34_a_trainer_that_fails_in_its_backward_pass_is_compared(directory, dr
 
 def test_I34_lost_state_is_found_without_a_repeated_step(directory):
     train(directory, fails="backward")
-    train(directory, scale=1.5)
+    train(directory, scale=1.5, if_changed="lost")
     ((step, facts),) = events(directory, "diverged")
     assert (step, facts["evidence"]) == (FAILS_IN, "differed")
     assert not events(directory, "compared")
