@@ -16,6 +16,7 @@ from unbroken.core.ports import SystemClock, unix_time
 from unbroken.data.caches import CacheCheck
 from unbroken.data.fetch_watch import opened_files
 from unbroken.data.summaries import is_collection, sample_summary, size_bytes, whole_digest
+from unbroken.state.discovery.deep_watch import DeepWatch
 from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS
 
@@ -29,7 +30,11 @@ WORKER_SHARE = 16
 times smaller. Arrays are copied and hashed that much faster.
 """
 
+MAX_SCRIPT_BYTES = 256 << 20
+"""Up to this size, an attribute is audited, and saved once the script has changed it."""
+
 MAX_FILES = 64
+_FREE_AUDIT_S = 0.002
 _YEAR_S = 365 * 86400
 _GROWABLE = (list, dict, set, deque)
 
@@ -39,7 +44,8 @@ class AttributeHistory:
 
     Args:
         attributes: The object's `__dict__`.
-        whole_bytes: A value up to this size is compared whole, and a larger one by samples.
+        whole_bytes: A value up to this size is compared whole, and a larger one by samples and
+            by an audit now and then.
         is_worker: See `WORKER_SHARE`.
         ignored: The attributes whose changes do not count.
 
@@ -100,6 +106,12 @@ class AttributeHistory:
         }
         self._ids = {name: id(value) for name, value in attributes.items()}
         self._initial = self.summaries(attributes)
+        self._audits = {
+            name: DeepWatch([value], set())
+            for name, value in attributes.items()
+            if not is_worker and name not in self._whole
+            if cost_bytes(value, is_worker=False) <= MAX_SCRIPT_BYTES
+        }
 
     def summaries(self, attributes: Mapping[str, Any]) -> dict[str, Any]:
         return {name: self._summary(name, value) for name, value in list(attributes.items())}
@@ -128,11 +140,20 @@ class AttributeHistory:
                 if type(value) in KINDS or name in self._ignored or is_of_process(name, value):
                     continue
                 is_loaded = name in self.replaced and type(value) not in SCALARS
-                if not is_loaded and self.is_initial(name, value):
+                if not is_loaded and self.is_initial(name, value) and not self._is_written(name):
                     continue
                 self.changed.add(name)
+            self._audits.pop(name, None)
             if id(value) != self._ids.get(name):
                 self.replaced.add(name)
+
+    def _is_written(self, name: str) -> bool:
+        """Return True if an audit finds a change that the samples have missed."""
+        audit = self._audits.get(name)
+        if audit is None or not audit.is_affordable(_FREE_AUDIT_S):
+            return False
+        audit.scan()
+        return bool(audit.written)
 
     def forget_reset(self, attributes: Mapping[str, Any]) -> None:
         """Forget the changes of buffers that are empty again, and of handles that are None again.

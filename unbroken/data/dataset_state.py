@@ -36,6 +36,7 @@ from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
 from unbroken.data.attribute_history import (
     ABSENT,
+    MAX_SCRIPT_BYTES,
     STATISTICS,
     AttributeHistory,
     Mark,
@@ -52,7 +53,9 @@ from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.packing import SCALARS, decode, encode, fill
 
 MAX_BYTES = 1 << 20
-"""Of one attribute, as estimated from a sample of its items."""
+"""Of one attribute that fetches change, as estimated from a sample of its items. A larger one is a
+cache or a shard. For the others, see `MAX_SCRIPT_BYTES`.
+"""
 
 _FEW_OBJECTS = 4
 """More objects than this share the bytes that are compared whole."""
@@ -337,29 +340,29 @@ class DatasetState:
         for name, value in attributes.items():
             if name in history.unsavable or type(value) in SCALARS:
                 continue
-            if isinstance(value, list | dict | set | deque):
-                is_short = len(value) <= _FEW_ITEMS  # the next fetch may be the first to change it
-                if is_short or (name in history.changed and self._is_small(key, name, value)):
-                    attributes[name] = copy.copy(value)
-            elif name in history.changed and isinstance(value, np.ndarray | torch.Tensor):
-                attributes[name] = value.copy() if isinstance(value, np.ndarray) else value.clone()
+            # The next fetch may be the first to change a short container.
+            is_short = isinstance(value, list | dict | set | deque) and len(value) <= _FEW_ITEMS
+            if not is_short and not (name in history.changed and self._is_small(value)):
+                continue
+            if isinstance(value, list | dict | set | deque | np.ndarray):
+                attributes[name] = copy.copy(value)
+            elif isinstance(value, torch.Tensor):
+                attributes[name] = value.clone()
         return attributes
 
-    def _is_small(self, key: str, name: str, value: Any) -> bool:
-        """Once an attribute has been too large, it is not measured again."""
-        unsavable = self._histories[key].unsavable
-        if name not in unsavable and cost_bytes(value, is_worker=self._is_worker) > MAX_BYTES:
-            unsavable.add(name)
-        return name not in unsavable
+    def _is_small(self, value: Any, max_bytes: int = MAX_BYTES) -> bool:
+        return cost_bytes(value, is_worker=self._is_worker) <= max_bytes
 
     def _encode(self, key: str, name: str, value: Any) -> bytes | None:
         """Return None for an absent attribute, and for one that is `unsavable` from now on."""
-        if value is ABSENT or not self._is_small(key, name, value):
+        unsavable = self._histories[key].unsavable
+        if value is ABSENT or name in unsavable:
             return None
-        data = encode(value)
+        max_bytes = MAX_BYTES if self._is_fetched(key, name) else MAX_SCRIPT_BYTES
+        data = encode(value) if self._is_small(value, max_bytes) else None
         # The estimate misses a few large entries among many empty ones.
-        if data is None or len(data) > 4 * MAX_BYTES:
-            self._histories[key].unsavable.add(name)
+        if data is None or len(data) > 4 * max_bytes:
+            unsavable.add(name)
         return data
 
     def _is_fetched(self, key: str, name: str) -> bool:

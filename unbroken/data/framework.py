@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 from unbroken.core.interpreter.meter import metered, unmetered_next
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.leaving import leave_request
+from unbroken.data.draw_log import DrawLog
 from unbroken.data.positioned import STREAM, PositionedLoader, other_samples, with_live_host
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.packing import decode, encode
@@ -88,7 +89,7 @@ class FrameworkLoader(PositionedLoader):
     def state(self) -> dict[str, Any]:
         state = super().state() | ({} if self._seeds_fetches else {"draws": "script"})
         if self._fetches is not None:
-            state["fetches"] = dict(self._fetches.record)
+            state["fetches"] = self._fetches.state()
         if self._workers is not None:
             states = self._workers.states
             rounds = {} if self._reads_again else states.rounds
@@ -244,8 +245,6 @@ class _Fetches:
     the epoch.
 
     Attributes:
-        record: The "count" of the epoch's fetches, and the "number", "digest" and generators
-            ("streams") of the one ahead of training.
         has_caught_up: Whether a restart has gone beyond the saved count.
         mismatch: Has a finding if the data that was read again differs.
     """
@@ -261,8 +260,15 @@ class _Fetches:
         self._saved: Mapping[str, Any] = {}
         self._catch_up: Callable[[], None] | None = None
         self._is_expected = self.has_caught_up = False
-        self.record: dict[str, Any] = {"count": 0}
+        self._record: dict[str, Any] = {"count": 0}
+        self._draws = DrawLog()
         vars(loader)["_get_iterator"] = self._get_iterator
+
+    def state(self) -> dict[str, Any]:
+        """Return the "count" of the epoch's fetches and their "draws", and the "number", "digest"
+        and generators ("streams") of the one ahead of training.
+        """
+        return self._record | ({"draws": draws} if (draws := self._draws.state()) else {})
 
     def begin(
         self, saved: Mapping[str, Any] | None = None, catch_up: Callable[[], None] | None = None
@@ -273,7 +279,8 @@ class _Fetches:
         """
         self._saved = saved or {}
         self._catch_up = catch_up if self._saved.get("count") else None
-        self.record = {"count": 0}
+        self._record = {"count": 0}
+        self._draws = DrawLog(self._saved.get("draws"))
         self._is_expected = True
         self.has_caught_up = False
         # Torchdata hands this one out next.
@@ -295,25 +302,32 @@ class _Fetches:
 
     @metered
     def _fetch(self, batches: Iterator[Any]) -> Any:
-        number = self.record["count"]
-        is_saved_fetch = self._catch_up is not None and number == self._saved["number"]
-        if is_saved_fetch:
-            self._host.write(self._saved["streams"])
-        elif self._catch_up is not None and number == self._saved["count"]:
+        number = self._record["count"]
+        if self._catch_up is not None and number == self._saved["count"]:
             self._catch_up()
             self._catch_up = None
             self.has_caught_up = True
-        self.record["count"] = number + 1
+        self._record["count"] = number + 1
+        self._draws.begin(number)
+        try:
+            return self._load(batches, number)
+        finally:
+            self._draws.end()
+
+    def _load(self, batches: Iterator[Any], number: int) -> Any:
+        is_saved_fetch = self._catch_up is not None and number == self._saved["number"]
+        if is_saved_fetch:
+            self._host.write(self._saved["streams"])
         if number % self._stride:
             return unmetered_next(batches)
-        self.record.update(number=number, streams=self._host.read(), digest="")
+        self._record.update(number=number, streams=self._host.read(), digest="")
         try:
             batch = unmetered_next(batches)
-            self.record["digest"] = self._digest_of(batch)
+            self._record["digest"] = self._digest_of(batch)
         finally:  # the data may also end too early or too late
             if (
                 is_saved_fetch
-                and self._saved.get("digest", self.record["digest"]) != self.record["digest"]
+                and self._saved.get("digest", self._record["digest"]) != self._record["digest"]
             ):
                 self.mismatch = [other_samples(self._loader)]
         return batch

@@ -83,6 +83,11 @@ class LoaderGraph(ObjectGraph):
             if id(generator) not in owned
         }
 
+    @property
+    def unsearched(self) -> list[str]:
+        """The first path at which the limit of objects has ended the walk, if it has."""
+        return list(self.beyond_limits)[:1]
+
     def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
         return value if _is_sample(value) else super().add(path, value, parent, key)
 

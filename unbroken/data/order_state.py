@@ -62,9 +62,9 @@ class OrderState:
         )
         self._objects = self.samplers | _of_data(sources.members)
         self._other_generators = samplers.other_generators() | _of_data(sources.other_generators())
-        for path in samplers.lost + sources.lost:
+        for path in samplers.unsearched + sources.unsearched:
             warnings.warn(
-                f"the loader's random number generators are not saved in {path}",
+                f"the loader's random number generators are not searched for from {path} on",
                 SaveWarning,
                 stacklevel=2,
             )

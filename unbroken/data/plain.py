@@ -6,13 +6,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from itertools import count, islice
 from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader
 
 from unbroken.core.journal.inexact import Finding
+from unbroken.data.draw_log import DrawLog
 from unbroken.data.positioned import PositionedLoader, other_samples
 from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.split import SplitChange
@@ -79,6 +80,7 @@ class PlainLoader:
         """Of a stream's latest batch: its "digest", and the generators before its fetch
         ("streams").
         """
+        self._draws = DrawLog()
 
         # After a restart
         self._saved: Mapping[str, Any] = {}
@@ -114,6 +116,8 @@ class PlainLoader:
         }
         if self._latest:
             state["latest"] = self._latest
+        if draws := self._draws.state():
+            state["draws"] = draws
         return state
 
     def _worker_states(self) -> Mapping[int, bytes]:
@@ -137,6 +141,7 @@ class PlainLoader:
         """Restore the samplers. Call it before the script's own code at the start of the epoch."""
         self._saved = saved["position"]
         self._latest = saved.get("latest", {})
+        self._draws = DrawLog(None if is_resplit else saved.get("draws"))
         self._is_resplit = is_resplit
         self._position.restore(self._saved, is_resplit=is_resplit)
 
@@ -154,7 +159,8 @@ class PlainLoader:
         if not done:
             self._begin_workers(epoch, 0, is_resumed=False)
             self._position.begin(epoch, streams)
-            return self._fetch(iter(self._loader))
+            self._draws = DrawLog()
+            return self._fetch(self._in_turns(iter(self._loader)))
 
         at_checkpoint = streams.read()
         num_reloaded = self._num_reloaded(done)
@@ -164,7 +170,7 @@ class PlainLoader:
         # as at the start of the epoch.
         self._begin_workers(epoch, num_skipped, is_resumed=True)
         self._position.enter(epoch, streams, self._saved, num_skipped)
-        batches = iter(self._loader)
+        batches = self._in_turns(iter(self._loader))
 
         # Such a sampler draws its order at the first fetch, and still needs the generators of the
         # epoch's start then.
@@ -241,6 +247,18 @@ class PlainLoader:
         if is_first and epoch:
             workers.load(workers.states.latest, are_running=True)
         workers.begin(position, workers.states.latest if is_resumed else None)
+
+    def _in_turns(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Record or repeat the draws of a stream's fetches."""
+
+        def fetch(turn: int) -> Any:
+            self._draws.begin(turn)
+            try:
+                return next(batches)
+            finally:
+                self._draws.end()
+
+        return map(fetch, count()) if self._is_stream else batches
 
     def _fetch(self, batches: Iterator[Any]) -> Iterator[tuple[Any, str]]:
         while True:

@@ -27,7 +27,7 @@ def _device_module(device: torch.device) -> Any:
     return None if device.type == "cpu" else torch.get_device_module(device)
 
 
-class _NumpyReader:
+class NumpyReader:
     """Reads NumPy's global state, which takes 0.2 ms, only if it has changed."""
 
     _TWISTER_BYTES = 4 * 625  # its key and its position
@@ -60,7 +60,7 @@ class RngState:
         self.device = device
         self._own: tuple[Any, Any, torch.Tensor, torch.Tensor | None] | None = None
         self._marked = self._raw()
-        self._numpy = _NumpyReader()
+        self._numpy = NumpyReader()
 
     def mark(self) -> None:
         """Record the rank's own RNG state at a step boundary. Costs about 30 us on the host."""

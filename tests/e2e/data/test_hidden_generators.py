@@ -116,4 +116,4 @@ def test_the_limit_of_the_walk_is_named(monkeypatch):
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
         OrderState(DataLoader(Augmented(4)))
-    assert "follows the first 12 objects" in str(said[0].message)
+    assert "are not searched for from" in str(said[0].message)

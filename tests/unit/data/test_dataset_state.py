@@ -282,6 +282,7 @@ def test_so_has_one_with_a_worker(kind, is_persistent):
 def test_what_cannot_be_saved_is_named(kind, name, fetch, monkeypatch):
     if kind is not ReadsItsFile:
         monkeypatch.setattr(dataset_state, "MAX_BYTES", 0)
+        monkeypatch.setattr(dataset_state, "MAX_SCRIPT_BYTES", 0)
     for is_right, named in resumes(kind, fetch, range(BATCHES + 1, 2 * BATCHES + 2)):
         assert not is_right
         assert name in named
@@ -502,7 +503,8 @@ class CountsEpochsForALargeOrder(ResamplesForEachEpoch):
         (CountsEpochsForALargeOrder, 2 * BATCHES, "CountsEpochsForALargeOrder.stage"),
     ],
 )
-def test_what_is_left_out_and_affects_the_samples_is_named(kind, step, name):
+def test_what_is_left_out_and_affects_the_samples_is_named(kind, step, name, monkeypatch):
+    monkeypatch.setattr(dataset_state, "MAX_SCRIPT_BYTES", dataset_state.MAX_BYTES)
     ((is_right, named),) = resumes(kind, iter, [step])
     assert not is_right
     assert name in named

@@ -10,7 +10,8 @@ A DataLoader below the iterator does not load the replayed batches (see `passes`
 iterator computes its items again. Three cases need more than counting:
 
 - The iterator draws from the global random generators. Their states are saved for its first item
-  and its latest ones, and are put back during the replay.
+  and its latest ones, and are put back during the replay. A shuffle buffer also needs all those in
+  between: see `data.draw_log`.
 - A generator fails because the loop's body does not run between its items. See `BodyStandIn`.
 - The replay would take minutes. See `Cursor.skip_to` and `iterator_factory`.
 
@@ -33,6 +34,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from unbroken.core.interpreter.meter import metered, unmetered_next
 from unbroken.core.log import logger
 from unbroken.core.ports import COST_CLOCK
+from unbroken.data.draw_log import DrawLog
 from unbroken.data.failed import loaded
 from unbroken.diagnosis.errors import kind_of_exception
 from unbroken.integrations.loops import frames
@@ -126,6 +128,7 @@ class Cursor:
         self._is_builtin_sequence = False
         self._streams_before_item: dict[int, dict[str, Any]] = {}
         """The global random generators before the items that drew from them, by item number."""
+        self._draws = DrawLog()
         self._last_digest = ""
         self._fetches: dict[LoaderTracker, int] = {}
         """How many batches this cursor has fetched from each loader, in the order of first use."""
@@ -228,10 +231,21 @@ class Cursor:
                 cursor.count_fetches(tracker, -number)
         self._replaced_iterators.append(self._iterator)
         LOADERS.streams.write(self._streams_at_start)
+        self._draws = DrawLog(self.goal and self.goal.get("draw_log"))
         self._iterator = make()
 
     def _next_recorded(self) -> Any:
         """Return the next item, and record what a replay needs to reproduce and to verify it."""
+        # A loader sees to its own draws. A wrapper's matter only if it holds several batches.
+        if self._fetches and max(self._fetches.values()) - self.count <= 1:
+            return self._next_with_latest_draws()
+        self._draws.begin(self.count)
+        try:
+            return self._next_with_latest_draws()
+        finally:
+            self._draws.end()
+
+    def _next_with_latest_draws(self) -> Any:
         streams, fetches = LOADERS.streams, LOADERS.num_fetches
         if self.goal is not None and self.count in self.goal["draws"]:
             streams.write(self.goal["draws"][self.count])
@@ -311,6 +325,9 @@ class Cursor:
             "loaders": loaders,
             "taken": self._taken_in_step,
             "counters": self.counters(),
+            "draw_log": {}
+            if loaders and all(one["is_direct"] for one in loaders)
+            else self._draws.state(),
         } | (self.factory.state() if self.factory else {})
 
     def counters(self) -> dict[str, int]:
@@ -367,6 +384,7 @@ class Cursor:
         self.goal = goal
         self._count_at_replay = self.count
         self._streams_at_start = goal["start"]
+        self._draws = DrawLog(goal.get("draw_log"))
         self.forget_dropped_loaders()
         if self._iterator is None:
             LOADERS.streams.write(goal["start"])

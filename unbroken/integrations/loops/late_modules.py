@@ -32,7 +32,7 @@ from unbroken.worker.attach.wrapping import process_rank
 
 IMPORTED_LATE = (
     "WARNING: {} cannot be saved, because the module is first imported during the training. A "
-    "restart may change the result. Import the module before the loop"
+    "restart would stop. Import the module before the loop"
 )
 
 

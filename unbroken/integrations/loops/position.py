@@ -42,7 +42,6 @@ from unbroken.integrations.loops.restoring import BetweenItemsRestorer, Restorer
 from unbroken.integrations.loops.saving import Capture, lost_paths
 from unbroken.state import packing
 from unbroken.state.discovery.comparison import checking
-from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.worker.signal_flags import keeping_signal_flags
 
 _OTHER_ITEMS = Finding.differed("an iterator did not repeat its items", needs=Permission.DATA)
@@ -172,11 +171,7 @@ def position_of(
         _packed(loaders),
         lost,
         LOADERS.version,
-        [
-            one
-            for one in lost
-            if one in also_lost or kind_of(now.unsaved.get(one)) is Kind.OPTIMIZER
-        ],
+        [path for path in lost if path in also_lost or now.is_lost_data(path)],
     ), tensors
 
 
@@ -302,8 +297,10 @@ class Resume:
         position = self.position
         with keeping_signal_flags():
             restorer = self._restore(position.now, stack)
+            self.missing += restorer.audited.doubtful
+            self.differing += restorer.audited.lost
             with checking():
-                self.differing = restorer.differences(stack.read())
+                self.differing += restorer.differences(stack.read())
         # Only these cursors are checked. The script may have replaced others since the epoch began.
         in_use = {*position.now.cursors, *(level.cursor for level in position.levels)}
         for number, cursor in self._replayed_cursors.items():

@@ -31,6 +31,7 @@ from unbroken.integrations.loops.iterator_stubs import DroppedPart
 from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
 from unbroken.integrations.loops.saving import LoopEncoder
 from unbroken.state.discovery import entries
+from unbroken.state.discovery.audited_changes import Outcome, restore_audited
 from unbroken.state.discovery.comparison import Comparison
 from unbroken.state.discovery.decoder import Missing, class_named, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder, label_of
@@ -68,6 +69,7 @@ class Restorer(InitialEntriesDecoder):
         kept: The names of the variables and attributes that keep this process's value, such as a
             flag that makes the loop pause.
         missing: The paths of what could not be restored.
+        audited: What has become of the changes beyond the limits of the walk.
     """
 
     graph: LoopGraph
@@ -94,6 +96,7 @@ class Restorer(InitialEntriesDecoder):
         self.has_container_attributes = saved["data"].get("has_container_attributes", False)
         self.kept: Container[str] = ()
         self.missing: list[str] = []
+        self.audited = Outcome([], [])
 
     def restore(self, frames: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Restore the set-up's objects in place, and return the variables to assign in each frame.
@@ -125,7 +128,9 @@ class Restorer(InitialEntriesDecoder):
         return assigned
 
     def restore_states(self) -> None:
-        """Restore the random generators, input files' offsets, and buffers such as a bytearray."""
+        """Restore random generators, input files' offsets, buffers, and the audit's changes."""
+        audited = self._saved["data"].get("audited", b"")
+        self.audited = restore_audited(self.graph, audited, self._is_excluded, self.device)
         for path, state in self._saved["data"]["states"].items():
             if state is not None and path in self.graph.with_state and not self._is_excluded(path):
                 restore_value(f"`{path}`", partial(put_state, self.graph.with_state[path], state))

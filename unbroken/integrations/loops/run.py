@@ -78,6 +78,7 @@ from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
 from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.integrations.loops.unrestorable_variables import UnrestorableVariableWarning
+from unbroken.state.discovery.audited_changes import SNAPSHOT_S, audited_changes
 from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
@@ -105,6 +106,9 @@ NOT_RESTORED = "{} could not be restored"
 LEAVE_IT = "If the training does not depend on it, set UNBROKEN_VARIABLES=-NAME."
 LEAVE_OUT_TOGETHER = "Make all ranks leave out a batch together."
 
+
+_TOP_AUDIT_S = 0.002
+"""See `Audit.scan`. Unlike snapshots, the iterations of an outer loop cannot be made rarer."""
 
 _EPOCHS_UNTIL_TRUSTED = 2
 """A restore is suspected of causing errors until the resumed epoch and one more have ended."""
@@ -147,6 +151,7 @@ class LoopRun(Adapter):
         self.is_reading_generator = False
         self.exits = contextlib.ExitStack()
         self._graph = graph
+        graph.start_audit()
         self._trained = trained
         self._setup_check = SetupCheck(graph)
         self._levels = [root]
@@ -285,10 +290,13 @@ class LoopRun(Adapter):
         state |= megatron_core.rank_state(self._trained.megatron)
         return state | self._setup_check.state(now)
 
-    def _capture(self, live: Names) -> Capture:
+    def _capture(self, live: Names, audit_s: float = SNAPSHOT_S) -> Capture:
         """Encode the variables of all frames. `live` names those of the innermost frame."""
         remade = {identity for level in self._levels for identity in level.remade}
-        return capture(self._graph, Stack(self._levels, live).read(), remade)
+        now = capture(self._graph, Stack(self._levels, live).read(), remade)
+        if audited := audited_changes(self._graph, self._graph.selected.leaves, audit_s):
+            now.data["audited"] = audited
+        return now
 
     def _loader_change(self, saved: Mapping[str, Any]) -> SplitChange | None:
         """Return how the size of the training loader differs from the snapshot's, or None."""
@@ -624,7 +632,7 @@ class LoopRun(Adapter):
 
     def _remember_top(self, level: Level) -> None:
         """Record the state at the start of an outer iteration, to which a restart goes first."""
-        level.top = self._capture(level.live_at_head)
+        level.top = self._capture(level.live_at_head, _TOP_AUDIT_S)
         if level is self._levels[0]:
             for factory in filter(None, (cursor.factory for cursor in level.top.cursors)):
                 factory.outer_bookmarks = factory.bookmarks
@@ -881,8 +889,11 @@ class LoopRun(Adapter):
             end_accumulation(self._graph)
         self._referenced = self._capture(self._live_names).referenced
         leaves = self._graph.selected.leaves
-        lost = set(filterfalse(leaves, [*resume.position.lost_data, *resume.differing]))
-        doubtful = set(filterfalse(leaves, [*resume.position.lost, *resume.missing])) - lost
+        # After a resize, a rank's share of the data is meant to differ.
+        differing = [] if LOADERS.is_resplit else resume.differing
+        lost = set(filterfalse(leaves, [*resume.position.lost_data, *differing]))
+        unrestored = [*resume.position.lost, *resume.missing, *resume.differing]
+        doubtful = set(filterfalse(leaves, unrestored)) - lost
         self._setup_check.report_lost(sorted(lost | doubtful), is_silent=True)
         if lost:
             findings.add(Finding.lost(NOT_RESTORED.format(join_names(sorted(lost))), LEAVE_IT))

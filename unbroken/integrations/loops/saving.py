@@ -38,7 +38,7 @@ from unbroken.integrations.loops.new_loaders import COLLATORS, constructed_attri
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.entries import are_identical, is_same, items_of
 from unbroken.state.discovery.graph import ABSENT, Holder
-from unbroken.state.discovery.kinds import can_rebuild, name_of
+from unbroken.state.discovery.kinds import Kind, can_rebuild, kind_of, name_of
 from unbroken.state.discovery.sizes import LARGE_BYTES
 from unbroken.state.packing import SCALARS
 from unbroken.training.own_loops.held.initial_entries import InitialEntriesEncoder
@@ -92,6 +92,7 @@ class Capture:
             restart can restore one only if the script has bound it again by then.
         iterators: The instances of the script's own iterator classes, by id.
         variable_parts: The unsaved parts of each variable of the innermost frame.
+        too_deep: See `Encoder`.
     """
 
     data: dict[str, Any] = field(default_factory=dict)
@@ -104,6 +105,11 @@ class Capture:
     unrestorable: dict[str, int] = field(default_factory=dict)
     iterators: dict[int, EncodedIterator] = field(default_factory=dict)
     variable_parts: dict[str, list[UnsavedPart]] = field(default_factory=dict)
+    too_deep: set[str] = field(default_factory=set)
+
+    def is_lost_data(self, path: str) -> bool:
+        """Return True if what is unsaved here is surely training state, unlike a pipe or a lock."""
+        return path in self.too_deep or kind_of(self.unsaved.get(path)) is Kind.OPTIMIZER
 
     def drop_unsaved(self, names: Set[str], held_ids: Container[int]) -> None:
         """Mark the unsaved parts of these variables as harmless, except those in `held_ids`."""
@@ -174,6 +180,7 @@ def capture(
         encoder.unrestorable,
         encoder.iterators,
         encoder.variable_parts,
+        encoder.too_deep,
     )
 
 

@@ -9,6 +9,8 @@
     handles    recognizes pids and descriptors          selected   the option `variables`
     in_place   saves an object that is not walked       tasks      marks the tasks of progress bars
     functions  makes a lambda again                     comparison checks a restored value
+    audit      numbers what lies beyond the walker's limits. `deep_watch` finds its changes, and
+               `audited_changes` saves them
 
 A restarted script builds its objects again, so a snapshot refers to them by path and holds only
 what has changed. Callers supply the roots: `training.own_loops.held` a trainer and its model,

@@ -14,7 +14,7 @@ from unbroken.state import tensors
 
 Tensors = Sequence[torch.Tensor] | Mapping[int, torch.Tensor]
 
-_NOT_BY_VALUE = ("again", "clock", "cursor", "first", "keep", "known", "pid", "task")
+_NOT_BY_VALUE = ("again", "audited", "clock", "cursor", "first", "keep", "known", "pid", "task")
 """The nodes that refer to something in the process. Their values are not in the snapshot."""
 
 
@@ -61,6 +61,8 @@ class Comparison:
         )
 
     def _has_equal_content(self, saved: list[Any], now: list[Any]) -> bool:
+        if {saved[0], now[0]} in ({"tensor", "inline"}, {"array", "packed"}):
+            return True  # one of the encoders has reached `max_tensors`
         match saved, now:
             case ["tensor" | "shard" | "array" as kind, number, *_], [other_kind, other, *_]:
                 return kind == other_kind and _are_equal(self._saved[number], self._now[other])
@@ -77,7 +79,7 @@ class Comparison:
                 return self.has_equal_pairs(_by_name(attributes), _by_name(others))
             case ["state" | "optimizer" as kind, *_, state], [other_kind, *_, other]:
                 return kind == other_kind and self.is_equal(state, other)
-            case ["packed" | "bytearray" | "generator", *_], _:
+            case ["packed" | "inline" | "bytearray" | "generator", *_], _:
                 return _has_equal_bits(saved, now)
         # A view has its tensor's values. Functions, loaders and copies of the model are built from
         # the process's own objects.

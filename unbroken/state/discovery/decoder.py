@@ -13,7 +13,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -82,6 +82,9 @@ class Decoder:
                 return self.graph.objects[path]
             case ["known", _, constant]:
                 return self.value(constant, live)
+            case ["audited", path, number] if watch := self.graph.audit.watches.get(path):
+                if number < len(watch.members):
+                    return watch.members[number]
             case ["pid"]:
                 return os.getpid()
             case ["again", number] if number in self._built:
@@ -111,11 +114,10 @@ class Decoder:
                 tensor = torch.empty_strided(
                     saved.shape, strides, dtype=saved.dtype, device="cpu" if is_cpu else self.device
                 ).copy_(saved)
-                return (
-                    nn.Parameter(tensor, requires_grad)
-                    if is_parameter
-                    else tensor.requires_grad_(requires_grad)
-                )
+                return _trainable(tensor, is_parameter, requires_grad)
+            case ["inline", data, is_cpu, is_parameter, requires_grad]:
+                tensor = packing.decode(data).to("cpu" if is_cpu else self.device)
+                return _trainable(tensor, is_parameter, requires_grad)
             case ["shard", index] if isinstance(live, torch.Tensor) and sharded.is_distributed(
                 live
             ):
@@ -207,13 +209,13 @@ class Decoder:
         of_live = entries.attributes_of(live) if type(live) is kind else None
         wanted = self.pairs(attributes or [], of_live or {})
         if not isinstance(value, dict):
-            _assign(value, entries.attributes_of(value) or {}, wanted)
+            entries.assign(value, entries.attributes_of(value) or {}, wanted)
             return value
         if attributes is None:  # its entries are its attributes
             object.__setattr__(value, "__dict__", value)
         elif kind.__dictoffset__:
-            _assign(vars(value), dict(vars(value)), wanted)
-        _assign(value, _entries_of_dict(value), self.pairs(pairs, _entries_of_dict(value)))
+            entries.assign(vars(value), dict(vars(value)), wanted)
+        entries.assign(value, _entries_of_dict(value), self.pairs(pairs, _entries_of_dict(value)))
         return value
 
     def pairs(self, pairs: list[Any], live: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -225,9 +227,8 @@ class Decoder:
 
     def _claim(self, live: Any, kind: Any) -> bool:
         """Return True if `live` may be filled in place."""
-        is_free = (
-            type(live) is kind and self.graph.path_of(live) is None and id(live) not in self._taken
-        )
+        is_of_set_up = self.graph.path_of(live) is not None or self.graph.audit.place_of(live)
+        is_free = type(live) is kind and not is_of_set_up and id(live) not in self._taken
         self._taken.add(id(live))
         return is_free
 
@@ -235,9 +236,9 @@ class Decoder:
         """Make the entries of a holder equal to `wanted`, in a dict also in their order."""
         live = self.graph.entries_of(holder) or {}
         if self.has_container_attributes or not isinstance(holder, dict):
-            _assign(holder, live, wanted)
+            entries.assign(holder, live, wanted)
             return
-        if not _begins_with(wanted, live):
+        if not entries.begins_with(wanted, live):
             holder.clear()
             live = {}
         for key, value in wanted.items():
@@ -251,16 +252,10 @@ class Decoder:
         (cls.update if isinstance(sequence, set) else cls.extend)(sequence, items)
 
 
-def _assign(holder: Any, live: Mapping[Any, Any], wanted: Mapping[Any, Any]) -> None:
-    if isinstance(holder, dict) and not _begins_with(wanted, live):
-        entries.base_of(holder).clear(holder)
-        live = {}
-    for key in live.keys() - wanted.keys():
-        if not isinstance(live[key], ModuleType):  # an import has added it to its package
-            entries.drop(holder, key)
-    for key, value in wanted.items():
-        if live.get(key, ABSENT) is not value:
-            entries.put(holder, key, value)
+def _trainable(tensor: torch.Tensor, is_parameter: bool, requires_grad: bool) -> torch.Tensor:
+    if is_parameter:
+        return nn.Parameter(tensor, requires_grad)
+    return tensor.requires_grad_(requires_grad)
 
 
 def _entries_of_dict(value: Any) -> dict[Any, Any]:
@@ -321,11 +316,6 @@ def class_named(name: str, live: Any) -> Any:
     if len(candidates) != 1:
         raise Missing
     return candidates.pop()
-
-
-def _begins_with(wanted: Mapping[Any, Any], live: Mapping[Any, Any]) -> bool:
-    """Compare the order of the keys. They may be tensors, for which `==` gives no bool."""
-    return len(live) <= len(wanted) and all(map(entries.is_same, live, wanted))
 
 
 def put_state(value: Any, state: bytes) -> None:

@@ -42,7 +42,8 @@ from unbroken.state.flatten import has_state
 from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS, are_plain, has_surrogates
 
-MAX_DEPTH = 40
+MAX_DEPTH = 64
+"""Of the objects that training has created. Each level takes ten of Python's 1,000 frames."""
 
 MIN_STACKED = 16
 """A list of at least this many scalar tensors, such as losses, is saved as one tensor."""
@@ -55,17 +56,22 @@ class Encoder:
         tensors: What the nodes refer to by number.
         tensor_paths: The path of each of them.
         unsaved: By path, the objects that the nodes only name, although they may hold state.
+        too_deep: Those of them that are left out only because of `MAX_DEPTH`.
         referenced: The paths of the graph's objects that the nodes refer to.
     """
 
     min_shared_array_bytes = constants.MIN_BYTES
     """A smaller array is copied into its node."""
 
+    max_tensors = MAX_TENSORS
+    """Further tensors are copied into their nodes too, because each is a piece of the snapshot."""
+
     def __init__(self, graph: ObjectGraph) -> None:
         self.graph = graph
         self.tensors: list[torch.Tensor] = []
         self.tensor_paths: list[str] = []
         self.unsaved: dict[str, Any] = {}
+        self.too_deep: set[str] = set()
         self.referenced: set[str] = set()
         self._numbers: dict[int, int] = {}
         self._alive: list[Any] = []  # so that no other object gets one of those ids
@@ -93,7 +99,10 @@ class Encoder:
             return self._task(value)
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
-        if depth > MAX_DEPTH or len(self.tensors) > MAX_TENSORS:
+        if place := self.graph.audit.place_of(value):
+            return ["audited", *place]
+        if depth > MAX_DEPTH:
+            self.too_deep.add(path)
             return self.unsavable(path, value)
         number = self._numbers[id(value)] = len(self._numbers)
         self._alive.append(value)
@@ -206,22 +215,21 @@ class Encoder:
             return None
         if (known := self.graph.path_of_view(local)) is not None:
             return ["view", known]
+        is_shard = sharded.is_distributed(value)
+        training = type(value) is nn.Parameter, value.is_leaf and value.requires_grad
+        if len(self.tensors) >= self.max_tensors:
+            data = None if is_shard else packing.encode(local.cpu())
+            return None if data is None else ["inline", data, value.is_cpu, *training]
         number = self.add_tensor(path, local)
-        if sharded.is_distributed(value):
+        if is_shard:
             return ["shard", number]
         strides = list(torch.empty_like(local, device="meta").stride())
-        return [
-            "tensor",
-            number,
-            value.is_cpu,
-            strides,
-            type(value) is nn.Parameter,
-            value.is_leaf and value.requires_grad,
-        ]
+        return ["tensor", number, value.is_cpu, strides, *training]
 
     def _array(self, path: str, value: Any) -> list[Any] | None:
         tensor = tensor_of(value)
-        if tensor is not None and tensor.nbytes >= self.min_shared_array_bytes:
+        has_room = len(self.tensors) < self.max_tensors
+        if has_room and tensor is not None and tensor.nbytes >= self.min_shared_array_bytes:
             return ["array", self.add_tensor(path, tensor)]
         packed = packing.encode(value)
         return None if packed is None else ["packed", packed]

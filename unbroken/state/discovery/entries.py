@@ -84,7 +84,7 @@ def items_of(sequence: Any) -> list[Any]:
 def base_of(container: Any) -> Any:
     """Return the class from Python's library that holds a container's content."""
     cls: Any = type(container)
-    return _base_of_class(cls)
+    return base_of_class(cls)
 
 
 def is_same(one: Any, other: Any) -> bool:
@@ -99,7 +99,7 @@ def put(holder: Any, key: Any, value: Any) -> None:
     kind: Any = type(holder)
     if issubclass(kind, dict | list | deque):
         base_of(holder).__setitem__(holder, key, value)
-    elif issubclass(kind, type) or kind is CellType or key in _slot_names(kind):
+    elif issubclass(kind, type) or kind is CellType or key in slot_names(kind):
         (type.__setattr__ if issubclass(kind, type) else object.__setattr__)(holder, key, value)
     else:
         object.__getattribute__(holder, "__dict__")[key] = value
@@ -109,16 +109,34 @@ def drop(holder: Any, key: Any) -> None:
     kind: Any = type(holder)
     if issubclass(kind, dict):
         base_of(holder).__delitem__(holder, key)
-    elif issubclass(kind, type) or kind is CellType or key in _slot_names(kind):
+    elif issubclass(kind, type) or kind is CellType or key in slot_names(kind):
         (type.__delattr__ if issubclass(kind, type) else object.__delattr__)(holder, key)
     else:
         del object.__getattribute__(holder, "__dict__")[key]
 
 
+def assign(holder: Any, live: Mapping[Any, Any], wanted: Mapping[Any, Any]) -> None:
+    """Change a holder's entries from `live` to `wanted`, in a dict also in their order."""
+    if isinstance(holder, dict) and not begins_with(wanted, live):
+        base_of(holder).clear(holder)
+        live = {}
+    for key in live.keys() - wanted.keys():
+        if not isinstance(live[key], ModuleType):  # an import has added it to its package
+            drop(holder, key)
+    for key, value in wanted.items():
+        if key not in live or live[key] is not value:
+            put(holder, key, value)
+
+
+def begins_with(wanted: Mapping[Any, Any], live: Mapping[Any, Any]) -> bool:
+    """Compare the order of the keys. They may be tensors, for which `==` gives no bool."""
+    return len(live) <= len(wanted) and all(map(is_same, live, wanted))
+
+
 def attributes_of(value: Any) -> dict[str, Any] | None:
     """Return a copy of an object's `__dict__` and slots."""
     kind: Any = type(value)
-    slots = _slot_names(kind)
+    slots = slot_names(kind)
     if not kind.__dictoffset__ and not slots:
         return None
     found = dict(object.__getattribute__(value, "__dict__")) if kind.__dictoffset__ else {}
@@ -142,7 +160,7 @@ class _SequenceView:
 
 
 @functools.lru_cache(maxsize=4096)
-def _base_of_class(cls: type) -> type:
+def base_of_class(cls: type) -> type:
     bases = (OrderedDict, dict, *SEQUENCES, tuple, frozenset)
     return next((base for base in bases if issubclass(cls, base)), cls)
 
@@ -161,11 +179,11 @@ def _live_views(holder: Any) -> list[Any]:
 def has_slots(holder: Any) -> bool:
     """Return True if an object has attributes outside its `__dict__`."""
     kind: Any = type(holder)
-    return kind is CellType or bool(_slot_names(kind))
+    return kind is CellType or bool(slot_names(kind))
 
 
 @functools.lru_cache(maxsize=4096)
-def _slot_names(kind: type) -> Mapping[Any, MemberDescriptorType]:
+def slot_names(kind: type) -> Mapping[Any, MemberDescriptorType]:
     bases = (base for base in kind.__mro__ if "__slots__" in vars(base))
     return {
         name: member

@@ -15,6 +15,7 @@ import functools
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ import torch
 
 from unbroken.state import tensors
 from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.audit import Audit
 from unbroken.state.discovery.clocks import Timers
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.packing import SCALARS
@@ -31,7 +33,7 @@ from unbroken.state.write_watch import WriteWatch, can_watch
 MAX_OBJECTS = 50_000
 
 MAX_ITEMS = 1024
-"""A longer container is data or a log. Its items are not looked into, unless they are tensors."""
+"""The items of a longer container are left to the audit, unless they are tensors."""
 
 MAX_TENSORS = 20_000
 
@@ -40,6 +42,8 @@ ABSENT: Any = object()
 
 _BLOCK_HOLDERS = 32
 _DATA = (Kind.TENSOR, Kind.ARRAY, Kind.SEQUENCE, Kind.TUPLE, Kind.DICT)
+_AUDITED = (*_DATA, Kind.OBJECT)
+_NO_AUDIT = Audit({})
 
 
 class Holder(NamedTuple):
@@ -57,7 +61,8 @@ class ObjectGraph:
     Attributes:
         with_state: The generators, input files and buffers, whose state is not in entries.
         lost: The paths of the objects that may be changing and cannot be saved.
-        unexplored: The paths at which a limit has stopped the walk.
+        beyond_limits: The values that a limit has kept from the walk, by the path of their holder.
+        audit: Watches those values, from `start_audit` on.
         container_attributes: The paths of each container's `__dict__`, and of what only it holds.
     """
 
@@ -66,13 +71,13 @@ class ObjectGraph:
         self.holders: dict[str, Holder] = {}
         self.with_state: dict[str, Any] = {}
         self.lost: list[str] = []
-        self.unexplored: list[str] = []
+        self.beyond_limits: dict[str, list[Any]] = {}
+        self.audit = _NO_AUDIT
         self.container_attributes: set[str] = set()
         self.timers = Timers()
         self._paths: dict[int, str] = {}
         self._views: dict[tensors.View, str] = {}
         self._queue: deque[str] = deque()
-        self._is_full = False
         self._tried: set[str] = set()
 
         self._children: dict[str, dict[Any, str]] = defaultdict(dict)
@@ -97,10 +102,8 @@ class ObjectGraph:
         if type(value) in SCALARS:
             return value
         is_new = id(value) not in self._paths
-        if is_new and len(self.objects) > MAX_OBJECTS:
-            if not self._is_full:
-                self.lost.append(f"{path} and what else follows the first {MAX_OBJECTS} objects")
-            self._is_full = True
+        if is_new and len(self.objects) > MAX_OBJECTS and kind_of(value) in _AUDITED:
+            self.beyond_limits.setdefault(parent or path, []).append(value)
             return value
         path = self.register(path, value)
         self._children[parent][(path,) if key is None else key] = path
@@ -231,9 +234,14 @@ class ObjectGraph:
         kind = kind_of(next(iter(items)))
         if kind is Kind.TENSOR and len(items) <= MAX_TENSORS:
             return True
-        if kind is not Kind.SCALAR:
-            self.unexplored.append(f"the items of {path}")
+        if not SCALARS.issuperset(map(type, items)):
+            self.beyond_limits[path] = list(items)
         return False
+
+    def start_audit(self, ignored_ids: Iterable[int] = ()) -> None:
+        """Begin to watch what lies beyond the limits. Call once, after all walks."""
+        self.audit = Audit(self.beyond_limits, chain(self._paths, ignored_ids))
+        self.beyond_limits = {}
 
     # -- looking up --------------------------------------------------------------------------------
 

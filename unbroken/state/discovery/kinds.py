@@ -123,11 +123,12 @@ _TABLE: dict[Kind, Callable[[Any], bool]] = {
 def kind_of(value: Any) -> Kind:
     """Classify a value by its type. `isinstance` would run the code of a proxy."""
     cls: Any = type(value)
-    return _kind_of_class(cls)
+    return kind_of_class(cls)
 
 
 @functools.lru_cache(maxsize=4096)
-def _kind_of_class(cls: Any) -> Kind:
+def kind_of_class(cls: Any) -> Kind:
+    """Like `kind_of`, for all instances of a class."""
     return next((kind for kind, matches in _TABLE.items() if matches(cls)), Kind.OBJECT)
 
 
@@ -148,7 +149,7 @@ def can_rebuild(cls: Any) -> bool:
     """Return True for a class whose instance a restart may create from its attributes, without
     calling it.
     """
-    if _kind_of_class(cls) not in (Kind.OBJECT, Kind.DICT, Kind.MODULE):
+    if kind_of_class(cls) not in (Kind.OBJECT, Kind.DICT, Kind.MODULE):
         return False
     if issubclass(cls, BaseException) or origins.belongs_to_process(cls):
         return False

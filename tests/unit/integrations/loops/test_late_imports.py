@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from tests.rigs.scripts_in_process import Script
+from unbroken.core.errors import Refused
 
 MODULE = """
 import random
@@ -72,7 +73,7 @@ def test_a_name_that_is_imported_before_each_use_gets_no_warning(resume, capsys,
         ("import late; shift += late.rng.random()", "late.rng"),
     ],
 )
-def test_state_in_a_module_that_the_loop_imports_is_named(resume, capsys, statements, name):
-    is_exact, verdict = resume(statements)
-    assert not is_exact and verdict != "verified"
+def test_state_in_a_module_that_the_loop_imports_stops_the_resume(resume, capsys, statements, name):
+    with pytest.raises(Refused, match=f"{name} could not be restored"):
+        resume(statements)
     assert f"WARNING: {name} cannot be saved, because" in capsys.readouterr().err

@@ -210,10 +210,9 @@ def test_what_describes_a_handle_or_the_launch_is_named_and_the_best_loss_is_res
     [
         (itertools.count, "lost"),
         (lambda: torch.eye(2).to_sparse(), "lost"),
-        (lambda: [{"loss": 1.0} for _ in range(3000)], "left"),
         (object, "left"),
     ],
-    ids=["iterator", "sparse tensor", "long log", "unknown type"],
+    ids=["iterator", "sparse tensor", "unknown type"],
 )
 def test_what_cannot_be_saved_is_named(value, fate):
     process = Process(callback_with())
@@ -222,16 +221,21 @@ def test_what_cannot_be_saved_is_named(value, fate):
     assert getattr(process.record, fate) == ["Callback.state"]
 
 
-def test_the_limits_of_the_walk_are_named(monkeypatch):
+def test_what_lies_beyond_the_limits_of_the_walk_is_restored(monkeypatch):
     monkeypatch.setattr(graph, "MAX_OBJECTS", 50)
-    process = Process(
-        callback_with(rows=lambda: [[] for _ in range(2000)], many=lambda: [[] for _ in range(100)])
+    build = callback_with(
+        rows=lambda: [[] for _ in range(2000)],
+        many=lambda: [[] for _ in range(100)],
+        table=lambda: dict.fromkeys(range(30_000), 0),
     )
-    process.snapshot()
-    assert (
-        "the first 50 objects" in process.record.left[0]
-        and process.record.left[1] == "the items of Callback.rows"
-    )
+    process = Process(build)
+    process.holder.rows[1500].append(1)
+    process.holder.many[99].append(torch.ones(1))
+    process.holder.table[7] = 1
+    process.holder.log = [{"loss": float(step)} for step in range(3000)]
+    restarted = Process(build, process.snapshot())
+    assert vars(restarted.holder) == vars(process.holder)
+    assert not restarted.held.mismatch and not restarted.held.left
 
 
 def test_replaced_tensors_and_modules_are_freed():

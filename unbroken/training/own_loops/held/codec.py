@@ -44,23 +44,16 @@ from unbroken.training.own_loops.held.initial_entries import (
 from unbroken.training.own_loops.held.record import Change
 
 MAX_NODES = 2048
-"""The budget of one changed value. A value with more nodes is a data set or a log.
-
-Encoding such a value at every step would slow the training down.
-"""
+"""A changed value with more nodes is large, such as a data set or a log."""
 
 NODES_PER_TENSOR = 64
-"""Each tensor adds this much to the budget, so that the size of a module does not matter."""
+"""Each tensor adds this much to that limit, so that the size of a module does not matter."""
 
 PLAIN_ITEMS_PER_NODE = 32
 """This many scalars in a container cost as much as one node."""
 
 _source_cache: WeakKeyDictionary[nn.Module, str | None] = WeakKeyDictionary()
 """The results of `HeldEncoder._source_of`."""
-
-
-class _OverBudget(Exception):
-    """Ends the encoding of a value that has too many nodes."""
 
 
 @dataclass(eq=False)
@@ -73,7 +66,7 @@ class EncodedChange:
         tensor_numbers: The indices of the value's tensors in `HeldEncoder.tensors`.
         unsavable: The objects in the value that a restart cannot create, such as a lock, a file or
             an iterator. Functions are not listed.
-        is_too_large: The value has exceeded the budget, and `change` has no node.
+        is_large: See `MAX_NODES`.
     """
 
     change: Change
@@ -81,7 +74,7 @@ class EncodedChange:
     value: Any
     tensor_numbers: range = range(0)
     unsavable: list[Any] = field(default_factory=list)
-    is_too_large: bool = False
+    is_large: bool = False
 
 
 class HeldEncoder(InitialEntriesEncoder):
@@ -122,32 +115,30 @@ class HeldEncoder(InitialEntriesEncoder):
         self._unsavable = encoded.unsavable
         self._nodes_left = MAX_NODES
         first_number = len(self.tensors)
-        try:
-            if key is None:
-                encoded.change.node = self._content(name, value)
-            else:
-                encoded.change.node = ["deleted"] if value is ABSENT else self.variable(name, value)
-        except _OverBudget:
-            encoded.is_too_large = True
+        if key is None:
+            encoded.change.node = self._content(name, value)
+        else:
+            encoded.change.node = ["deleted"] if value is ABSENT else self.variable(name, value)
+        encoded.is_large = self._nodes_left < 0
         encoded.tensor_numbers = range(first_number, len(self.tensors))
         encoded.change.has_tensors = bool(encoded.tensor_numbers)
         return encoded
 
-    # -- overrides that keep the budget ------------------------------------------------------------
+    # -- overrides that count the nodes ------------------------------------------------------------
 
     def value(self, path: str, value: Any, depth: int = 0) -> Any:
-        self._spend(1)
+        self._nodes_left -= 1
         self.has_aliases |= id(value) in self._numbers
         return super().value(path, value, depth)
 
     def items(self, path: str, value: Any, depth: int = 0) -> list[Any]:
-        self._spend(len(value) // PLAIN_ITEMS_PER_NODE)
+        self._nodes_left -= len(value) // PLAIN_ITEMS_PER_NODE
         return super().items(path, value, depth)
 
     def all_pairs(
         self, path: str, found: Mapping[Any, Any], depth: int, *, is_dict: bool
     ) -> list[Any]:
-        self._spend(len(found) // PLAIN_ITEMS_PER_NODE)
+        self._nodes_left -= len(found) // PLAIN_ITEMS_PER_NODE
         # Scalars stand for themselves, so a long dict of them needs no call for each entry.
         if len(found) > PLAIN_ITEMS_PER_NODE and are_plain([*found, *found.values()]):
             return list(found.items())
@@ -157,11 +148,6 @@ class HeldEncoder(InitialEntriesEncoder):
         if not self._is_in_dataset:  # it may have a tensor for each of a million samples
             self._nodes_left += NODES_PER_TENSOR
         return super().add_tensor(path, tensor)
-
-    def _spend(self, num_nodes: int) -> None:
-        self._nodes_left -= num_nodes
-        if self._nodes_left < 0:
-            raise _OverBudget
 
     # -- objects -----------------------------------------------------------------------------------
 
@@ -319,10 +305,6 @@ class HeldDecoder(InitialEntriesDecoder):
                 value = (entries.read(value) or {}).get(change.key, ABSENT)
         encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
         encoded = encoder.encode(change.path, change.key, change.name, value)
-        # In the snapshot, the value may have referred to parts of earlier changes. Encoded alone,
-        # it spells those parts out, and may exceed the budget. That is no sign of a difference.
-        if encoded.is_too_large:
-            return True
         comparison = Comparison(self.tensors, encoder.tensors)
         saved, now = change.node, encoded.change.node
         if change.key is None and kind_of(value) is Kind.DICT:

@@ -18,8 +18,7 @@ objects with what they held then. Terms:
     registry    One of a module's dicts `_parameters`, `_buffers` and `_modules`.
 
 The base class `ObjectGraph` has two ways to name an object: `add` also searches it, and `register`
-does not. Its `holders` keep the initial entries of each mutable object for the scans, and
-`unexplored` lists the places that the walk could not search.
+does not. Its `holders` keep the initial entries of each mutable object for the scans.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from unbroken.data.loader_graph import ids_below
 from unbroken.state import names, sharded, wrappers, zero3
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.encoder import is_dense
-from unbroken.state.discovery.graph import MAX_ITEMS, MAX_TENSORS, Holder, ObjectGraph
+from unbroken.state.discovery.graph import MAX_ITEMS, Holder, ObjectGraph
 from unbroken.state.discovery.kinds import DICTS, SEQUENCES, Kind, kind_of, tensor_of
 from unbroken.state.discovery.tables import ArrayCopies
 from unbroken.state.optimizer_state import members
@@ -116,6 +115,7 @@ class HeldGraph(ObjectGraph):
         optimized: By path, the parameters that are in a registered optimizer but in no model.
 
     Attributes:
+        unexplored: The places that the walk could not search.
         owners: The `Owner` of each path.
         tensors: By path, the tensors and NumPy arrays, which training may write in place.
         array_copies: The arrays that no snapshot holds, but whose changes can be seen.
@@ -134,6 +134,7 @@ class HeldGraph(ObjectGraph):
 
     def __init__(self, parts: Parts, roots: Roots, optimized: Mapping[str, torch.Tensor]) -> None:
         super().__init__()
+        self.unexplored: list[str] = []
         self.owners = {NO_PARENT: Owner(NO_PARENT)}
         self.tensors: dict[str, Any] = {}
         self.array_copies = ArrayCopies()
@@ -366,9 +367,6 @@ class HeldGraph(ObjectGraph):
                 pass
             case Kind.OBJECT if not self._may_hold_state(value):
                 pass
-            case Kind.DICT | Kind.SEQUENCE if len(value) > MAX_TENSORS:
-                # Comparing so long a container at each step would take too long.
-                self.unexplored.append(path)
             case _:
                 super().visit(path, value)
 

@@ -28,6 +28,7 @@ import torch
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.ports import Clock
 from unbroken.state import names, sharded, tensors
+from unbroken.state.discovery.audited_changes import audited_changes, restore_audited
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.tasks import mark_task_handles
 from unbroken.state.flatten import Item, flatten
@@ -205,7 +206,7 @@ class HeldState:
             self._is_scanning = False
             self._stored.keep_only(self.optimized)
             self._record = Record(
-                written=list(self._stored.by_name), lost=["the state beside the model"]
+                written=list(self._stored.by_name), lost_data=["the state beside the model"]
             )
             messages.report_failed_scan(error)
 
@@ -249,6 +250,8 @@ class HeldState:
             digests=self._script_tensors.constant_digests(graph),
             left=selection.left[:MAX_LEFT_IN_RECORD],
             lost=sorted({*selection.lost, *self._record.lost}),  # a loss is never forgotten
+            lost_data=sorted(selection.lost_data),
+            audited=audited_changes(graph, self._variables.names),
             counters=self._counters.read(),
             has_container_attributes=bool(graph.container_attributes),
         )
@@ -343,6 +346,15 @@ class HeldState:
         objects = [holder.value for holder in selection.graph.holders.values()]
         with keeping_signal_flags(objects, clears_tensors=True):
             missing = [*self._record.lost, *restorer.restore(self._walk)]
+            audited = restore_audited(
+                selection.graph, self._record.audited, self._variables.names, self._device
+            )
+        differing = [*restorer.differing, *audited.lost]
+        # After a resize, the record describes another rank's share.
+        lost = [*self._record.lost_data, *(() if self._is_resharded else differing)]
+        if lost := [path for path in lost if not self._variables.leaves(path)]:
+            self.mismatch.append(messages.lost(lost))
+        missing = [path for path in (*missing, *differing, *audited.doubtful) if path not in lost]
         missing += self._differing_unsaved_values(selection.graph, rank_state or {})
         if missing:
             self.mismatch.append(messages.not_restored(missing))

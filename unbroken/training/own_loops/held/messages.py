@@ -68,6 +68,14 @@ def overwritten(paths: Iterable[str]) -> Finding:
     )
 
 
+def lost(paths: Iterable[str]) -> Finding:
+    """Return the finding about training state that is known not to be restored."""
+    return Finding.lost(
+        f"{_listed_objects(paths)} could not be restored",
+        "If the training does not depend on it, set UNBROKEN_VARIABLES=-NAME.",
+    )
+
+
 def not_restored(paths: Iterable[str]) -> Finding:
     """Return the finding about values that differ from the earlier process's, and may be unused."""
     return Finding.suspected(
@@ -87,8 +95,8 @@ def left_to_script(paths: Sequence[str]) -> Finding:
 def report_failed_scan(error: Exception) -> None:
     """Warn that the search for changes has ended on this rank, because of `error`."""
     logger.warning(
-        "WARNING: the state beside the model is no longer saved, so a restart may change "
-        f"the result: {describe(error)}"
+        "WARNING: the state beside the model is no longer saved, so a restart would stop: "
+        f"{describe(error)}"
     )
 
 

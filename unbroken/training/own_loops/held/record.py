@@ -94,6 +94,8 @@ class Record(msgspec.Struct, omit_defaults=True):
         left: The paths that are left to the script: they are not saved and probably do not matter,
             such as a cache. A restart lists them.
         lost: The paths that cannot be saved and probably matter. A resume is then not verified.
+        lost_data: The paths that cannot be saved and surely matter. A resume then stops.
+        audited: The changes beyond the limits of the walk. See `discovery.audited_changes`.
         counters: By path, the integer counters in library objects that have changed. A restart does
             not restore them, and is not verified if its own counters differ.
         has_container_attributes: Whether the script has subclasses of dict, list, deque or set
@@ -109,6 +111,8 @@ class Record(msgspec.Struct, omit_defaults=True):
     digests: dict[str, str] = {}
     left: list[str] = []
     lost: list[str] = []
+    lost_data: list[str] = []
+    audited: bytes = b""
     counters: dict[str, int] = {}
     has_container_attributes: bool = False
     saved: dict[str, FirstFormatValue] = {}

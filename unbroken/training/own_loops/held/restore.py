@@ -35,6 +35,9 @@ class RecordRestorer:
         script_tensors: Is told of each filled tensor, so that later snapshots hold that tensor too.
         device: Where a new tensor goes, unless it was on the CPU.
         is_resharded: The snapshot was taken on another number of ranks.
+
+    Attributes:
+        differing: The paths of the restored values that are not the snapshot's.
     """
 
     def __init__(
@@ -55,13 +58,13 @@ class RecordRestorer:
         self._script_tensors = script_tensors
         self._models = models
         self._device = device
+        self.differing: list[str] = []
 
     def restore(self, walk_again: Callable[[], HeldGraph]) -> list[str]:
         """Restore all values, and return the paths that keep the resume from being verified.
 
-        These are the values with tensors for which the script has no place, and the values that
-        differ from the snapshot afterwards. A value without tensors that has no place is added to
-        `record.left` instead.
+        These are the values with tensors for which the script has no place. A value without
+        tensors that has no place is added to `record.left` instead.
 
         Args:
             walk_again: Returns a new graph of the script's objects.
@@ -113,7 +116,7 @@ class RecordRestorer:
         for change in record.changes:
             restore_value(f"`{change.name}`", partial(apply, change))
         with checking():
-            failed += [change.name for change in applied if not decoder.is_applied(change)]
+            self.differing = [change.name for change in applied if not decoder.is_applied(change)]
         return failed
 
     def _restore_first_format(self, walk_again: Callable[[], HeldGraph]) -> list[str]:

@@ -12,7 +12,7 @@ object, the *owner*. For example, a count beside a moving average is saved.
 from __future__ import annotations
 
 import enum
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -31,12 +31,6 @@ from unbroken.training.own_loops.held.graph import (
     Owner,
 )
 from unbroken.training.own_loops.held.initial_entries import InitialEntries
-
-MAX_GROWTHS = 64
-"""A value whose number of tensors has grown so often collects outputs, and is no longer saved.
-
-Saving it would cost more with every step.
-"""
 
 MAX_PLAIN_INTEGERS = 4096
 """An integer tensor up to this size, such as one offset per sample, is not taken for a cache."""
@@ -62,7 +56,7 @@ class Fate(enum.Enum):
     """
 
     LEFT = enum.auto()
-    """Left to the script, and listed at a restart: caches, long logs, and values that may describe
+    """Left to the script, and listed at a restart: caches, and values that may describe
     the process, such as the flag `is_connected`.
     """
 
@@ -87,6 +81,7 @@ class Selection:
         saved: The changes that the last `update` has chosen for the snapshot.
         encoder: The encoder that has the tensors of those changes.
         left, lost: The paths with these fates at the last `update`.
+        lost_data: The paths of what is surely training state, and cannot be saved.
     """
 
     def __init__(
@@ -100,16 +95,15 @@ class Selection:
         self.graph = graph
         self.initial_entries = InitialEntries(graph)
         self.assignments = AssignmentTracker(graph)
+        graph.start_audit(graph.ignored_ids)
         self._models = models
         self._is_attached = is_attached
         self._variables = variables
         self._initial_shapes = {
             path: value.shape for path, value in graph.tensors.items() if graph.local_tensors(path)
         }
-        # The values that were too large once. They keep their fate, and are not encoded again.
-        self._oversized: dict[str, Fate] = {}
-        self._num_tensors: dict[str, int] = {}
-        self._num_growths: Counter[str] = Counter()
+        # The large values that are left to the script. They are not encoded again.
+        self._large_and_left: dict[str, Fate] = {}
         # What the graph cannot watch, or has stopped watching. These paths may have changed.
         self._unwatched = [*graph.lost, *graph.unexplored]
 
@@ -121,22 +115,36 @@ class Selection:
         assignments = [
             one
             for one in self.assignments.find()
-            if one.name not in self._oversized and not self._variables.names(one.name)
+            if one.name not in self._large_and_left and not self._variables.names(one.name)
         ]
-        fates = dict(self._oversized)
+        fates = dict(self._large_and_left)
         incomplete_owners: set[Owner] = set()
         referenced: set[str] = set()
+        lost_data: set[str] = set()
         while True:
             self.encoder = HeldEncoder(self.graph, self.initial_entries, self._models)
             encoded = [self.encoder.encode(*assignment) for assignment in assignments]
             referenced |= self.encoder.referenced
+            lost_data |= self.encoder.too_deep
             fates |= self._decide_fates(encoded, are_saved_elsewhere, incomplete_owners)
+            self._large_and_left |= {
+                one.name: Fate.LEFT
+                for one in encoded
+                if one.is_large and fates[one.name] is Fate.LEFT
+            }
+            lost_data |= {
+                one.name
+                for one in encoded
+                if fates[one.name] is Fate.LOST
+                and any(kind_of(part) is Kind.OPTIMIZER for part in one.unsavable)
+            }
             self.saved = [one for one in encoded if fates[one.name] is Fate.SAVED]
             if len(self.saved) == len(encoded) or not self.encoder.has_aliases:
                 break
             # A saved change may refer to a part of a dropped change. Encode the saved ones alone.
             assignments = [one for one in assignments if fates[one.name] is Fate.SAVED]
         self.graph.forget_orphans(referenced)
+        self.lost_data = lost_data
         self.left = [name for name, fate in fates.items() if fate is Fate.LEFT]
         self.left += [name for name in self._unwatched if not self._variables.names(name)]
         self.lost = [name for name, fate in fates.items() if fate is Fate.LOST]
@@ -191,10 +199,6 @@ class Selection:
             self._is_attached or owner.has_tensors or owner in self.assignments.owners_with_metrics
         )
         has_tensors = bool(one.tensor_numbers)
-        if one.is_too_large or self._keeps_growing(one):
-            fate = Fate.LOST if has_tensors and not collects_outputs else Fate.LEFT
-            self._oversized[one.name] = fate
-            return fate
         if one.unsavable:
             has_state = has_tensors or any(
                 kind_of(part) in _STATEFUL_KINDS for part in one.unsavable
@@ -277,17 +281,6 @@ class Selection:
             for number in one.tensor_numbers
         }
         return any(self._initial_shapes.get(path) != shape for path, shape in shapes.items())
-
-    def _keeps_growing(self, one: EncodedChange) -> bool:
-        """Note whether a value has gained tensors. Return True once it exceeds `MAX_GROWTHS`."""
-        if kind_of(one.value) is Kind.OPTIMIZER or _is_window(one.value):  # their size is bounded
-            return False
-        num_tensors = len(one.tensor_numbers)
-        if num_tensors > self._num_tensors.get(one.name, 0):
-            self._num_growths[one.name] += 1
-        self._num_tensors[one.name] = num_tensors
-        # A list that the script clears now and then grows often too, but stays short.
-        return self._num_growths[one.name] > MAX_GROWTHS and num_tensors > MAX_GROWTHS
 
     def _owner_of(self, one: EncodedChange) -> Owner:
         """Return the owner of the changed object. The path of a gradient has none of its own."""

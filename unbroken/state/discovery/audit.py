@@ -1,0 +1,71 @@
+"""Save what has changed beyond the limits of the walk (I24).
+
+The walk names at most `MAX_OBJECTS` objects, and does not look into the items of a long container.
+It leaves those to the audit, which has no limit:
+
+    records = [{"id": index, "seen": 0} for index in range(2000)]
+    records[13]["seen"] += 1
+
+The snapshot then has the new entries of member 13 of "records". A restart puts them into its own
+member 13, so all other references to that record stay valid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from unbroken.state.discovery.deep_watch import DeepWatch
+
+
+class Audit:
+    """The objects that a graph has not named, each by its *place*: a path and a number.
+
+    Args:
+        roots: The values that the walk has left out, by the path of what holds them.
+        named: The ids of the objects that are saved in another way.
+
+    Attributes:
+        watches: By that path.
+    """
+
+    def __init__(self, roots: Mapping[str, list[Any]], named: Iterable[int] = ()) -> None:
+        seen = set(named) if roots else set()
+        watches = {path: DeepWatch(values, seen) for path, values in roots.items()}
+        self.watches = {path: watch for path, watch in watches.items() if watch.members}
+        self._paths = list(self.watches)
+        members: Sequence[list[Any]] = [watch.members for watch in self.watches.values()]
+        self._starts = np.cumsum([0, *map(len, members)])
+        # A dict of the ids would take five times the memory.
+        ids = np.fromiter((id(one) for some in members for one in some), np.int64, self._starts[-1])
+        self._order = np.argsort(ids)
+        self._ids = ids[self._order]
+
+    def place_of(self, value: Any) -> tuple[str, int] | None:
+        """Return the place of a member, or None for any other value."""
+        if not self.watches:
+            return None
+        rank = self._ids.searchsorted(id(value))
+        if rank == len(self._ids) or self._ids[rank] != id(value):
+            return None
+        number = self._order[rank]
+        root = self._starts.searchsorted(number, "right") - 1
+        return self._paths[root], int(number - self._starts[root])
+
+    def scan(self, free_s: float, is_left_out: Callable[[str], bool]) -> list[str]:
+        """Look for changes. Returns the paths that were not searched.
+
+        What has never changed, and takes longer to search than `free_s`, is probably a data set.
+        It is searched only now and then.
+        """
+        unsearched = []
+        for path, watch in self.watches.items():
+            if is_left_out(path):
+                continue
+            if watch.written or watch.is_affordable(free_s):
+                watch.scan()
+            else:
+                unsearched.append(path)
+        return unsearched

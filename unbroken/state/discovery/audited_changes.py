@@ -1,0 +1,127 @@
+"""Encode the members that an `Audit` has found changed, and put their contents back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+
+from unbroken.core.errors import Damaged
+from unbroken.state import packing
+from unbroken.state.discovery import entries
+from unbroken.state.discovery.decoder import Decoder, Missing, put_state
+from unbroken.state.discovery.encoder import Encoder, state_of
+from unbroken.state.discovery.graph import ObjectGraph
+from unbroken.state.discovery.kinds import Kind, kind_of
+
+SNAPSHOT_S = 0.25
+"""A snapshot searches all that takes at most so long, which is about two million small objects."""
+
+
+class _Changes(msgspec.Struct, omit_defaults=True):
+    """The field names are stored.
+
+    Attributes:
+        contents: By path, the number and the content of each changed member.
+        sizes: By those paths, the number of all members. A restart must have as many.
+        doubtful: The paths that were not searched, or have a part that cannot be saved.
+    """
+
+    contents: dict[str, list[tuple[int, Any]]] = {}
+    sizes: dict[str, int] = {}
+    doubtful: list[str] = []
+
+
+class Outcome(NamedTuple):
+    """The paths whose saved contents a restore has not put back, and those that it is unsure of."""
+
+    lost: list[str]
+    doubtful: list[str]
+
+
+class _InlineEncoder(Encoder):
+    max_tensors = 0
+
+
+def audited_changes(
+    graph: ObjectGraph, is_left_out: Callable[[str], bool], free_s: float = SNAPSHOT_S
+) -> bytes:
+    """Scan, and return a copy of all that has changed, or b"". See `Audit.scan`."""
+    changes = _Changes(doubtful=graph.audit.scan(free_s, is_left_out))
+    encoder = _InlineEncoder(graph)
+    for path, watch in graph.audit.watches.items():
+        if watch.written:
+            encoder.unsaved.clear()
+            changes.sizes[path] = len(watch.members)
+            changes.contents[path] = [
+                (number, _content(encoder, path, watch.members[number]))
+                for number in sorted(watch.written)
+            ]
+            if encoder.unsaved:
+                changes.doubtful.append(path)
+    return msgspec.msgpack.encode(changes) if changes.contents or changes.doubtful else b""
+
+
+def restore_audited(
+    graph: ObjectGraph, stored: bytes, is_left_out: Callable[[str], bool], device: torch.device
+) -> Outcome:
+    """Invert `audited_changes`. Raises Damaged for other bytes."""
+    try:
+        changes = msgspec.msgpack.decode(stored, type=_Changes) if stored else _Changes()
+    except msgspec.MsgspecError as error:
+        raise Damaged("/loader", f"has audited changes that are not valid: {error}") from error
+    outcome = Outcome([], list(changes.doubtful))
+    decoder = Decoder(graph, [], device)
+    for path, contents in changes.contents.items():
+        watch = graph.audit.watches.get(path)
+        if is_left_out(path):
+            continue
+        if watch is None or len(watch.members) != changes.sizes[path]:
+            outcome.lost.append(path)
+            continue
+        watch.written.update(number for number, _ in contents)
+        try:
+            for number, content in contents:
+                _put(decoder, watch.members[number], content)
+        except Missing:
+            outcome.lost.append(path)
+
+    # Code that the restart has run again may have written what the snapshot has as it was at first.
+    graph.audit.scan(SNAPSHOT_S, is_left_out)
+    for path, watch in graph.audit.watches.items():
+        if len(watch.written) > len(changes.contents.get(path, ())):
+            outcome.doubtful.append(path)
+    return outcome
+
+
+def _content(encoder: Encoder, path: str, member: Any) -> Any:
+    kind = kind_of(member)
+    if kind in (Kind.GENERATOR, Kind.BUFFER):
+        return state_of(member)
+    if kind in (Kind.TENSOR, Kind.ARRAY):
+        return packing.encode(member.detach() if kind is Kind.TENSOR else member)
+    if kind is Kind.SEQUENCE:
+        return encoder.items(path, member)
+    found = entries.read(member) or {}
+    return [encoder.items(path, list(found)), encoder.items(path, list(found.values()))]
+
+
+def _put(decoder: Decoder, member: Any, content: Any) -> None:
+    kind = kind_of(member)
+    if content is None:
+        raise Missing
+    if kind in (Kind.GENERATOR, Kind.BUFFER):
+        put_state(member, content)
+    elif kind in (Kind.TENSOR, Kind.ARRAY):
+        with torch.no_grad():
+            if packing.fill(member, packing.decode(content)) is not member:
+                raise Missing
+    elif kind is Kind.SEQUENCE:
+        decoder.fill(member, decoder.items(content, member))
+    else:
+        live = entries.read(member) or {}
+        keys = decoder.items(content[0], list(live))
+        values = decoder.items(content[1], [live.get(key) for key in keys])
+        entries.assign(member, live, dict(zip(keys, values, strict=True)))

@@ -1,0 +1,208 @@
+"""Tell which of millions of objects have been written, at any depth, without a name for each.
+
+    records = [{"id": index, "seen": 0} for index in range(1_000_000)]
+
+`ObjectGraph` would need a path and a copy for each record. A `DeepWatch` only numbers them, in an
+order that a restart repeats, and keeps one reference to each of their entries. Passes in C then
+compare those references, so no code of the script runs.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, compress, islice
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch.utils.data import Sampler
+from xxhash import xxh3_64_digest
+
+from unbroken.core.ports import COST_CLOCK
+from unbroken.state import packing, tensors
+from unbroken.state.discovery import entries, origins
+from unbroken.state.discovery.kinds import Kind, kind_of, kind_of_class
+from unbroken.state.generators import KINDS
+
+SCAN_SHARE = 0.002
+"""The share of the time for the scans that can be put off."""
+
+MAX_HASHED_BYTES = 1 << 30
+"""A larger tensor is watched by its version counter alone, and a larger array not at all."""
+
+_BLOCK_MEMBERS = 1024
+_LEAVES = (Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR, Kind.BUFFER)
+_INSTANCES = (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER)
+
+
+class _Reader(NamedTuple):
+    """How the contents of one sort of object are read.
+
+    Attributes:
+        views: Each yields `length` values of an object.
+        is_same: Compares a value with the earlier one.
+    """
+
+    length: Callable[[Any], int]
+    views: tuple[Callable[[Any], Iterable[Any]], ...]
+    is_same: Callable[[Any, Any], bool] = operator.is_
+
+    def read(self, members: Sequence[Any]) -> list[list[Any]]:
+        return [list(chain.from_iterable(map(view, members))) for view in self.views]
+
+
+class _Block:
+    """Some members that are read alike, and what they held at first."""
+
+    def __init__(self, reader: _Reader, members: list[Any], numbers: Sequence[int]) -> None:
+        self.reader = reader
+        self.members = members
+        self.numbers = numbers
+        self.lengths = list(map(reader.length, members))
+        self.contents = reader.read(members)
+
+    def pop_written(self) -> list[int]:
+        """Return the numbers of the members that have changed, and let go of their old contents."""
+        now = _Block(self.reader, self.members, self.numbers)
+        if now.lengths == self.lengths and self._are_same(now.contents, self.contents):
+            return []
+        are_kept = list(map(self._are_same, now._by_member(), self._by_member()))
+        self.members = list(compress(self.members, are_kept))
+        self.numbers = list(compress(self.numbers, are_kept))
+        self.lengths = list(compress(self.lengths, are_kept))
+        self.contents = self.reader.read(self.members)
+        return list(compress(now.numbers, map(operator.not_, are_kept)))
+
+    def _by_member(self) -> Iterator[list[list[Any]]]:
+        views = list(map(iter, self.contents))
+        return ([list(islice(view, length)) for view in views] for length in self.lengths)
+
+    def _are_same(self, views: list[list[Any]], others: list[list[Any]]) -> bool:
+        return all(
+            len(one) == len(other) and all(map(self.reader.is_same, one, other))
+            for one, other in zip(views, others, strict=True)
+        )
+
+
+class DeepWatch:
+    """Watches these values, and all containers, objects, tensors and generators below them.
+
+    Args:
+        seen: The ids of the objects to leave out. Those that this watch takes are added.
+
+    Attributes:
+        members: The objects that can change. An instance is a member, and so is its `__dict__`.
+        written: The places in `members` of those that have changed, as of the last `scan`.
+    """
+
+    def __init__(self, values: list[Any], seen: set[int]) -> None:
+        self.members: list[Any] = []
+        self.written: set[int] = set()
+        self._blocks: list[_Block] = []
+        began_s = COST_CLOCK.monotonic()
+        while values:
+            values = self._add_level(values, seen)
+        self._scanned_s = COST_CLOCK.monotonic()
+        self._cost_s = (self._scanned_s - began_s) / 4  # a scan takes about that share of a walk
+
+    def is_affordable(self, free_s: float) -> bool:
+        """Return True if a scan takes at most `free_s`, or if the last one is long enough ago."""
+        return self._cost_s <= max(free_s, SCAN_SHARE * (COST_CLOCK.monotonic() - self._scanned_s))
+
+    def scan(self) -> None:
+        """Bring `written` up to date."""
+        began_s = COST_CLOCK.monotonic()
+        for block in self._blocks:
+            self.written.update(block.pop_written())
+        self._scanned_s = COST_CLOCK.monotonic()
+        self._cost_s = self._scanned_s - began_s
+
+    def _add_level(self, values: list[Any], seen: set[int]) -> list[Any]:
+        """Take the values that are new, and return what they hold."""
+        classes = list(map(type, values))
+        readers = {cls: reader for cls in set(classes) if (reader := _reader_of(cls))}
+        groups: dict[_Reader, list[Any]] = defaultdict(list)
+        for value in compress(values, map(readers.__contains__, classes)):
+            if id(value) not in seen:
+                seen.add(id(value))
+                groups[readers[type(value)]].append(value)
+
+        below: list[Any] = []
+        for reader, members in groups.items():
+            if reader is _TUPLES:
+                below += reader.read(members)[0]
+                continue
+            first = len(self.members)
+            self.members += members
+            for start in range(0, len(members), _BLOCK_MEMBERS):
+                some = members[start : start + _BLOCK_MEMBERS]
+                block = _Block(reader, some, range(first + start, first + start + len(some)))
+                self._blocks.append(block)
+                if reader not in (_SETS, _STAMPED):  # a set has another order in each process
+                    below += block.contents[-1]
+        return below
+
+
+def _stamp(value: Any) -> tuple[Any]:
+    """Return what differs once a tensor, an array, a generator or a buffer has been written."""
+    match kind_of(value):
+        case Kind.GENERATOR:
+            return (packing.encode(KINDS[type(value)].take(value)),)
+        case Kind.BUFFER:
+            return (xxh3_64_digest(memoryview(value).cast("B")),)
+        case Kind.ARRAY:
+            is_watched = value.flags.writeable and not isinstance(value, np.memmap)
+            if not is_watched or value.nbytes > MAX_HASHED_BYTES:
+                return (None,)
+            is_flat = value.flags.c_contiguous and value.dtype.kind in "biufc"
+            return (xxh3_64_digest(value.data if is_flat else value.tobytes()),)
+    # Memory that torch has not allocated may be a mapped file, which hashing would read.
+    is_hashed = (
+        tensors.is_plain(value)
+        and tensors.refusal(value) is None
+        and not value.is_nested
+        and value.untyped_storage().resizable()
+        and 0 < value.nbytes <= min(MAX_HASHED_BYTES, value.untyped_storage().nbytes())
+    )
+    version = 0 if value.is_inference() else value._version
+    return ((version, is_hashed and xxh3_64_digest(tensors.host_bytes(value))),)
+
+
+_TUPLES = _Reader(tuple.__len__, (tuple.__iter__,))
+_SETS = _Reader(set.__len__, (set.__iter__,))
+_STAMPED = _Reader(lambda _: 1, (_stamp,), operator.eq)
+_WITH_DICT = _Reader(lambda _: 1, (lambda value: (object.__getattribute__(value, "__dict__"),),))
+_WITH_SLOTS = _Reader(
+    lambda value: len(entries.attributes_of(value) or ()),
+    (
+        lambda value: entries.attributes_of(value) or (),
+        lambda value: (entries.attributes_of(value) or {}).values(),
+    ),
+)
+
+
+@functools.lru_cache(maxsize=4096)
+def _reader_of(cls: Any) -> _Reader | None:
+    """Return None for what cannot change, and for what is not the script's data."""
+    kind = kind_of_class(cls)
+    base: Any = entries.base_of_class(cls)
+    if kind in _LEAVES:
+        return _STAMPED
+    if kind is Kind.DICT:
+        return _Reader(base.__len__, (base.keys, base.values))
+    if kind is Kind.SEQUENCE:
+        return _SETS if base is set else _Reader(base.__len__, (base.__iter__,))
+    if base is tuple:
+        return _TUPLES
+    is_open = (
+        kind is not Kind.OBJECT or origins.is_open_class(cls) or origins.is_algorithm_class(cls)
+    )
+    if kind not in _INSTANCES or not is_open or issubclass(cls, Sampler):
+        return None
+    if origins.belongs_to_process(cls):
+        return None
+    if entries.slot_names(cls):
+        return _WITH_SLOTS
+    return _WITH_DICT if cls.__dictoffset__ else None
