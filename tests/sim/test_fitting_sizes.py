@@ -19,6 +19,20 @@ def reporting(fits):
     return script
 
 
+def test_a_job_of_a_fixed_size_waits_for_a_node_with_as_many_workers(tmp_path):
+    flags = "--nnodes 2:2 --rdzv-backend c10d --nproc-per-node"
+    with simulated(tmp_path, reporting(Fits()), f"{flags} 2", "ab") as job:
+        job.run(10)
+        job.add("small", workers=1)
+        job.run(10)
+        job.exited.add("b")
+        job.run(100)
+        assert world_sizes(job) == [4]
+        job.add("e")
+        job.run(60)
+        assert world_sizes(job) == [4, 4]
+
+
 def world_sizes(job):
     return [int(worker.env["WORLD_SIZE"]) for worker in job.workers if worker.rank == 0]
 

@@ -70,6 +70,7 @@ class PositionedLoader:
         self._restored_dataset = b""
         self._is_resplit = False
         self._keeps_order = False
+        self._lost_position: Finding | None = None
 
         is_iterable = isinstance(getattr(loader, "dataset", None), IterableDataset)
         is_stream = is_iterable or not isinstance(self._loader, DataLoader)
@@ -123,6 +124,8 @@ class PositionedLoader:
         found = [*self._order.dataset.losses.mismatch]
         if self._batches is not None:
             found += self._batches.mismatch
+        if self._lost_position is not None:
+            found.append(self._lost_position)
         if self._order.unsaved:
             found.append(Finding.suspected(self._order.unsaved))
         return found
@@ -193,6 +196,7 @@ class PositionedLoader:
             or (change.is_resized and size_of(record) != dealer.size)
         ):
             saved["epoch_order"] = {}
+            self._lost_position = change.lost_position()
             self._warn_of_repeats("unless the loader keeps its order", change.most_repeated(done))
             return None
 

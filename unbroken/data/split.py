@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from unbroken.core.journal.inexact import INEXACT_RESUME
+from unbroken.core.journal.inexact import INEXACT_RESUME, Finding
+from unbroken.core.options.permissions import Permission
 
 _LABELS = {
     "batch": "batch size",
@@ -39,11 +40,13 @@ class SplitChange:
     Attributes:
         converted: The number of finished batches under the new split, if the loader can continue at
             the first unused sample.
+        is_automatic: No person has asked for the change.
     """
 
     before: Mapping[str, Any]
     now: Mapping[str, Any]
     converted: int | None = None
+    is_automatic: bool = False
 
     @property
     def is_dealt(self) -> bool:
@@ -77,6 +80,27 @@ class SplitChange:
     def step_ratio(self) -> float:
         """The samples of a step now, for each one before."""
         return _step_size(self.now) / _step_size(self.before)
+
+    def lost_position(self) -> Finding | None:
+        """Return the finding for data that cannot continue at its first unused sample."""
+        if not (self.is_automatic and self.is_resized):
+            return None
+        reason = f"on {self._ranks}, this epoch would repeat or omit samples"
+        return Finding.lost(reason, "Add a node.", Permission.DATA)
+
+    def lost_batch(self) -> Finding | None:
+        """Return the finding for a job that is meant to keep its global batch, if it does not."""
+        if not (self.is_automatic and self.is_resized) or self.step_ratio == 1:
+            return None
+        return Finding.lost(
+            f"on {self._ranks}, the global batch would be {self.step_ratio:.3g} times as large",
+            "Add a node, or set UNBROKEN_BATCH_SCALING to per_rank, linear or sqrt.",
+            Permission.SETTINGS,
+        )
+
+    @property
+    def _ranks(self) -> str:
+        return f"{self.now['world_size']} ranks instead of {self.before['world_size']}"
 
     def batch_warning(self) -> str:
         """Return what to tell the user if another number of processes has changed the global batch,

@@ -211,7 +211,7 @@ SHELL_FOLDERS = Declaration(
 
 OUTPUT_NAMES = Declaration(
     Feature.RECORD,
-    "time.strftime uuid.uuid4",
+    "time.strftime uuid.uuid4 tempfile.{mkdtemp,_mkstemp_inner}",
     "In an attached job, give a restart's set-up the first start's values, because output "
     "folders are named after them.",
     ALWAYS,
@@ -613,6 +613,14 @@ FIRST_LOSS = Declaration(
     "torch.autograd._make_grads",
     "Keep the first loss of each step that is not short, so that a restart can be compared with "
     "the interrupted step.",
+    STEPS,
+    is_optional=True,
+)
+
+DATA_WRITES = Declaration(
+    Feature.RUN,
+    "torch.nn.Parameter.data",
+    "See a write to the weights before a step's update, which a rescue must not save.",
     STEPS,
     is_optional=True,
 )

@@ -212,7 +212,7 @@ class Numbering:
             self._runs.directory_of(number)
             for number, note in self._notes().items()
             if number not in self._taken and note.command == self.command
-            if not self._runs.is_finished(number)
+            if not note.is_trial and not self._runs.is_finished(number)
         ]
 
     def cut_short(self) -> list[str]:
@@ -222,7 +222,8 @@ class Numbering:
             for number, note in self._notes().items()
             if number not in self._taken and note.command == self.command
             # A spare of a job with several nodes opens no run.
-            if note.is_running and note.has_one_node and Permission.SKIPPED not in self._allowed
+            if note.is_running and note.has_one_node and not note.is_trial
+            if Permission.SKIPPED not in self._allowed
         ]
 
     def _by_words(self, program: Description, *, takes: bool) -> Choice:

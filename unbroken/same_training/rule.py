@@ -7,9 +7,10 @@
 | is finished, and gets more steps| also resumes, unless a hyperparameter differs         |
 | is finished                     | is refused, because it would save the old weights     |
 
-A restart or a requeue resumes with a warning, because nobody is there to answer. Three findings
-stop any start: a split of the data that was drawn again, data of a very different length, and other
-hyperparameters in a run that the launcher has only guessed for a sweep's training.
+A restart or a requeue resumes with a warning, because nobody is there to answer. Four findings
+stop any start: a split of the data that was drawn again, data of a very different length, other
+hyperparameters in a run that the launcher has only guessed for a sweep's training, and other work
+in the place of a finished training.
 
 A folder that has read another folder's copy goes on only if nothing certain differs. That holds
 for a person's launch and for an automatic start alike. Otherwise a URL that is still exported would
@@ -56,6 +57,8 @@ class Kind(enum.IntEnum):
     """Other rows of the same data, among which are probably those that were held out."""
     LENGTH = 5
     """Under half as many samples, or over twice as many, as if a disk were not mounted."""
+    WORK = 6
+    """The same command has called a finished training's function with other numbers."""
 
 
 class Difference(Struct, frozen=True):
@@ -131,6 +134,9 @@ def lacking(progress: Progress, differences: Sequence[Difference], start: Start)
         if kind is Kind.SPLIT:
             if start.may_refuse and progress is not Progress.FINISHED:
                 needed.add(Permission.SPLIT)
+            continue
+        if kind is Kind.WORK:
+            needed.add(Permission.ARGUMENTS)
             continue
         if kind is Kind.LENGTH:
             needed.add(Permission.DATA)

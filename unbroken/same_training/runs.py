@@ -35,7 +35,8 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         words, variables, undated: See `Words`.
         command: See `Numbering`.
-        is_task: A child of `multiprocessing` has trained it.
+        is_task: A child of `multiprocessing` or a search has trained it.
+        is_trial: A search has, which need not come back to it.
         launched_s, opened_s: When its first launch began, and when the run was created.
         folders: The working directories of its processes.
         streams: The files that the job had open for writing when the run was opened.
@@ -46,6 +47,7 @@ class RunNote(Struct, frozen=True, kw_only=True, omit_defaults=True):
     words: frozenset[str] = frozenset()
     command: str = ""
     is_task: bool = False
+    is_trial: bool = False
     has_one_node: bool = False
     launched_s: float = 0.0
     opened_s: float = 0.0

@@ -50,6 +50,7 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
         seed: That of torch's generator.
         start: A digest of the initial weights and all rows of the data, if those could be read.
         sampled_start: One of the weights and of some rows, which every launch can compute.
+        numbers: The numeric arguments of the script's functions that have begun the training.
         script: A digest of the main script, if no launch record has put it into `inputs`.
     """
 
@@ -65,6 +66,7 @@ class LaunchSettings(Struct, frozen=True, kw_only=True, omit_defaults=True):
     seed: int | None = None
     start: str = ""
     sampled_start: str = ""
+    numbers: dict[str, float] = {}
     script: str = ""
 
 
@@ -159,6 +161,15 @@ def other_program(before: LaunchSettings, now: LaunchSettings) -> list[Differenc
             if name not in before.inputs
         ]
     return differences + other_seed(before, now)
+
+
+def other_work(before: LaunchSettings, now: LaunchSettings) -> list[Difference]:
+    """Find the numbers that a queue or a database has changed. Noisy kernels change them less."""
+    return [
+        Difference(Kind.WORK, f"{name}={number:g} (was {before.numbers[name]:g})")
+        for name, number in now.numbers.items()
+        if not math.isclose(before.numbers.get(name, number), number, rel_tol=1e-3)
+    ]
 
 
 def other_seed(before: LaunchSettings, now: LaunchSettings) -> list[Difference]:

@@ -68,7 +68,8 @@ class Training(_Request, frozen=True):
     is_managed: bool = False
     """If the caller dies, its framework may continue the training in another process."""
     task: str = ""
-    """Describes a training that begins in a child of `multiprocessing`."""
+    """Describes a training that begins in a child of `multiprocessing`, or in a search."""
+    is_trial: bool = False
 
 
 class TrainingEnded(_Request, frozen=True):

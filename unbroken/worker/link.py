@@ -122,6 +122,10 @@ class WentPlain(Struct, frozen=True, tag=True):
     """A worker trains without the unfinished run, as its launcher has decided."""
 
 
+class TrialBegins(Struct, frozen=True, tag=True):
+    """A search has chosen the next training, so it need not return to an unfinished one."""
+
+
 class Blamed(Struct, frozen=True, tag=True):
     """A worker is about to exit with an error in this step, which the journal does not show."""
 
@@ -359,6 +363,7 @@ Request = (
     | Raised
     | Suspected
     | WentPlain
+    | TrialBegins
     | Staged
     | Sampled
     | Fits

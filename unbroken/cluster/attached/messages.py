@@ -51,7 +51,7 @@ def take_message(state: State, said: Said) -> State:
     match message:
         case link.Opened() | link.OpenedInside() | link.Closed() | link.Trained():
             return replace(state, runs=_runs_after(state.runs, message))
-        case link.WentPlain():
+        case link.WentPlain() | link.TrialBegins():
             return with_runs(state, awaited="", unfinished="")
         case link.Joined(role, placeholder, is_managed):
             socket = "" if role == "launcher" else None

@@ -213,7 +213,13 @@ class AttachedCommand:
                 # A pool's worker has no launch record, and so never reports its run.
                 before = self._runs.notes().get(number, RunNote(has_one_node=True))
                 words = numbering.words_of(placeholder, number).all
-                note = structs.replace(before, words=words, command=numbering.command, is_task=True)
+                note = structs.replace(
+                    before,
+                    words=words,
+                    command=numbering.command,
+                    is_task=True,
+                    is_trial=request.is_trial,
+                )
                 self._runs.write_note(number, note)
                 self._require_prepared(number)
                 return Answer(number=number)
@@ -356,6 +362,7 @@ class AttachedCommand:
             undated=dict(words.undated),
             command=self._numbering.command,
             is_task=before.is_task,
+            is_trial=before.is_trial,
             is_running=bool(request.placeholder),
             has_one_node=request.has_one_node,
             launched_s=before.launched_s or self._launched_s,

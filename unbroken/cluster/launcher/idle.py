@@ -19,10 +19,15 @@ from unbroken.cluster.leader.placement import excluded_nodes
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.errors import GaveUp
 from unbroken.core.host.hosts import is_loopback
+from unbroken.core.readable.amounts import counted
 
 LOOPBACK_ONLY = (
     ". Only this host can reach that address. For nodes on other hosts, give node 0 the address "
     "that they use"
+)
+
+_OTHER_SIZE = (
+    "this node has {workers}, and a job of a fixed size takes it only in place of its like"
 )
 
 
@@ -103,6 +108,9 @@ class Idle:
             is_excluded = node.id in excluded_nodes(job.moves)
             role = "is left out" if is_excluded else "waits as a spare"
             self._say_once("this node is drained" if node.drain else f"this node {role}")
+            sizes = {member.workers for member in job.members}
+            if sizes != {node.workers} and not is_excluded:
+                self._say_once(_OTHER_SIZE.format(workers=counted(node.workers, "worker")))
             is_wanted = not (node.drain or is_excluded)
             self.spare.wait(node, job, is_wanted=is_wanted)
             self.standbys.as_spare(job, is_wanted=is_wanted)

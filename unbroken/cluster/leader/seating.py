@@ -33,12 +33,25 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
     others = []
     for node in nodes:
         index = held.get(node, node.state.index)
-        if index is not None and index < rules.max_nodes and index not in roster.members:
+        is_free = index is not None and index < rules.max_nodes and index not in roster.members
+        if index is not None and is_free and (node in held or _fits(roster, node, index)):
             roster.members[index] = node
         elif index is None or rules.has_spares:
             others.append(node)
     free = [index for index in range(rules.max_nodes) if index not in roster.members]
-    roster.members |= dict(zip(free, others, strict=False))
+    for index in free:
+        if chosen := next((node for node in others if _fits(roster, node, index)), None):
+            others.remove(chosen)
+            roster.members[index] = chosen
+
+
+def _fits(roster: Roster, node: Node, index: int) -> bool:
+    """In a job of a fixed size, a place goes only to a node with as many workers as it had."""
+    state, before = node.state, roster.job.members
+    is_fixed = (
+        roster.rules.min_nodes == roster.rules.max_nodes and state.min_workers >= state.workers
+    )
+    return not is_fixed or index >= len(before) or before[index].workers == state.workers
 
 
 def usable_spares(roster: Roster, waiting: list[Node]) -> list[Node]:

@@ -21,6 +21,8 @@ class LoopFeature(enum.Enum):
     """Megatron-Core is treated as a library, and not as a part of the user's project."""
     HELD_ENGINES = "held_engines"
     """A DeepSpeed engine is a submodule of another module."""
+    ENDLESS_LOADERS = "endless_loaders"
+    """A library's loader that begins each epoch by itself is replayed as one iterator."""
 
     @property
     def setting(self) -> dict[str, str]:
@@ -33,4 +35,5 @@ _STORED_VALUES = {
     LoopFeature.INDIRECT_LOOPS: "indirectly",
     LoopFeature.MEGATRON_CORE: "megatron",
     LoopFeature.HELD_ENGINES: "in modules",
+    LoopFeature.ENDLESS_LOADERS: "replayed",
 }

@@ -76,6 +76,9 @@ They lead to models, optimizers and loaders, or hold a position in the data. Sto
 these attributes. Other state in a library needs no entry: see `training.own_loops.held`.
 """
 
+_ENDLESS_LOADERS = ("RepeatingLoader",)
+"""The library classes that make a new iterator for each epoch, where no hook sees it."""
+
 _LOADER_ATTRIBUTES = ("dataset", "collate_fn")
 
 
@@ -103,11 +106,13 @@ class LoopGraph(ObjectGraph):
         selected: The variables that the user has added or excluded with `UNBROKEN_VARIABLES`.
         engine_classes: More classes that the walk does not enter, because Megatron-Core's support
             saves them.
+        wraps_endless: Tells whether one of `_ENDLESS_LOADERS` may get a cursor.
 
     Attributes:
         variables: The variables' values at the start of the loop.
         tensor_locations: Where each tensor and array was found, by path.
         savable_loaders: A cache of whether a snapshot can hold each loader that the loop has built.
+        has_endless_loader: One has got a cursor.
         large: Warns of variables that make snapshots large.
     """
 
@@ -117,8 +122,11 @@ class LoopGraph(ObjectGraph):
         namespace: Mapping[str, Any] | None,
         selected: Variables = NO_VARIABLES,
         engine_classes: tuple[type, ...] = (),
+        wraps_endless: Callable[[], bool] = lambda: True,
     ) -> None:
         super().__init__()
+        self._wraps_endless = wraps_endless
+        self.has_endless_loader = False
         self._saved_by_others = (*_SAVED_BY_OTHERS, *engine_classes)
         self.selected = selected
         self.savable_loaders: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
@@ -226,7 +234,10 @@ class LoopGraph(ObjectGraph):
             and not issubclass(type(value), Dataset)
         ):
             return value  # a dataset's other attributes are data or caches
-        if is_raw_iterator(value):
+        is_endless = type(value).__name__ in _ENDLESS_LOADERS and key is not None
+        is_endless = is_endless and not self.is_from_project(type(value)) and self._wraps_endless()
+        self.has_endless_loader |= is_endless
+        if is_endless or is_raw_iterator(value):
             value = self._as_cursor(path, value, holder, key)
         if type(value) is Cursor:
             self._cursor_holders.add(parent)

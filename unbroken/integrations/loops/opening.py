@@ -112,6 +112,7 @@ def _find_objects(
         root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None,
         selected,
         engine_classes,
+        lambda: not _run_predates(LoopFeature.ENDLESS_LOADERS),
     )
     # The graph has wrapped the iterators among the variables in cursors, which the script must use.
     frames.write(

@@ -167,6 +167,7 @@ class LoopRun(Adapter):
         """
         self._drift: RankDrift | None = None
         """Set at a restart if one rank had got ahead of the others in its data."""
+        self._lost_position: Finding | None = None
         self._has_begun = self._is_finished = False
         self._num_updates = self._updates_at_step_end = 0
         self._stepped_optimizer_ids: set[int] = set()
@@ -212,6 +213,8 @@ class LoopRun(Adapter):
             settings |= LoopFeature.WIDE_SEARCH.setting
         if trained.held_engines:
             settings |= LoopFeature.HELD_ENGINES.setting
+        if self._graph.has_endless_loader:
+            settings |= LoopFeature.ENDLESS_LOADERS.setting
         if self._bindings:
             settings |= LoopFeature.INDIRECT_LOOPS.setting
         if megatron_core.is_left_out_of_project():
@@ -307,16 +310,18 @@ class LoopRun(Adapter):
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         """Convert a saved rank state in place to another number of ranks or batch size."""
         LOADERS.is_resplit = True
-        return (
-            convert_position(saved, change, os.fspath(self.directory))
-            if "position" in saved
-            else None
-        )
+        if "position" not in saved:
+            return None
+        converted = convert_position(saved, change, os.fspath(self.directory))
+        if converted is None and loaders_in_use(saved):
+            self._lost_position = change.lost_position()
+        return converted
 
     def _mismatch(self) -> list[Finding]:
         """Return the findings about the loaders."""
         trackers = LOADERS.trackers.values()
-        return [finding for tracker in trackers for finding in tracker.positioner.mismatch()]
+        found = [finding for tracker in trackers for finding in tracker.positioner.mismatch()]
+        return found if self._lost_position is None else [*found, self._lost_position]
 
     # -- the hooks ---------------------------------------------------------------------------------
 

@@ -10,7 +10,9 @@ from itertools import chain
 
 import msgspec
 
+from unbroken.core.errors import StepLost
 from unbroken.core.host.os import look_up_again
+from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.protocol.messages import Plan
 from unbroken.training.collectives.exchange import Exchange
@@ -160,6 +162,7 @@ class _Saved(msgspec.Struct):
 
     lengths: list[Length]
     files: SavedFiles
+    temporary: list[str] = []
 
 
 _DECODER: msgspec.msgpack.Decoder[list[Length] | _Saved] = msgspec.msgpack.Decoder(
@@ -186,6 +189,7 @@ class JobLogs:
         self._files = files = job_files()
         self._lengths: list[Length] = []
         self._saved_files = SavedFiles()
+        self._temporary: list[str] = []
         self._needs_barriers = False
         if files is not None:
             files.record.completed = completed
@@ -193,6 +197,7 @@ class JobLogs:
             own = _DECODER.decode(saved) if saved else []
             if isinstance(own, _Saved):
                 self._saved_files = own.files
+                self._temporary = own.temporary
                 own = own.lengths
             has_files = files is not None and files.has_any_to_resume
             of_ranks = exchange.share((own, has_files), tuple[list[Length], bool])
@@ -208,8 +213,9 @@ class JobLogs:
         if files.is_replaying:
             return self._saved
         lengths, saved = files.record.call(files.snapshot) or ([], None)
-        if saved is not None:
-            return msgspec.msgpack.encode(_Saved(lengths, saved))
+        temporary = files.record.call(files.temporary.keep) or []
+        if saved is not None or temporary:
+            return msgspec.msgpack.encode(_Saved(lengths, saved or SavedFiles(), temporary))
         return msgspec.msgpack.encode(lengths) if lengths else b""
 
     def resume(self) -> None:
@@ -225,6 +231,23 @@ class JobLogs:
         self._cut(self._lengths)
         if needs_barriers:
             self._await_cuts()
+
+    def lost_files(self) -> Finding | None:
+        """Return the finding about the training's temporary files. Call after `resume`.
+
+        Raises:
+            StepLost: A hot standby has run its set-up with other names.
+        """
+        files = self._files
+        if files is None or self._plan.source == "fresh":
+            return None
+        renamed = files.record.call(files.temporary.has_other_names) or []
+        if renamed and files.temporary.was_standby:
+            raise StepLost(f"a hot standby cannot take over {renamed[0]}")
+        lost = renamed + (files.record.call(files.temporary.resume, self._temporary) or [])
+        if not lost:
+            return None
+        return Finding.lost(f"the training's temporary file {lost[0]} is gone")
 
     def _await_cuts(self) -> None:
         """No rank may write before all have cut, and all hosts know which folders are gone."""

@@ -65,6 +65,7 @@ from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
 from unbroken.training.launches.attempts import launch_id
 from unbroken.training.launches.going_back import may_go_back
+from unbroken.worker.attach.tasks import numeric_arguments
 from unbroken.worker.attach.trainings import current_training, has_run
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.current import launch_record
@@ -226,9 +227,15 @@ class Relaunch:
             hyperparameters=dict(self._job.hyperparameters),
             restored=self._state.script_settings,
             seed=self._seed,
+            numbers=numeric_arguments() if _attachment() else {},
             start=self._job.start,
             sampled_start=self._job.sampled_start,
         )
+
+    @property
+    def is_automatic(self) -> bool:
+        """True if the launcher or a scheduler has started the job again."""
+        return self._found.start.reason.is_automatic
 
     @property
     def has_differences(self) -> bool:
@@ -335,6 +342,9 @@ class Relaunch:
             ]
             told = set(map(str, ignored))
             self._state.notes[:] = [note for note in self._state.notes if note not in told]
+        if before is not None and not differences and (work := recorded.other_work(before, now)):
+            has_ended = self._progress(folder, config.lineage) is not Progress.UNFINISHED
+            differences += work if has_ended else []
         guest = read_pending_takeover(folder, config.copies_to)
         is_guest = guest is not None and not guest.is_promoted
         if is_guest and before is not None:

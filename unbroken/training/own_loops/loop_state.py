@@ -191,6 +191,9 @@ class LoopState:
         self.findings.add(self._named.restore(self._saved.pop("named", {})))
         self._data.named_state = lambda: self._named.state(has_stepped=self._completed() > 0)
         self.logs.resume()
+        change = self._session.generation.split_change
+        if change is None or not change.is_resized:  # otherwise they may be another rank's
+            self.findings.add(self.logs.lost_files())
 
     def before_forward(self) -> None:
         """Decide on the data of a resume's first step, before that step's update."""

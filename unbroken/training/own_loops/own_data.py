@@ -17,6 +17,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
+from unbroken.core.options.permissions import Permission
 from unbroken.core.order.scaling import RULES
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.readable.amounts import counted
@@ -268,7 +269,7 @@ class OwnLoopData(ExternalSource):
         return JobComparison(differences, self.job.may_refuse, self.job.is_restart)
 
     def convert_position(
-        self, plan: Plan, saved: dict[str, Any], exchange: Exchange
+        self, plan: Plan, saved: dict[str, Any], exchange: Exchange, *, is_automatic: bool
     ) -> tuple[dict[str, Any], SplitChange | None]:
         """Return this rank's position under today's batch split, and how that split differs from
         the saved one. Call on all ranks.
@@ -282,6 +283,7 @@ class OwnLoopData(ExternalSource):
         change = self._change(plan, saved, exchange)
         if split_of(change.before) == split_of(change.now):
             return saved, None
+        change = dataclasses.replace(change, is_automatic=is_automatic)
         converted = self.resplit(saved, change) if self.resplit else None
         return saved, dataclasses.replace(change, converted=converted)
 
@@ -312,16 +314,19 @@ class OwnLoopData(ExternalSource):
 
         Call on rank 0.
         """
-        kept = self.kept_batch
-        sizes = (
-            () if kept is None or config.batch_scaling != "keep" else kept.world_sizes(world_size)
-        )
-        if kept is not None:
-            tell(Fits(sizes, is_required=bool(kept.required_sizes)))
+        kept, keeps_batch = self.kept_batch, config.batch_scaling == "keep"
+        sizes = kept.world_sizes(world_size) if kept is not None and keeps_batch else ()
+        keeps_position = not self.inexact or Permission.DATA in config.permissions
+        if not keeps_position or (keeps_batch and kept is None):
+            tell(Fits((world_size,), is_required=True))
+        else:
+            tell(Fits(sizes and tuple(sorted({*sizes, world_size})), is_required=bool(sizes)))
         if kept is not None and kept.is_resized:
             logger.info(str(kept))
         if change is None or (kept is not None and kept.is_global):
             return
+        if keeps_batch:
+            self.findings.add(change.lost_batch())
         if sizes:
             logger.info(
                 f"The global batch fits {', '.join(map(str, sizes))} processes. An elastic job "

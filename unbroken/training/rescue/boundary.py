@@ -4,9 +4,10 @@ against later writes.
 Hashing the large state at every boundary would cost too much. The evidence is therefore of three
 kinds:
 
-- Version counters and addresses show every in-place operation, except those through `.data`.
-- A sample of each tensor shows a write through `.data` that changes much of it, such as a swap of
-  averaged weights.
+- Version counters and addresses show every in-place operation, with `data_writes` also those
+  through `.data`. A tensor whose memory the training has given to NumPy counts as written.
+- A sample of each tensor shows a write through an older alias that changes much of it, such as a
+  swap of averaged weights.
 - An *audit* hashes everything at a boundary and again before the update. It finds the tensors that
   the script writes in every step, however few elements it changes. Those are recorded by value from
   then on.
@@ -15,7 +16,7 @@ kinds:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from itertools import compress
 from operator import ne
 from typing import Any
@@ -33,6 +34,7 @@ from unbroken.snapshot.slots import LARGE_BYTES, Hashes, checksum
 from unbroken.state import tensors
 from unbroken.state.flatten import Item
 from unbroken.training.progress import Counters
+from unbroken.training.rescue import data_writes
 from unbroken.training.snapshots.outline import VERSION, Outline, Values
 
 MAX_OWN_BYTES = 1 << 20
@@ -63,6 +65,7 @@ class Division:
         )
         self.tensors = _tensors_of(self.watched)
         self.sampler = Sampler(self.tensors)
+        self.not_in_numpy = [item for item in self.watched if _is_resizable_on_host(item.data)]
 
 
 class Boundary:
@@ -88,6 +91,7 @@ class Boundary:
         self._samplers = [division.sampler, Sampler(_tensors_of(watched))]
         self._versions = self._read_versions()
         self._addresses = self._read_addresses()
+        self._data_counters = data_writes.begin()
         self._writes = self.outline.writes(optimizer_values)
         lasting, passing = self._samplers
         self._samples = lasting.read(self._addresses[: len(division.tensors)]) + passing.read()
@@ -184,12 +188,7 @@ class Boundary:
         """Return the trained weights that an in-place operation has written, even if it has left
         their values unchanged.
         """
-        versions = zip(self.watched, self._read_versions(), self._versions, strict=True)
-        return {
-            item.piece.pointer
-            for item, now, before in versions
-            if now != before and item.piece.kind == "parameter"
-        }
+        return {item.piece.pointer for item in self._written() if item.piece.kind == "parameter"}
 
     def touched(self) -> set[str]:
         """Return the watched tensors that have been written or moved.
@@ -203,9 +202,16 @@ class Boundary:
             )
         if b"".join(sampler.read_again() for sampler in self._samplers) != self._samples:
             raise InDoubt(f"weights have been written since the end of step {self.step}")
-        written = compress(self.watched, map(ne, self._read_versions(), self._versions))
         moved = compress(self.watched, map(ne, self._read_addresses(), self._addresses))
-        return {item.piece.pointer for item in (*written, *moved)}
+        return {item.piece.pointer for item in (*self._written(), *moved)}
+
+    def _written(self) -> Iterator[Item]:
+        yield from compress(self.watched, map(ne, self._read_versions(), self._versions))
+        if addresses := data_writes.written_addresses(self._data_counters):
+            yield from compress(self.watched, map(addresses.__contains__, self._addresses))
+        yield from (
+            one for one in self._division.not_in_numpy if not _is_resizable_on_host(one.data)
+        )
 
     def _read_versions(self) -> list[int]:
         return list(map(VERSION, self._tensors))
@@ -256,6 +262,11 @@ def _divide(items: Sequence[Item], rewritten: Set[str]) -> tuple[list[Item], lis
         else:
             watched.append(item)
     return copied, watched
+
+
+def _is_resizable_on_host(tensor: Any) -> bool:
+    """`Tensor.numpy()` makes this False for good."""
+    return bool(tensor.is_cpu and tensor.untyped_storage().resizable())
 
 
 def _tensors_of(items: Sequence[Item]) -> list[torch.Tensor]:

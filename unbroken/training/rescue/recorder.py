@@ -14,6 +14,7 @@ from unbroken.state import walks
 from unbroken.state.flatten import Item
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Counters
+from unbroken.training.rescue import data_writes
 from unbroken.training.rescue.boundary import Boundary, Division, InDoubt, hash_items
 from unbroken.training.rescue.budget import Budget
 from unbroken.training.snapshots.outline import Outline
@@ -56,7 +57,7 @@ class Recorder:
 
         Raises InDoubt if it cannot be rescued, and whatever reading the state raises.
         """
-        self.boundary = None
+        self.forget()
         if self._is_auditing:  # no optimizer has run, so this audit is repeated
             self._is_auditing = False
             self._budget.spend(self._audit_s)
@@ -96,11 +97,12 @@ class Recorder:
     def forget(self) -> None:
         """Note that the live state may no longer be that of the last boundary."""
         self.boundary = None
+        data_writes.end()
 
     def update_begins(self) -> None:
         """Forget the boundary, and complete its audit."""
         boundary = self.boundary
-        self.boundary = None
+        self.forget()
         if boundary is None or not self._is_auditing:
             return
         began_s = self._clock.monotonic()

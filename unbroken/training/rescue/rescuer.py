@@ -54,6 +54,7 @@ from unbroken.training.progress import Counters
 from unbroken.training.rescue.boundary import InDoubt
 from unbroken.training.rescue.budget import Budget
 from unbroken.training.rescue.closures import after_gradients
+from unbroken.training.rescue.data_writes import watch_data
 from unbroken.training.rescue.donor import Donor
 from unbroken.training.rescue.first_results import FirstResults
 from unbroken.training.rescue.pairing import Pairing, pair_nodes
@@ -245,6 +246,7 @@ class _RescueClient:
         self.address = enlisted.address
         self._file = RecordFile(fds[0])
         self._watching = Switch()
+        self._data_hook = watch_data()
         self._hook = before_each_step(after_gradients(self._before_update), self._watching)
         self._abort_hooks = AbortHooks(settings.device, self.await_rescue)
         threading.Thread(target=self._serve, name="unbroken-rescue", daemon=True).start()
@@ -333,6 +335,7 @@ class _RescueClient:
         self._is_closed = True
         self.recorder.forget()
         self._hook.remove()
+        self._data_hook.undo()
         self._abort_hooks.remove()
         if not keeps_record:
             self._file.clear()

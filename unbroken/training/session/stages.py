@@ -264,7 +264,7 @@ class Stages:
             differences += job.certain
             if isinstance(source, ExternalSource):
                 loader_state, split_change = source.convert_position(
-                    plan, loader_state, context.exchange
+                    plan, loader_state, context.exchange, is_automatic=context.relaunch.is_automatic
                 )
             if split_change is not None:
                 differences += (str(split_change),)

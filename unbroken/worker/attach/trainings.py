@@ -18,9 +18,9 @@ from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.worker import attached_link
 from unbroken.worker.attach.supervisor import join
-from unbroken.worker.attach.tasks import current_task
+from unbroken.worker.attach.tasks import Task, current_task
 from unbroken.worker.exits import uncatchable
-from unbroken.worker.link import Ask, InPool, Joined, Trained, tell
+from unbroken.worker.link import Ask, InPool, Joined, Trained, TrialBegins, tell
 from unbroken.worker.rank_errors import note_rank
 from unbroken.worker.record.current import launch_record
 from unbroken.worker.standby.parking import wait_for_promotion
@@ -143,7 +143,7 @@ def _with_link(attachment: Attachment) -> Attachment:
 
 
 def _next_place(
-    attachment: Attachment, *, begins: bool = False, task: str = ""
+    attachment: Attachment, *, begins: bool = False, task: Task | None = None
 ) -> attached_link.Answer:
     """Return how many trainings of this program precede the next one, and that one's number."""
     attachment = _with_link(attachment)
@@ -156,7 +156,14 @@ def _next_place(
         index = max(attachment.trainings_before, 0 if launch is None else launch.num_trained)
     answer = attached_link.ask(
         attachment.link,
-        attached_link.Training(index, has_one_node(), begins, attachment.is_managed, task),
+        attached_link.Training(
+            index,
+            has_one_node(),
+            begins,
+            attachment.is_managed,
+            task.digest if task else "",
+            is_trial=task is not None and task.is_trial,
+        ),
     )
     if answer.refusal:
         raise Refused(answer.refusal)
@@ -193,7 +200,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
         call(trainer)
     task = None if attachment.is_rank or attachment.is_managed else current_task()
     with uncatchable():
-        place = _next_place(attachment, begins=True, task=task.digest if task else "")
+        place = _next_place(attachment, begins=True, task=task)
         if place.repeats_set_up and (record := launch_record()) and record.history.last_launch:
             raise StepLost(
                 "the set-up has repeated the random draws of another training of this command. "
@@ -204,6 +211,8 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     is_in_pool = task is not None and task.is_in_pool
     if is_in_pool:
         tell(InPool(is_training=True), attachment.link)
+    if task is not None and task.is_trial:
+        tell(TrialBegins(), attachment.link)
     directory = own_directory or _training(attachment, number).directory
     if rank == 0 and own_directory:
         logger.info(f"{trainer} already uses unbroken, so its run stays in {directory}.")

@@ -26,6 +26,7 @@ from msgspec import Struct
 
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
+from unbroken.worker.forkserver.constants import constants
 from unbroken.worker.modules import (
     around_each_load,
     is_installed,
@@ -259,11 +260,11 @@ def _gets_loop_hooks(spec: ModuleSpec) -> bool:
 
 
 def fingerprint(name: str) -> int:
-    """Return a checksum of a module's file, and of where each of its functions and classes was
-    defined.
+    """Return a checksum of a module's file and constants, and of where each of its functions and
+    classes was defined.
     """
     namespace = dict(namespace_of(name))
-    origins = [str(namespace.get("__file__"))]
+    origins = [str(namespace.get("__file__")), *constants(name, namespace)]
     for key, found in namespace.items():
         # Only a worker has the launch record's hooks.
         value = vars(found)["__wrapped__"] if issubclass(type(found), Hook) else found

@@ -434,7 +434,7 @@ def _difference(load: _Load) -> str:
     if load.error:
         return "" if seen.loaded.name in _raised_in_worker else load.error
     if seen.loaded.fingerprint != load.fingerprint:
-        return "is defined differently in the script, which may patch a library first"
+        return "is defined differently in the script, which may change a library first"
     return ""
 
 

@@ -53,6 +53,7 @@ In a worker:
     repeats          lets repeated code remove or create a path once more
     unfinished       takes back a write that a failure has interrupted
     background       saves that outlive their step
+    temporary        repeats the names from `tempfile`, and keeps what the training writes there
     locks            lock files whose holder has died
     side_effects     makes a hot standby wait before it disturbs the job
     own_saves        notices the script's own checkpoints, so that the run takes one too

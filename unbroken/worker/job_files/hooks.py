@@ -29,6 +29,7 @@ import io
 import os
 import pathlib
 import shutil
+import tempfile
 import time
 import uuid
 from collections.abc import Callable
@@ -47,6 +48,7 @@ from unbroken.worker.job_files.process import JobFiles
 from unbroken.worker.job_files.side_effects import exists
 from unbroken.worker.job_files.view import View, hook_os
 from unbroken.worker.job_files.writes import Writes
+from unbroken.worker.record.callers import call_site, job_caller
 from unbroken.worker.record.hook import Hook
 
 T = TypeVar("T")
@@ -109,6 +111,11 @@ class FileHooks(ExitStack):
         strftime = Hook(time.strftime, self._strftime)
         self.enter_context(Patch(declared.OUTPUT_NAMES, time, strftime=strftime))
         self.enter_context(Patch(declared.OUTPUT_NAMES, uuid, uuid4=Hook(uuid.uuid4, self._uuid4)))
+        temporary = {
+            "mkdtemp": Hook(tempfile.mkdtemp, self._mkdtemp),
+            "_mkstemp_inner": Hook(vars(tempfile)["_mkstemp_inner"], self._mkstemp),
+        }
+        self.enter_context(Patch(declared.OUTPUT_NAMES, tempfile, **temporary))
 
     # Opening
 
@@ -334,6 +341,33 @@ class FileHooks(ExitStack):
     def _strftime(self, original: Callable[..., str], pattern: str, *moment: Any) -> str:
         text = original(pattern, *moment)
         return self._record.first_name_part(pattern, text) or text
+
+    def _mkdtemp(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        new = original(*args, **kwargs)
+        if (first := self._first_temporary(new)) == new:
+            return new
+        self._record.call(os.rmdir, new)
+        self._record.call(os.makedirs, first, 0o700, exist_ok=True)
+        return first
+
+    def _mkstemp(self, original: Callable[..., Any], *args: Any) -> tuple[int, Any]:
+        """Replaces the function behind `mkstemp` and `NamedTemporaryFile`."""
+        descriptor, new = original(*args)
+        first, flags = self._first_temporary(new), args[3]
+        reopened = first != new and self._record.call(self.writes.temporary_file, first, flags)
+        if not reopened:
+            return descriptor, new
+        os.close(descriptor)
+        self._record.call(os.unlink, new)
+        return reopened, first
+
+    def _first_temporary(self, new: Any) -> Any:
+        caller = job_caller(("tempfile.",))
+        if caller is None or type(new) is not str or os.getpid() != self._record.pid:
+            return new
+        path = os.path.abspath(new)
+        first = self._record.call(self._files.temporary.made, path, call_site(caller))
+        return new if first in (None, path) else first
 
 
 def _descriptor_with(content: bytes) -> int:

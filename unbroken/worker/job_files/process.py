@@ -34,6 +34,7 @@ from unbroken.worker.job_files.own_saves import OwnSaves
 from unbroken.worker.job_files.phase import ProcessFacts, phase_of
 from unbroken.worker.job_files.repeats import Repeats
 from unbroken.worker.job_files.side_effects import StandbyGuard
+from unbroken.worker.job_files.temporary import TemporaryFiles
 from unbroken.worker.job_files.undo import MAX_READS, SavedFiles, Undo
 from unbroken.worker.job_files.unfinished import UnfinishedWrites
 from unbroken.worker.job_files.versions import Displaced
@@ -85,6 +86,7 @@ class JobFiles:
         )
         lists = os.path.join(os.path.dirname(process.shared or process.private), "held-locks")
         self.locks = Locks(lists, process.launch, process.private.name, record.call)
+        self.temporary = TemporaryFiles(record)
         self.background = BackgroundSaves(record, lambda path: self.outputs.is_own(path))  # noqa: PLW0108
         self._load()
 
@@ -378,6 +380,7 @@ class JobFiles:
         record = self.record
         storage = record.storage
         if not storage.is_paused:
+            self.temporary.put_back(directory)
             if self.undo.has_earlier:  # the last start may have died in its repeated steps
                 Displaced(os.path.join(storage.kept_folder(directory), self._lost_name)).put_back()
             name = f"unfinished-{record.process.private.name}-{storage.rank}"

@@ -310,6 +310,8 @@ class Writes:
         self, path: str, *, existed: bool, was_hidden: bool, is_folder: bool = False
     ) -> None:
         self._record.timestamps.created(path)
+        if self._record.section and not is_folder and not is_loading_data():
+            self._files.temporary.written(path)
         self._files.outputs.written(
             path, *self._record.moment, existed=existed, is_folder=is_folder
         )
@@ -333,6 +335,11 @@ class Writes:
             self._view.aliases[path] = first
             return first
         return path
+
+    def temporary_file(self, path: str, flags: int) -> int:
+        """Open a file of an earlier start in place of a new one from `tempfile`."""
+        self._prepare(path, Operation.OVERWRITE, "", is_text=False)
+        return _real_open(path, flags & ~os.O_EXCL | os.O_TRUNC, 0o600)
 
     # Folders
 

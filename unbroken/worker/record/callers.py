@@ -59,11 +59,11 @@ _OWN_WRITER = "unbroken.worker.job_files.check."
 """Its audit hook keeps copies in the middle of the job's calls."""
 
 
-def job_caller() -> FrameType | None:
+def job_caller(skipped: tuple[str, ...] = ()) -> FrameType | None:
     """Return the innermost frame outside the standard library, or None if the call is not the
-    job's.
+    job's. The `skipped` packages do not count.
     """
-    frame, module = _caller(_WRAPPERS)
+    frame, module = _caller(_WRAPPERS + skipped)
     return None if module.startswith(_SELF_MANAGED) else frame
 
 

@@ -178,7 +178,15 @@ UNSAFE = {
     "odd.py open": ("", "file = open(__file__)"),
     "random number generator": ("", "import random; random.seed(1)"),
     "is defined differently": ("first.f = lambda: 1", "from first import f"),
-    "may patch a library": ("first.Base = dict", "import first\nclass Model(first.Base): pass"),
+    "may change a library": ("first.Base = dict", "import first\nclass Model(first.Base): pass"),
+    "differently in the script": (
+        "first.DELTA = 0.1",
+        "import first; DELTA = vars(first).get('DELTA')",
+    ),
+    "change a library first": (
+        "first.DELTA = 1",
+        "import first\ndef f(delta=len(vars(first))): ...",
+    ),
     "imports own": ("", "import own"),
     "raised SystemExit": (
         "first.ready = True",

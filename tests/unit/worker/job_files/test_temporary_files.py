@@ -1,0 +1,82 @@
+"""A temporary file that the training writes keeps its name and its content."""
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def scratch(tmp_path, monkeypatch):
+    (folder := tmp_path / "scratch").mkdir()
+    folder.chmod(0o1777)
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    return folder
+
+
+def in_folder():
+    return Path(tempfile.mkdtemp()) / "best.pt"
+
+
+def as_file():
+    descriptor, name = tempfile.mkstemp(".pt")
+    os.close(descriptor)
+    return Path(name)
+
+
+def train(job, best, first=0):
+    job.train(first)
+    for step in job.steps(4):
+        if step == 2:
+            best.write_bytes(b"best")
+        saved = job.record.call(job.files.temporary.keep)
+    return saved
+
+
+@pytest.mark.parametrize("make", [in_folder, as_file])
+@pytest.mark.parametrize("node", ["a", "b"], ids=["killed", "on another node"])
+def test_the_best_weights_outlive_the_worker_and_the_node(job, scratch, make, node):
+    with job.start():
+        (best := make()).write_bytes(b"initial")
+        saved = train(job, best)
+    if node == "b":
+        shutil.rmtree(scratch)
+        scratch.mkdir()
+    with job.start(node=node):
+        (again := make()).write_bytes(b"initial")
+        train(job, again, 3)
+        assert again == best and again.read_bytes() == b"best"
+        assert not job.files.temporary.resume(saved) + job.files.temporary.has_other_names()
+    assert len(os.listdir(scratch)) == 1
+
+
+def test_a_folder_that_only_the_set_up_uses_is_a_new_one(job):
+    with job.start():
+        (first := in_folder()).write_bytes(b"unpacked")
+        train(job, Path("best.pt"))
+    with job.start():
+        assert in_folder() != first
+
+
+def test_a_file_that_is_gone_for_good_is_named(job, scratch):
+    with job.start():
+        saved = train(job, best := in_folder())
+    best.unlink()
+    shutil.rmtree(job.run / ".launch" / "kept")
+    with job.start():
+        in_folder()
+        job.train(3)
+        assert job.files.temporary.resume(saved) == [str(best)]
+
+
+def test_a_link_that_has_taken_the_name_is_not_followed(job, tmp_path):
+    with job.start():
+        train(job, best := in_folder())
+    shutil.rmtree(best.parent)
+    (other := tmp_path / "other").mkdir()
+    best.parent.symlink_to(other)
+    with job.start():
+        assert in_folder() != best and job.files.temporary.has_other_names()
+    assert not os.listdir(other)
