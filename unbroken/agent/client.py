@@ -451,6 +451,12 @@ class AgentClient:
                 self._newest[True] = message.step
         elif isinstance(message, Failed) and message.superseded:
             self.superseded.append(message)
+        elif isinstance(message, Failed) and message.is_retried:
+            if self.is_aloud:
+                logger.warning(
+                    f"the checkpoint of step {message.step} stays in memory until it can be "
+                    f"written: {message.text}"
+                )
         elif isinstance(message, Failed):
             if self._is_retaken(message):
                 return

@@ -132,6 +132,7 @@ class Coordinator(NodeAgent):
             self._registry.write_events([found.event(self._registry.last_applied or 0)])
             self._tell(m.DamageFound(text=str(found)[:MAX_FAILURE_CHARS]))
         self._registry.sync_if_due()
+        self._registry.retry_if_due()
         self._registry.end_restart(
             only_if_late=bool(self._server.keepers) and self._ending_since is None
         )

@@ -150,6 +150,7 @@ class Report(Struct, frozen=True, kw_only=True):
         error: Why the task failed.
         is_poisoned: `error` names pieces with non-finite values.
         is_diverged: `error` names pieces whose replicas differ.
+        is_outage: `error` comes from the storage.
     """
 
     holdings: Holdings | None = None
@@ -159,6 +160,7 @@ class Report(Struct, frozen=True, kw_only=True):
     error: str = ""
     is_poisoned: bool = False
     is_diverged: bool = False
+    is_outage: bool = False
 
 
 class Done(Struct, frozen=True, tag="done"):

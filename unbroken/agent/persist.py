@@ -28,6 +28,7 @@ from unbroken.core.errors import (
     CheckFailed,
     Fenced,
     SaveFailed,
+    StoreError,
     Transient,
     UnbrokenError,
     Unsound,
@@ -75,10 +76,15 @@ class PersistJob:
     memory: NodeMemory
     parts: Mapping[SnapshotPart, str]
     followers: ReceiptBox = field(default_factory=ReceiptBox)
+    is_retry: bool = False
 
 
 class DivergedOnNode(SaveFailed):
     """The replicas within another node differ."""
+
+
+class OutageOnNode(SaveFailed):
+    """The storage has failed on another node."""
 
 
 class Poisoned(CheckFailed):
@@ -89,7 +95,7 @@ class Poisoned(CheckFailed):
 class Outcome:
     """The result of a persist job: `state_root` if committed, else `error`.
 
-    A poisoned snapshot must not be restored.
+    A poisoned snapshot must not be restored. After an outage, the same write may succeed later.
     """
 
     cut: MemoryCut
@@ -99,6 +105,7 @@ class Outcome:
     is_poisoned: bool = False
     is_fenced: bool = False
     is_diverged: bool = False
+    is_outage: bool = False
     cpu_s: float = 0.0
 
 
@@ -185,7 +192,8 @@ class Persister:
             if not isinstance(error, (OSError, UnbrokenError)):
                 traceback.print_exc()
             text, is_poisoned = describe(error), isinstance(error, Poisoned)
-            if is_poisoned or job.memory.gate.cancelled != SnapshotId.of(job.cut):
+            is_cancelled = job.memory.gate.cancelled == SnapshotId.of(job.cut)
+            if is_poisoned or not (is_cancelled or job.is_retry):
                 _note(job, POISONED if is_poisoned else SAVE_FAILED, text)
             try_sync(job.journal)
             return Outcome(
@@ -195,6 +203,7 @@ class Persister:
                 is_poisoned=is_poisoned,
                 is_fenced=isinstance(error, Fenced) and self._folder.is_taken_over,
                 is_diverged=isinstance(error, (Diverged, DivergedOnNode)),
+                is_outage=isinstance(error, (OSError, StoreError, OutageOnNode)),
             )
         seconds = self._folder.clock.monotonic() - start_s
         return Outcome(job.cut, seconds, state_root, cpu_s=COST_CLOCK.process_time() - start_cpu_s)
@@ -313,7 +322,8 @@ def _ask_all(
     if poisoned := [report.error for report in errors if report.is_poisoned]:
         raise Poisoned(f"the state of step {job.cut.step} is poisoned: {poisoned[0]}")
     if errors:
-        raise SaveFailed(first_few([report.error for report in errors], 3))
+        kind = OutageOnNode if all(report.is_outage for report in errors) else SaveFailed
+        raise kind(first_few([report.error for report in errors], 3))
     return [reports[node] for node in range(len(parts))]
 
 

@@ -23,7 +23,13 @@ from unbroken.agent.succession import PromptSync
 from unbroken.checkpoint.committer import LiveJournal
 from unbroken.checkpoint.restore_plan import MemoryCut
 from unbroken.core.errors import StoreError, describe
-from unbroken.core.journal.events import CLOSED, CONTINUED, MEMORY_ONLY, UNPROTECTED
+from unbroken.core.journal.events import (
+    CLOSED,
+    CONTINUED,
+    MEMORY_ONLY,
+    MILESTONE_FAILED,
+    UNPROTECTED,
+)
 from unbroken.core.journal.records import EventRecord, Record
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import PERSIST_TIMEOUT_S
@@ -53,6 +59,11 @@ In a bucket, each sync would add an object.
 """
 
 
+FIRST_RETRY_S = 0.25
+MAX_RETRY_S = 15.0
+"""Bounds of the growing pause before a snapshot is written again in an outage."""
+
+
 class Stamp(NamedTuple):
     """Sorts from old to new.
 
@@ -67,6 +78,14 @@ class Stamp(NamedTuple):
 
 def _stamp(cut: MemoryCut) -> Stamp:
     return Stamp(cut.step, cut.generation, cut.milestone, not cut.early)
+
+
+class _Retry(NamedTuple):
+    """A snapshot whose write has met an outage, and when to write it again."""
+
+    stamp: Stamp
+    pause_s: float
+    due_s: float
 
 
 class SnapshotRegistry:
@@ -95,7 +114,7 @@ class SnapshotRegistry:
         self.newest_checkpoint_step = 0
         """The newest step that the workers have asked to store."""
         self.has_workers: Callable[[], bool] = bool
-        self._tell = tell
+        self._broadcast = tell
         self._folder = folder
         self.persister = Persister(folder, drained)
         self._journals: dict[int, LiveJournal] = {}
@@ -112,6 +131,7 @@ class SnapshotRegistry:
         self._draining: MemoryCut | None = None
         self._submitted_in = -1  # the generation in which `_draining` was submitted
         self._forgotten: MemoryCut | None = None
+        self._retry: _Retry | None = None
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
         self._unprotected: Unprotected | None = None
@@ -330,6 +350,11 @@ class SnapshotRegistry:
             self._sync_due_s = math.inf
             self.persister.sync(self._current)
 
+    def retry_if_due(self) -> None:
+        """Write a snapshot again after an outage. Call at every turn of the event loop."""
+        if self._retry is not None and self._draining is None and not self._is_pausing():
+            self.settle()
+
     def expect_restart(self) -> None:
         """Leave the cores and the storage to a restart.
 
@@ -382,8 +407,10 @@ class SnapshotRegistry:
                 self.table.drop(cuts.pop())
         self._hold(cuts)
         self._tell_overtaken()
+        if self._retry is not None and self._retry.stamp not in self._held:
+            self._retry = None  # a restart has gone back, or a part of the snapshot is lost
         waiting = self._next()
-        if waiting is not None and self._yields_to_restart(_stamp(waiting)):
+        if self._is_pausing() or (waiting is not None and self._yields_to_restart(_stamp(waiting))):
             return
         if self._draining is None and waiting is not None:
             if waiting.early:
@@ -399,6 +426,7 @@ class SnapshotRegistry:
                     self.table.memory,
                     parts,
                     self.receipts,
+                    is_retry=self._retry is not None and self._retry.stamp == _stamp(waiting),
                 )
             )
         elif (
@@ -470,6 +498,8 @@ class SnapshotRegistry:
                     cpu_s=outcome.cpu_s,
                 )
             )
+        elif not left_behind and self._is_written_again(outcome):
+            self._plan_retry(outcome)
         elif not left_behind and not is_retried:
             self._set_fate(_stamp(outcome.cut), "failed")
             if outcome.is_poisoned:
@@ -508,6 +538,39 @@ class SnapshotRegistry:
             if self._unprotected is None
             else {unprotected.STATUS_KEY: structs.asdict(self._unprotected)}
         )
+
+    def _is_written_again(self, outcome: Outcome) -> bool:
+        """Return True for a failed write that no later checkpoint makes up for.
+
+        Its snapshot stays held, and no later one is written before it. If the job dies meanwhile,
+        it therefore resumes from an earlier step, and takes the milestone again.
+        """
+        return outcome.is_outage and outcome.cut.milestone
+
+    def _plan_retry(self, outcome: Outcome) -> None:
+        stamp = _stamp(outcome.cut)
+        if self._retry is not None and self._retry.stamp == stamp:
+            pause_s = min(2 * self._retry.pause_s, MAX_RETRY_S)
+        else:
+            pause_s = FIRST_RETRY_S
+            self._tell(
+                Failed(
+                    step=outcome.cut.point.last_boundary,
+                    generation=stamp.generation,
+                    milestone=stamp.milestone,
+                    text=outcome.error,
+                    is_retried=True,
+                )
+            )
+        self._retry = _Retry(stamp, pause_s, self._folder.clock.monotonic() + pause_s)
+
+    def _is_pausing(self) -> bool:
+        return self._retry is not None and self._folder.clock.monotonic() < self._retry.due_s
+
+    def _tell(self, outcome: Committed | Failed) -> None:
+        if isinstance(outcome, Failed) and outcome.milestone:
+            self.write_events([MILESTONE_FAILED.record(outcome.step, {"reason": outcome.text})])
+        self._broadcast(outcome)
 
     def _review_unprotected(self, step: int, generation: int) -> None:
         """Update the report after a commit.
@@ -750,5 +813,7 @@ class SnapshotRegistry:
 
     def _set_fate(self, stamp: Stamp, fate: str) -> None:
         self._fates[stamp] = fate
+        if self._retry is not None and self._retry.stamp == stamp:
+            self._retry = None
         while len(self._fates) > MAX_FATES:
             del self._fates[min(self._fates)]

@@ -210,14 +210,16 @@ class Copier:
         rules, copy_writer = self._folder.rules, self._copy_writer
         if not rules.archive or copy_writer is None or self._at_once or not self._folder.is_open:
             return False
+        archiver = copy_writer.archiver(self._folder.removable_milestones)
+        self._tell_problems(copy_writer)
+        if archiver is None:
+            return False
         lossy = None
         if rules.archive != "exact":
             scheme = cast(Scheme, rules.archive)
             lossy = Rules(weights=scheme, keep_exact=rules.copy_keep, milestones=True)
         try:
-            commit = copy_writer.archiver(self._folder.removable_milestones).advance(
-                lossy, self._pause_archiving, self._damaged
-            )
+            commit = archiver.advance(lossy, self._pause_archiving, self._damaged)
         except _Interrupted:
             return True
         if commit is not None and (failure := copy_writer.prune(rules.copy_keep)):

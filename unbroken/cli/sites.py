@@ -5,7 +5,6 @@ to it.
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -93,15 +92,14 @@ def replicate(
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
         from unbroken.checkpoint.sites import open_replica, site_at
-        from unbroken.store.tiers.choose import identity_of, named
+        from unbroken.store.tiers.choose import named, overlap
 
         interval_s = seconds("--interval", interval, at_most_h=1)
         timeout_s = seconds("--timeout", timeout, at_most_h=1)
         if spool is not None and not os.path.isdir(spool):
             raise ValueError(f"--spool {spool} is not a directory. Create it first.")
         source, lineage = chosen_lineage(source, lineage)
-        outer, inner = sorted(Path(identity_of(named(url))) for url in (source, destination))
-        if src_profile == dst_profile and inner.is_relative_to(outer):
+        if src_profile == dst_profile and overlap(named(source), named(destination)):
             raise ValueError(
                 f"SRC {source} and DST {destination} overlap. Choose separate locations."
             )

@@ -48,6 +48,7 @@ BOARD = ".launcher"
 HEADS = ".heads"
 COPY_OWNER = ".owner"
 COPY_LEASE = ".owner-lease"
+COPY_IDENTITY = ".identity"
 GUEST = ".guest"
 BRANCHES = "branches"
 IMPORTS = ".imports"
@@ -121,6 +122,16 @@ def skipped_folder(lineage: str) -> str:
 def archive(lineage: str) -> str:
     """The list of a lineage's milestones that are verified in its copy."""
     return f".archive/{check_lineage(lineage)}.jsonl"
+
+
+def archive_identity(url: str) -> str:
+    """Return the path at which a run folder records the identity of its copy at `url`."""
+    return f".archive/{text_digest(url)[:16]}.identity"
+
+
+def probe(nonce: str) -> str:
+    """Return the path of a short-lived file that tells whether two places are the same."""
+    return f".probe-{nonce}"
 
 
 def journal_folder(lineage: str) -> str:

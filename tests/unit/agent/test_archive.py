@@ -1,5 +1,8 @@
 """The cold tier: old milestones leave the folder, and every reader still finds them."""
 
+import contextlib
+import errno
+import itertools
 import os
 import shutil
 from functools import partial
@@ -13,9 +16,11 @@ from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
 from tests.rigs.tiny_run import end_agent, flip
 from tests.rigs.waiting import wait_until
-from unbroken.core.errors import NoCheckpoint, Refused
+from unbroken.core.errors import NoCheckpoint, Refused, SaveFailed, UnbrokenError
+from unbroken.core.host import mounts
 from unbroken.core.ports import arm
 from unbroken.store.copies.archived import read_archived
+from unbroken.store.copies.identity import require_separate, why_not_archive
 from unbroken.store.tiers.disk import DiskTier
 
 pytestmark = [
@@ -166,3 +171,88 @@ def test_the_golden_list_is_read():
         ((2, 0), "full"),
     ]
     assert {one.url for one in listed.values()} == {"s3://bucket/run"}
+
+
+def test_milestones_that_meet_an_outage_are_written_after_it(tmp_path):
+    training, failures = Training(tmp_path, "off"), iter(range(3))
+
+    def fill_disk():
+        if next(failures, None) is not None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def begin_outage(step):
+        if step == 2:
+            arm("drain.written", fill_disk)
+        return True
+
+    try:
+        training.train(8, begin_outage, copy_to=None)
+    finally:
+        arm("drain.written", None)
+    assert next(failures, None) is None
+    for step in range(1, 9):
+        assert torch.equal(training.weight_at(step), training.trained(step))
+    assert unbroken.open(training.run).verify().ok
+
+
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
+def test_verify_names_a_milestone_that_was_never_stored(tmp_path):
+    training, writes = Training(tmp_path, "off"), itertools.count()
+
+    def fail_third():
+        if next(writes) == 3:
+            raise SaveFailed("the snapshot is gone")
+
+    arm("drain.written", fail_third)
+    try:
+        training.train(6, bool, copy_to=None)
+    finally:
+        arm("drain.written", None)
+    (lost,) = set(range(1, 7)) - {one.step for one in unbroken.open(training.run).steps()}
+    report = unbroken.open(training.run).verify()
+    assert not report.ok
+    assert [place for place, _ in report.bad] == [f"main@{lost}"]
+
+
+def test_milestones_stay_in_the_folder_while_the_url_leads_to_other_storage(exact, tmp_path):
+    end_agent(exact.run)
+    archived = exact.archived()
+    exact.copy.rename(tmp_path / "unmounted")
+
+    exact.train(11, lambda step: step < 7 or steps_in(exact.copy) >= {step})
+    end_agent(exact.run)
+    shutil.rmtree(exact.copy)
+    (tmp_path / "unmounted").rename(exact.copy)
+    assert exact.archived() == archived
+    for step in range(1, 12):
+        assert torch.equal(exact.weight_at(step), exact.trained(step))
+
+
+def steps_in(place):
+    with contextlib.suppress(UnbrokenError):
+        return {one.step for one in unbroken.open(place).steps()}
+    return set()
+
+
+def test_the_run_folder_under_another_name_is_refused_as_a_copy(tmp_path):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "mount").symlink_to("run")
+    folder, mount, other = (DiskTier(str(tmp_path / name)) for name in ("run", "mount", "other"))
+    with pytest.raises(Refused):
+        require_separate(folder, mount)
+    require_separate(folder, other)
+    assert not os.listdir(tmp_path / "run")
+
+
+def test_a_bare_mount_point_does_not_become_the_archive(tmp_path, monkeypatch):
+    (tmp_path / "fstab").write_text(f"# backups\n\nserver:/b {tmp_path}/backup/ nfs rw 0 0\n")
+    monkeypatch.setattr(mounts, "FSTAB", str(tmp_path / "fstab"))
+    folder = DiskTier(str(tmp_path / "run"))
+    assert why_not_archive(folder, DiskTier(f"{tmp_path}/backup/run"), "file:///backup/run")
+    assert not why_not_archive(folder, DiskTier(f"{tmp_path}/backups/run"), "file:///backups/run")
+
+
+def test_the_launcher_refuses_a_copy_inside_the_run_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("UNBROKEN_COPY_TO", f"file://{tmp_path}/run/backup")
+    run_command("run", "--attach", tmp_path / "run", "--", "true", code=2)
+    assert not (tmp_path / "run").exists()

@@ -20,7 +20,7 @@ from unbroken.core.launch.attachment import Attachment
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import whole_environment
 from unbroken.core.scheduler.platforms import own_copy
-from unbroken.store.tiers.choose import absolute, check_place
+from unbroken.store.tiers.choose import absolute, check_place, require_apart
 
 MEETING = (
     "standalone",
@@ -59,7 +59,7 @@ def attach(
         argv: The command line that they were parsed from.
 
     Raises:
-        ValueError: The folder is invalid, or there is no such program.
+        ValueError: The folder is invalid or overlaps its copy, or there is no such program.
     """
     if not args.attach:
         raise ValueError("--attach needs a run folder")
@@ -70,6 +70,7 @@ def attach(
         arguments=shlex.join(argv),
         copy_to=_copy_to(),
     )
+    require_apart(attachment.copy_to, attachment.directory)
     program, copy = args.training_script, own_copy()
     _drop_interpreter(args)
     # An operator sets the variables for both `python train.py` and `torchrun train.py`. A script

@@ -18,6 +18,7 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 
 TABLE = "/proc/self/mountinfo"
+FSTAB = "/etc/fstab"
 
 _OF_THE_SYSTEM = re.compile(
     r"/(proc|sys|dev|run(?!/media)|snap|var/lib/(docker|containers|kubelet))(/|$)"
@@ -25,9 +26,24 @@ _OF_THE_SYSTEM = re.compile(
 """Mounts here come and go with logins and containers."""
 
 
+def missing_mount(path: str) -> str:
+    """Return the mount point above `path` that the host declares and has not mounted, or ""."""
+    try:
+        missing = _points_in(FSTAB, column=1) - _mounted()
+    except OSError:
+        return ""
+    folder = os.path.realpath(path) + "/"
+    return next((point for point in missing if point != "/" and folder.startswith(point + "/")), "")
+
+
 def _mounted() -> set[str]:
-    with open(TABLE, "rb") as file:
-        escaped = [line.split()[4] for line in file]
+    return _points_in(TABLE, column=4)
+
+
+def _points_in(table: str, column: int) -> set[str]:
+    with open(table, "rb") as file:
+        rows = [line.split() for line in file if not line.lstrip().startswith(b"#")]
+    escaped = [os.path.normpath(row[column]) for row in rows if len(row) > column]
     return {
         os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda octal: bytes([int(octal[1], 8)]), point))
         for point in escaped

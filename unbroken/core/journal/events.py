@@ -194,6 +194,8 @@ SNAPSHOT_SKIPPED = EventType[Nothing]("snapshot_skipped")
 MEMORY_ONLY = EventType[Reason]("memory_only")
 """A newer snapshot has overtaken this one before it was written."""
 SAVE_FAILED = EventType[Reason]("save_failed")
+MILESTONE_FAILED = EventType[Reason]("milestone_failed")
+"""A milestone could not be stored at the first attempt. `verify` checks that it was later."""
 POISONED = EventType[Reason]("poisoned")
 """The snapshot was rejected, because it holds values that are not finite."""
 MEMORY_ALTERED = EventType[Reason]("memory_altered")

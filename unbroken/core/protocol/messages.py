@@ -367,7 +367,8 @@ class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
     `superseded`: nothing went wrong, a newer snapshot overtook it while it was in memory only.
     `poisoned`: it holds NaN or infinities. `fenced`: another writer has taken over the run, so
     training must stop. `diverged`: its replicas differ. `abandoned`: a rank left before it had
-    taken its part.
+    taken its part. `is_retried`: the storage has failed, and the agent keeps the snapshot and
+    writes it again, so another outcome follows.
     """
 
     step: int
@@ -379,6 +380,7 @@ class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
     fenced: bool = False
     diverged: bool = False
     abandoned: bool = False
+    is_retried: bool = False
 
 
 class DamageFound(Struct, frozen=True, kw_only=True, tag="damage_found"):

@@ -22,11 +22,13 @@ For example, a job trains in `runs/gpt` with `copy_to="s3://bucket/gpt"`:
     copying        copies one checkpoint in either direction, and deletes old ones from a copy
     copy_writer    keeps a job's copy up to date
     ownership      decides which folder may write a copy
+    identity       checks that a URL leads to the run's archive, and not to the folder itself
     launch_files   copies the record of the job's seeds and names
     fetch          restores from the copy when a job starts
     repair         replaces damaged files from a copy (`unbroken repair`)
     archiver       verifies milestones in the copy, so that the folder can drop them
     archived       finds the milestones that only a copy has
+    missing_milestones   finds those that neither place has (`unbroken verify`)
     transfer       brings those milestones to a copy at a new URL
     replica        copies a run from outside its job (`unbroken replicate`)
     failover       makes a copy the primary site (`unbroken failover`)

@@ -31,10 +31,12 @@ from unbroken.store.copies.archived import (
     read_archived,
 )
 from unbroken.store.copies.copying import CheckpointCopier, find_pack_damage
+from unbroken.store.copies.identity import is_recorded_copy
 from unbroken.store.logs.holds import Holds
 from unbroken.store.logs.log import Key, Log, key_of, newest_generation, visible
 from unbroken.store.packs.manifests import load_manifests
 from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
 
 CONFIRM_S = 5.0
 """The timeout of each request in `confirm`. It is short, because the next checkpoint waits."""
@@ -60,7 +62,7 @@ class RemovableMilestones:
         """Return the milestones that the folder may delete now. Call right before the deletion.
 
         Those are the entries that the retention rule `keep` does not need, and that can still be
-        read from their copy.
+        read from the copy whose identity the folder has recorded.
         """
         entries = {key: one for key, one in self.entries.items() if key not in self.unconfirmed}
         leaving = repository.unneeded_milestones(keep, entries) if entries else []
@@ -69,7 +71,16 @@ class RemovableMilestones:
         reader = ArchiveReader(
             repository.log, repository.facts.run_id, retry_s=0, timeout_s=CONFIRM_S
         )
-        confirmed = frozenset(key for key in leaving if not reader.why_unreadable(entries[key]))
+        recorded_urls = {
+            url
+            for url in {entries[key].url for key in leaving}
+            if is_recorded_copy(repository.tier, tier_at(url, 0, CONFIRM_S), url)
+        }
+        confirmed = frozenset(
+            key
+            for key in leaving
+            if entries[key].url in recorded_urls and not reader.why_unreadable(entries[key])
+        )
         self.unconfirmed.update(key for key in leaving if key not in confirmed)
         return confirmed
 

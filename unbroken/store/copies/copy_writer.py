@@ -41,6 +41,7 @@ from unbroken.store.copies.copying import (
     size_of,
 )
 from unbroken.store.copies.failover import require_not_promoted
+from unbroken.store.copies.identity import require_separate, why_not_archive
 from unbroken.store.copies.launch_files import copy_launch_files
 from unbroken.store.copies.ownership import (
     CopyLease,
@@ -109,9 +110,21 @@ class CopyWriter:
         self._archiver: Archiver | None = None
         self._transfer: ArchiveTransfer | None = None
         self._reported_lack = ""
+        self._reported_doubt = ""
 
-    def archiver(self, removable: RemovableMilestones) -> Archiver:
-        """Return the archiver of this copy. Call `due` before using it, and `prune` afterwards."""
+    def archiver(self, removable: RemovableMilestones) -> Archiver | None:
+        """Return the archiver of this copy. Call `due` before using it, and `prune` afterwards.
+
+        Returns None if the URL does not lead to the run's archive, and adds that to `problems`.
+        """
+        if self._archiver is None:
+            doubt = why_not_archive(self._source.tier, self._destination.tier, self.url)
+            if doubt not in ("", self._reported_doubt):
+                self.problems.append(doubt)
+            self._reported_doubt = doubt
+            if doubt:
+                removable.entries = {}
+                return None
         self._archiver = self._archiver or Archiver(
             self._source,
             self._destination,
@@ -223,6 +236,7 @@ class CopyWriter:
         # get.
         if size_of(tier, paths.RUN) is not None:
             require_same_run(read_run_facts(tier), run_id, self.url)
+            require_separate(tier_at(self._directory), tier)
         if outer := self._enclosing_run():
             folder, copy = (read_run_facts(tier_at(place, RETRY_S)) for place in outer)
             if folder is not None:

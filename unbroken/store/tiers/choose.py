@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 import urllib.parse
+from contextlib import suppress
+from pathlib import PurePath
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.host.runtime import runtime_directory
@@ -92,13 +94,34 @@ def place_of(copy_to: str, lineage: str) -> str:
 
 def require_apart(copy_to: str | None, directory: str) -> None:
     """Raise ValueError if the backup and the run are the same folder, or one contains the other."""
-    if copy_to:
-        place, own = identity_of(named(copy_to)), identity_of(directory)
-        if place == own or place.startswith(own + os.sep) or own.startswith(place + os.sep):
-            raise ValueError(
-                f"copy_to={copy_to!r} and the folder {directory} overlap: choose another folder "
-                "or disk"
-            )
+    if copy_to and overlap(named(copy_to), directory):
+        raise ValueError(
+            f"copy_to={copy_to!r} and the folder {directory} overlap: choose another folder or disk"
+        )
+
+
+def overlap(one: str, other: str) -> bool:
+    """Return True if two places are the same or one contains the other, also through a bind mount.
+
+    Neither need exist yet.
+    """
+    others = _paths_below_ancestors(other)
+    return any(
+        path.is_relative_to(others[ancestor]) or others[ancestor].is_relative_to(path)
+        for ancestor, path in _paths_below_ancestors(one).items()
+        if ancestor in others
+    )
+
+
+def _paths_below_ancestors(place: str) -> dict[tuple[int, int] | None, PurePath]:
+    """Return the rest of the path below each existing ancestor, by its device and inode."""
+    path = PurePath(identity_of(place))
+    below: dict[tuple[int, int] | None, PurePath] = {None: path}
+    for ancestor in () if is_object(place) else (*reversed(path.parents), path):
+        with suppress(OSError):
+            status = os.stat(ancestor)
+            below[status.st_dev, status.st_ino] = path.relative_to(ancestor)
+    return below
 
 
 def named(url: str | os.PathLike[str]) -> str:

@@ -434,6 +434,13 @@ class Checkpointer:
         is_taken = self.snapshot(
             milestone=request.milestone, wait_s=PERSIST_TIMEOUT_S, explicit=request.explicit
         )
+        is_missed = request.milestone and not is_taken and self._link.lost is None
+        if is_missed and not self.snapshots.slots.has_room():
+            raise SaveFailed(
+                f"the milestone of step {self._counters.step} cannot be taken, because earlier "
+                f"snapshots are still not stored after {PERSIST_TIMEOUT_S:.0f} s. Repair the "
+                "storage, and run the same command again"
+            )
         if not request.wait:
             return
         # On all ranks, also those that have no snapshot.
