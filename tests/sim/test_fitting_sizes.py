@@ -23,7 +23,9 @@ def test_a_job_of_a_fixed_size_waits_for_a_node_with_as_many_workers(tmp_path):
     flags = "--nnodes 2:2 --rdzv-backend c10d --nproc-per-node"
     with simulated(tmp_path, reporting(Fits()), f"{flags} 2", "ab") as job:
         job.run(10)
-        job.add("small", workers=1)
+        job.flags, usual = f"{flags} 1".split(), job.flags
+        job.add("small")
+        job.flags = usual
         job.run(10)
         job.exited.add("b")
         job.run(100)

@@ -21,6 +21,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import Clock, SystemClock
 from unbroken.core.protocol.copy_failure import NEWS_KEY
 from unbroken.core.protocol.messages import (
+    WRITE_AGAIN,
     Bye,
     Committed,
     DamageFound,
@@ -349,6 +350,17 @@ class AgentClient:
                 continue
             self._note(message)
 
+    def write_again(self, step: int, timeout_s: float, *, milestone: bool) -> None:
+        """Like `wait_for_step`, but a write that has met an outage is tried again meanwhile."""
+        last = (step, milestone)
+        if self.lost is None and any(
+            (one.step, one.milestone) == last and one.is_outage for one in self.failures
+        ):
+            self.failures = [one for one in self.failures if (one.step, one.milestone) != last]
+            with contextlib.suppress(AgentLost):
+                self.send(Note(name=WRITE_AGAIN, at={}))
+        self.wait_for_step(step, timeout_s, milestone=milestone)
+
     def retake(self, step: int) -> None:
         """Do not report a failure of this step's snapshot, because a new snapshot replaces it."""
         self._retaken_step = step
@@ -388,7 +400,7 @@ class AgentClient:
         """At the end of a run: wait for its last snapshot, (step, milestone), then say what was not
         saved.
 
-        Warnings only: the run itself has ended well.
+        It only warns. The caller decides whether the job can do without the checkpoint.
         """
         try:
             if last is not None and not self.has_committed(*last):

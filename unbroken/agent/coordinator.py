@@ -430,6 +430,9 @@ class Coordinator(NodeAgent):
         if note.name == UNPROTECTED.name:
             self._registry.note_unprotected(note.facts)
             return
+        if note.name == m.WRITE_AGAIN:
+            self._registry.write_final_again()
+            return
         if note.name == LAG:
             self._registry.lags.note(note.facts, self._registry.generation)
             return

@@ -20,6 +20,7 @@ from unbroken.agent.folder import RunFolder
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import Prepare, Report, Write
 from unbroken.agent.receipts import ReceiptBox, require_intact, run_task
+from unbroken.agent.write_gate import OUTAGES, StorageFailed
 from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.protocol import Receipt
@@ -28,7 +29,6 @@ from unbroken.core.errors import (
     CheckFailed,
     Fenced,
     SaveFailed,
-    StoreError,
     Transient,
     UnbrokenError,
     Unsound,
@@ -81,10 +81,6 @@ class PersistJob:
 
 class DivergedOnNode(SaveFailed):
     """The replicas within another node differ."""
-
-
-class OutageOnNode(SaveFailed):
-    """The storage has failed on another node."""
 
 
 class Poisoned(CheckFailed):
@@ -203,7 +199,7 @@ class Persister:
                 is_poisoned=is_poisoned,
                 is_fenced=isinstance(error, Fenced) and self._folder.is_taken_over,
                 is_diverged=isinstance(error, (Diverged, DivergedOnNode)),
-                is_outage=isinstance(error, (OSError, StoreError, OutageOnNode)),
+                is_outage=isinstance(error, OUTAGES),
             )
         seconds = self._folder.clock.monotonic() - start_s
         return Outcome(job.cut, seconds, state_root, cpu_s=COST_CLOCK.process_time() - start_cpu_s)
@@ -322,7 +318,7 @@ def _ask_all(
     if poisoned := [report.error for report in errors if report.is_poisoned]:
         raise Poisoned(f"the state of step {job.cut.step} is poisoned: {poisoned[0]}")
     if errors:
-        kind = OutageOnNode if all(report.is_outage for report in errors) else SaveFailed
+        kind = StorageFailed if all(report.is_outage for report in errors) else SaveFailed
         raise kind(first_few([report.error for report in errors], 3))
     return [reports[node] for node in range(len(parts))]
 

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.peer_messages import Done, Prepare, Report, Task
+from unbroken.agent.write_gate import OUTAGES
 from unbroken.checkpoint.node_state import NodeState
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.core.codec.finite import poison
-from unbroken.core.errors import SaveFailed, StoreError, UnbrokenError, Unsound, describe
+from unbroken.core.errors import SaveFailed, UnbrokenError, Unsound, describe
 from unbroken.core.host.hosts import own_node_name
 from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.limits import PERSIST_TIMEOUT_S
@@ -84,7 +85,7 @@ def report_of(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
         return Report(
             error=f"node {task.node} ({own_node_name()}): {describe(error)}",
             is_diverged=isinstance(error, Diverged),
-            is_outage=isinstance(error, (OSError, StoreError)),
+            is_outage=isinstance(error, OUTAGES),
         )
 
 

@@ -132,6 +132,7 @@ class SnapshotRegistry:
         self._submitted_in = -1  # the generation in which `_draining` was submitted
         self._forgotten: MemoryCut | None = None
         self._retry: _Retry | None = None
+        self._final: Stamp | None = None
         self._last_committed: int | None = None
         self._last_milestone: int | None = None
         self._unprotected: Unprotected | None = None
@@ -355,6 +356,14 @@ class SnapshotRegistry:
         if self._retry is not None and self._draining is None and not self._is_pausing():
             self.settle()
 
+    def write_final_again(self) -> None:
+        """Try the newest failed write again, and through an outage: the run has ended with it."""
+        failed = (stamp for stamp in self._held if self._fates.get(stamp) == "failed")
+        if (stamp := max(failed, default=None)) is not None:
+            self._final = stamp
+            del self._fates[stamp]
+            self.settle()
+
     def expect_restart(self) -> None:
         """Leave the cores and the storage to a restart.
 
@@ -508,6 +517,7 @@ class SnapshotRegistry:
                 "poisoned": outcome.is_poisoned,
                 "fenced": outcome.is_fenced,
                 "diverged": outcome.is_diverged,
+                "is_outage": outcome.is_outage,
             }
             self._tell(
                 Failed(
@@ -545,7 +555,7 @@ class SnapshotRegistry:
         Its snapshot stays held, and no later one is written before it. If the job dies meanwhile,
         it therefore resumes from an earlier step, and takes the milestone again.
         """
-        return outcome.is_outage and outcome.cut.milestone
+        return outcome.is_outage and (outcome.cut.milestone or _stamp(outcome.cut) == self._final)
 
     def _plan_retry(self, outcome: Outcome) -> None:
         stamp = _stamp(outcome.cut)
@@ -742,6 +752,7 @@ class SnapshotRegistry:
         keep = self._folder.rules.keep
         return (
             stamp.milestone
+            or stamp == self._final
             or self._is_base(stamp)
             or (keep is not None and keep.best is not None and stamp in self._announced)
         )

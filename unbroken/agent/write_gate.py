@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from unbroken.agent.channel import address
 from unbroken.agent.disk_space import DiskSpace
-from unbroken.core.errors import SaveFailed
+from unbroken.core.errors import SaveFailed, StoreError
 from unbroken.core.host.os import try_lock
 from unbroken.core.ports import Clock, SystemClock
 from unbroken.snapshot.slot_table import SnapshotId
@@ -65,6 +65,14 @@ def _wait_for_space(path: str) -> None:
     with open(path + _SPACE_SUFFIX, "rb") as file:  # it exists once the disk has been short
         while not try_lock(file.fileno()) and clock.monotonic() < deadline_s:
             clock.sleep(POLL_S)
+
+
+class StorageFailed(SaveFailed):
+    """The storage has no room for a write, or has failed it on another node."""
+
+
+OUTAGES = (OSError, StoreError, StorageFailed)
+"""After these errors, the same write may succeed later."""
 
 
 class WriteGate:
@@ -124,7 +132,9 @@ class WriteGate:
         if self.space is None or now_s < self._measure_at_s:
             return
         if self.space.is_full():
-            raise SaveFailed("No space left on device, apart from a margin for the job's own files")
+            raise StorageFailed(
+                "No space left on device, apart from a margin for the job's own files"
+            )
         self._measure_at_s = now_s + POLL_S
 
     def _is_script_saving(self) -> bool:

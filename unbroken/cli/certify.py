@@ -36,6 +36,7 @@ ANSWERS = {
 }
 NOT_COMPARED = "no step could be compared with its first attempt"
 _VERDICTS = ("verified", "not verified", "inexact")
+_DIFFERING = ("inexact", "approximate")
 _CHECK_RESULTS = {True: "yes", False: "no", None: "not checked"}
 
 
@@ -61,7 +62,8 @@ def command(
 ) -> None:
     """Verify the stored bytes, and that each step was applied once.
 
-    With `Batches` or `Sampler`, also check each step's samples. Exits with 1 if a check fails.
+    With `Batches` or `Sampler`, also check each step's samples. Exits with 1 if a check fails,
+    or if the results differ from an uninterrupted run's.
     """
     with errors_as_exit_codes(as_json):
         with showing_progress("Certifying", as_json):
@@ -70,7 +72,7 @@ def command(
             print_json(certificate)
         else:
             _print(certificate, details=details)
-    raise typer.Exit(0 if certificate.certified else 1)
+    raise typer.Exit(0 if certificate.certified and certificate.grade not in _DIFFERING else 1)
 
 
 def _certify(
@@ -223,7 +225,7 @@ def _print_verdict(certificate: Certificate, *, details: bool) -> None:
         console().print(styled("unfinished", "yellow", covered))
     if not certificate.certified:
         console().print(styled("not certified", "red"))
-    elif certificate.grade in ("inexact", "approximate"):
+    elif certificate.grade in _DIFFERING:
         meaning = ": the stored history is intact, but differs from an uninterrupted run"
         console().print(styled(f"grade {certificate.grade}", "yellow", meaning))
     elif details or certificate.grade != "sequence":  # the usual grade adds nothing to the answer

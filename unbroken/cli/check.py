@@ -98,7 +98,7 @@ def command(
             console().print(f"{path} differs", markup=False)
         if result.step is not None or result.files:  # otherwise the reasons say it all
             console().print(_advice(result.verdict, result.carried, has_loops="--loops" in args))
-    raise typer.Exit(0 if result.verdict == "exact" else 1)
+    raise typer.Exit(0 if result.verdict == "exact" and not result.reasons else 1)
 
 
 def _print_reasons(reasons: list[str]) -> None:

@@ -30,7 +30,7 @@ class EndFacts(Struct, frozen=True, kw_only=True):
     Attributes:
         leader: The leader's verdict, or None if a signal has interrupted the launcher.
         end_signal: The signal that has asked this launcher to end.
-        stop_is_failure: A scheduler must not take a stopped job for a finished one.
+        stop_is_failure: A stopped job exits with 128 + n. False only with `on_signal=stop`.
         has_other_nodes, has_rendezvous: The job has several nodes, and our own leader for them.
         verdict: What the end of an attached command's last round means.
         has_run: That command has begun a training.

@@ -262,8 +262,7 @@ class Node:
         return EndFacts(
             leader=None if job is None else ExitStatus(job.exit_code, job.reason),
             end_signal=self._launcher.end_signal,
-            stop_is_failure=reports_unfinished(command.config)
-            or (command.leaves_on_signal and not command.has_rendezvous),
+            stop_is_failure=reports_unfinished(command.config),
             has_other_nodes=command.config.max_nodes > 1,
             has_rendezvous=command.has_rendezvous,
             verdict=self._verdict,

@@ -14,6 +14,8 @@ import threading
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
+from unbroken.core.redaction import hide_secrets
+
 
 class _AlwaysEnabled(logging.Logger):
     """A logger that only its level can silence.
@@ -92,7 +94,9 @@ def print_refusal(text: str, *, expects_bar: bool = True) -> None:
         if not any(earlier.startswith(words) for earlier in _refusals):
             _refusals.append(words)
             start_own_line(expects_bar=expects_bar)
-            print(f"unbroken: ERROR: {terminal_safe(text)}", file=sys.stderr, flush=True)
+            print(
+                f"unbroken: ERROR: {terminal_safe(hide_secrets(text))}", file=sys.stderr, flush=True
+            )
 
 
 def on_own_line(text: str, fd: int = 2) -> bytes:
@@ -154,6 +158,13 @@ class _StandardError(logging.Handler):
             self.handleError(record)
 
 
+def _without_secrets(record: logging.LogRecord) -> bool:
+    """A filter of the logger, so that it covers an application's own handlers too."""
+    record.msg, record.args = hide_secrets(record.getMessage()), ()
+    return True
+
+
+logger.addFilter(_without_secrets)
 if logger.level == logging.NOTSET:
     logger.setLevel(logging.INFO)
 if not logger.handlers:  # an application that configured this logger keeps its own set-up

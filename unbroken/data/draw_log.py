@@ -164,7 +164,7 @@ class DrawLog:
         tracks = {
             name: None if track.runs is None else bytes(track.runs)
             for name, track in self._tracks.items()
-            if track.runs != b""
+            if track.runs is None or track.runs
         }
         return {**tracks, "turns": self._num_turns} if tracks else {}
 

@@ -3,7 +3,8 @@
 | The run                         | The launch                                            |
 |---------------------------------|-------------------------------------------------------|
 | has saved no step               | begins anew                                           |
-| is unfinished                   | resumes with a warning, unless it is another job      |
+| is unfinished                   | resumes with a warning, unless it is another job, or  |
+|                                 | the checkpoint would override a changed setting       |
 | is finished, and gets more steps| also resumes, unless a hyperparameter differs         |
 | is finished                     | is refused, because it would save the old weights     |
 
@@ -67,6 +68,8 @@ class Difference(Struct, frozen=True):
     kind: Kind
     text: str
     effect: str = "changed"
+    is_overridden: bool = False
+    """The restore replaces the launch's value, so the launch would get another one's result."""
 
 
 class Action(enum.Enum):
@@ -144,4 +147,7 @@ def lacking(progress: Progress, differences: Sequence[Difference], start: Start)
             needed.add(Permission.ARGUMENTS)
         if is_checked and kind >= _REFUSED_FROM[progress] and not start.reason.is_automatic:
             needed.add(Permission.DATA if kind >= Kind.JOB else Permission.SETTINGS)
+    is_overridden = any(one.is_overridden and one.kind > Kind.COMMAND for one in differences)
+    if is_overridden and not (start.reason.is_automatic or start.accepts_changes):
+        needed.add(Permission.SETTINGS)
     return frozenset(needed - start.allowed)

@@ -55,7 +55,7 @@ class ExternalSource(ABC):
 
     @abstractmethod
     def convert_position(
-        self, plan: Plan, saved: dict[str, Any], exchange: Exchange
+        self, plan: Plan, saved: dict[str, Any], exchange: Exchange, *, is_automatic: bool
     ) -> tuple[dict[str, Any], SplitChange | None]:
         """Return this rank's position under today's batch split, and how that split differs from
         the saved one. Call on all ranks.

@@ -1,5 +1,5 @@
 """Handle a stop signal from the scheduler or launcher: the worker finishes its step, commits and
-exits with 0.
+exits. Its launcher then exits with 128 + n. Without our launcher, the worker does that itself.
 
 Before the first batch there is nothing to finish, so the signal has its default effect or goes to
 the script's handler. An evaluation gets a grace period, after which the process exits without
@@ -22,7 +22,7 @@ from unbroken.core.host.os import die_with_parent
 from unbroken.core.log import on_own_line
 from unbroken.core.ports import Clock, environment, stop_signals
 from unbroken.diagnosis.ranks import name_ranks
-from unbroken.worker.link import ATTEMPT_VARIABLE, Ask, Launch, Stopped, tell
+from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, Launch, Stopped, tell
 from unbroken.worker.restarting import Restarting
 
 EVALUATION_S = 2.0
@@ -129,7 +129,7 @@ class StopRequest:
     def obeyed(self) -> None:
         """Ignore further signals.
 
-        Everything is committed, and the exit code must stay 0 even during interpreter shutdown.
+        Everything is committed, and the exit code must stay, even during interpreter shutdown.
         """
         if threading.current_thread() is threading.main_thread():
             for number in self._previous:
@@ -195,7 +195,7 @@ class StopRequest:
         return self._outlives_launcher and str(os.getppid()) != environment("UNBROKEN_LAUNCHER_PID")
 
     def exit(self, report: Callable[[str], None] | None, step: int) -> NoReturn:
-        """Raise SystemExit(0).
+        """Raise SystemExit: with 0 if our launcher reports the stop, and else with 128 + n.
 
         `report`, if given, is told that `step` is committed and what follows.
         """
@@ -205,16 +205,16 @@ class StopRequest:
                 f"{self._recipients or 'the job'} got {self._cause.name}, and training is "
                 "unfinished"
             )
+        name = self.name or self._cause.name or "SIGTERM"
         if not is_restart:
-            attempt = int(environment(ATTEMPT_VARIABLE) or 0)
-            tell(Stopped(self.name or "SIGTERM", attempt))
+            tell(Stopped(name, int(environment(ATTEMPT_VARIABLE) or 0)))
         if report is not None and is_restart:
             report(f"step {step} is committed, and the workers restart from it")
         elif report is not None:
             report(f"asked to stop; step {step} is committed, start again to resume")
         # The launcher restarts the workers as after any failure.
-        if self._cause.is_replaced and self.requested:
-            raise SystemExit(128 + signal.Signals[self.name])
+        if (self._cause.is_replaced and self.requested) or not environment(LAUNCH_FILE):
+            raise SystemExit(128 + signal.Signals[name])
         raise (Restarting if is_restart else SystemExit)(0)
 
     def remove(self) -> None:

@@ -1,6 +1,9 @@
 """How `unbroken check` gets to an epoch's end, and compares and puts back a program's files."""
 
+import os
 import shutil
+import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +13,7 @@ from tests.rigs.scripts_in_process import Script
 from unbroken.core.launch.trial import PROGRESS, Trial
 from unbroken.training.check_files import different_files, read_contents
 from unbroken.training.session.trial_course import TrialCourse
-from unbroken.worker.job_files.check import ChangedFiles
+from unbroken.worker.job_files.check import ChangedFiles, _Watcher
 
 
 @pytest.mark.parametrize(
@@ -47,6 +50,37 @@ def test_a_cleared_folder_comes_back_and_only_caches_and_others_files_stay(tmp_p
     files.put_back(keeps_caches=True)
     found = {path.name: path.read_text() for path in out.iterdir()}
     assert found == {"best": "earlier", "latest": "earlier", "cache": "new", "other": "theirs"}
+
+
+def test_only_the_trials_rows_leave_a_table_that_another_job_appends_to(tmp_path):
+    (tmp_path / "list").mkdir()
+    (table := tmp_path / "results.csv").write_text("epoch,loss\n0,1.0\n")
+    files = ChangedFiles(str(tmp_path / "list"))
+    for row, is_own in [(b"0,1.0\n", True), (b"7,0.2\n", False), (b"1,0.", True), (b"9\n", True)]:
+        with open(table, "ab") as file:
+            if is_own:
+                files.appended(str(table), file.tell(), row)
+            file.write(row)
+    files.put_back(keeps_caches=True)
+    assert table.read_text() == "epoch,loss\n0,1.0\n7,0.2\n"
+
+
+@pytest.mark.parametrize(
+    "command", ["cp last.pt out/best.pt", "cp best.pt 'out'", "rm out/best.pt"]
+)
+def test_a_file_that_a_command_of_the_script_replaces_comes_back(tmp_path, monkeypatch, command):
+    monkeypatch.chdir(tmp_path)
+    for folder in ("list", "out"):
+        os.mkdir(folder)
+    for name in ("last.pt", "best.pt", "out/best.pt"):
+        Path(name).write_text(name)
+    inode = os.stat("last.pt").st_ino
+    trial = Trial(directory="trials/1", kill_step=4, last_step=8, files="list")
+    _Watcher(trial, lambda: True).audit("os.system", (command.encode(),))
+    subprocess.run(["sh", "-c", command], check=True)
+    ChangedFiles("list").put_back(keeps_caches=True)
+    assert Path("out/best.pt").read_text() == "out/best.pt"
+    assert os.stat("last.pt").st_ino == inode
 
 
 def test_long_epochs_are_cut_and_the_trial_ends_in_time(tmp_path, monkeypatch):

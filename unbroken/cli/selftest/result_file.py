@@ -18,8 +18,8 @@ from unbroken.core.host.os import host_memory_bytes, hostname
 from unbroken.core.interpreter.build import build_id
 from unbroken.core.interpreter.floors import FLOORS, installed
 from unbroken.core.ports import whole_environment
+from unbroken.core.redaction import HIDDEN
 from unbroken.state.environment import hardware, versions
-from unbroken.worker.attach.shown_command import HIDDEN
 from unbroken.worker.record.credentials import has_credentials
 
 MAX_LINES = 200

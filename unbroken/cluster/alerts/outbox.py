@@ -12,6 +12,7 @@ from typing import Any
 from unbroken.cluster.alerts.delivery import Destination, Undelivered, deliver
 from unbroken.cluster.alerts.services import MAX_TEXT_BYTES, message_text
 from unbroken.core.log import logger
+from unbroken.core.redaction import hide_in_values
 
 CHAT_GAP_S = 7.0
 """The time between two messages to a chat. Alerts that arrive meanwhile share the next message.
@@ -130,7 +131,7 @@ _outboxes: dict[Destination, Outbox] = {}
 def notify(destination: Destination | None, alert: dict[str, Any]) -> None:
     """Queue an alert, if there is a destination. A failure is only logged."""
     if destination is not None:
-        _outboxes.setdefault(destination, Outbox(destination)).put(alert)
+        _outboxes.setdefault(destination, Outbox(destination)).put(hide_in_values(alert))
 
 
 def flush(timeout_s: float) -> None:

@@ -31,6 +31,7 @@ from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.host.cgroups import oom_kills
 from unbroken.core.host.os import HANG_EXIT_CODE
 from unbroken.core.ports import Clock
+from unbroken.core.redaction import hide_in_values
 from unbroken.core.restarts.bad_steps import SKIPPABLE
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES, HANGS, OUTAGES, Failure
 from unbroken.diagnosis.error_rules import NO_SPACE
@@ -172,6 +173,8 @@ class Evidence:
             owns_world=pool.links.owns_world,
         )
         failure = self._with_early_exit(failure)
+        texts = {name: getattr(failure, name) for name in ("error", "message", "summary", "line")}
+        failure = replace(failure, **hide_in_values(texts))
         is_before_opening = not is_new and self._before.generation is not None
         failure = self.paths.explain(
             failure,

@@ -24,7 +24,6 @@ from unbroken.core.host.hosts import (
 from unbroken.core.host.os import hostname
 from unbroken.core.interpreter.build import build_id
 from unbroken.core.ports import SystemNonces, environment
-from unbroken.core.scheduler.scheduler_job import is_batch_job
 from unbroken.store.logs import etcd
 from unbroken.store.logs.register import Register, TierRegister
 from unbroken.store.tiers.choose import tier_at
@@ -226,11 +225,11 @@ def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:
 
 
 def reports_unfinished(config: LaunchConfig) -> bool:
-    """Return True if a stopped job must not exit with 0, which its scheduler takes for complete.
+    """Return True if a stopped job exits with 128 + n, so that nothing takes it for complete.
 
-    A given `on_signal=stop` still does.
+    Only a given `on_signal=stop` asks for 0.
     """
-    return is_batch_job() and config.rdzv_configs.get("on_signal") != "stop"
+    return bool(config.rdzv_configs.get("on_signal") != "stop")
 
 
 def lease_at(location: str, job: str, timeouts: Timeouts) -> Register:

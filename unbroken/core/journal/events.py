@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypedDict, TypeVar
 
 from unbroken.core.journal.records import EventRecord
+from unbroken.core.redaction import hide_in_values
 
 Facts = TypeVar("Facts", bound=Mapping[str, Any])
 
@@ -32,7 +33,9 @@ class EventType(Generic[Facts]):
 
     def record(self, step: int, facts: Facts, at: dict[str, float] | None = None) -> EventRecord:
         """Return an event of this kind. `at` has named moments on the host's monotonic clock."""
-        return EventRecord(name=self.name, step=step, at=at or {}, facts=dict(facts))
+        return EventRecord(
+            name=self.name, step=step, at=at or {}, facts=hide_in_values(dict(facts))
+        )
 
 
 class Nothing(TypedDict):

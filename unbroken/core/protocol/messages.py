@@ -26,6 +26,7 @@ from unbroken.core.journal.records import Generation, Keep, Record
 from unbroken.core.journal.step_point import StepPoint
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.protocol.rescue_messages import RescueMessage
+from unbroken.core.redaction import hide_in_values
 from unbroken.core.restarts.board import Waiting
 from unbroken.core.restarts.silence import Transport
 from unbroken.core.tensors.boxes import Box
@@ -368,7 +369,8 @@ class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
     `poisoned`: it holds NaN or infinities. `fenced`: another writer has taken over the run, so
     training must stop. `diverged`: its replicas differ. `abandoned`: a rank left before it had
     taken its part. `is_retried`: the storage has failed, and the agent keeps the snapshot and
-    writes it again, so another outcome follows.
+    writes it again, so another outcome follows. `is_outage`: the storage has failed, so the same
+    write may succeed later.
     """
 
     step: int
@@ -381,6 +383,7 @@ class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
     diverged: bool = False
     abandoned: bool = False
     is_retried: bool = False
+    is_outage: bool = False
 
 
 class DamageFound(Struct, frozen=True, kw_only=True, tag="damage_found"):
@@ -421,6 +424,14 @@ class Note(Struct, frozen=True, kw_only=True, tag="note"):
     name: str
     at: dict[str, float]
     facts: dict[str, Any] = msgspec.field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        # In the sender too, because the agent does not know a worker's arguments.
+        msgspec.structs.force_setattr(self, "facts", hide_in_values(self.facts))
+
+
+WRITE_AGAIN = "write_again"
+"""Names the note with which a worker asks for another try at its run's last checkpoint."""
 
 
 class Retrying(Struct, frozen=True, kw_only=True, tag="retrying"):

@@ -42,11 +42,6 @@ def is_requeued() -> bool:
     return environment("SLURM_RESTART_COUNT", "0") != "0"
 
 
-def is_batch_job() -> bool:
-    """Return True if a scheduler takes exit code 0 to mean that the work is done."""
-    return any(map(environment, ("SLURM_JOB_ID", "JOB_COMPLETION_INDEX", JOB_VARIABLE)))
-
-
 def job_facts() -> dict[str, str]:
     """Return the `scheduler` and the `job_id` for the journal's `start` event, or nothing outside a
     scheduler.

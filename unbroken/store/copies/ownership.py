@@ -7,6 +7,7 @@ a new folder is the run in it. For example, `runs/a` trains with `copy_to=s3://b
     another folder, while `a` trains       refused before the download: the writer is alive
     another folder with another rate       refused after the set-up: it is another training
     another folder with the same command   takes the copy over with its first step
+    the same, after `a` has finished       refused: it would only hand over the result of `a`
     `unbroken failover`, then anything     takes the copy over, and `a` is fenced
 
 The copy stores its `Owner`, and the owner's process renews a `CopyLease` there. A folder that has

@@ -52,6 +52,7 @@ from unbroken.state.training_state import TrainingState
 from unbroken.store.copies.ownership import (
     TRAIN_ANEW,
     PendingTakeover,
+    read_owner,
     read_pending_takeover,
     takeover_remedy,
 )
@@ -60,7 +61,7 @@ from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.journal import read_outline
 from unbroken.store.logs.lease import read_lease
 from unbroken.store.repository import Repository
-from unbroken.store.tiers.choose import tier_at
+from unbroken.store.tiers.choose import identity_of, tier_at
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
 from unbroken.training.launches.attempts import launch_id
@@ -75,6 +76,11 @@ _OTHER_JOB = (
     "{directory} holds step {step} of another job: {differences}. To train anew, use a new run "
     "folder. To continue from step {step} on purpose, set {allowing}"
 )
+_OVERRIDDEN = (
+    "{directory} holds step {step}, whose settings would replace this launch's: {differences}. To "
+    "train anew, use a new run folder. To continue with the stored settings, set {allowing}"
+)
+_TO_APPLY = "To apply the new settings from here on, run this while the job is stopped:"
 _OTHER_COMMAND = (
     "{directory} has finished at step {step} with another command: {differences}. If that does not "
     "affect the training, set {allowing} to use the stored weights. Otherwise use a new run folder."
@@ -141,6 +147,7 @@ class _Assessment(Struct, frozen=True):
     start: Start = Start()
     guest: PendingTakeover | None = None
     is_edited: bool = False
+    branch_advice: str = ""
 
 
 def begin_anew_if_untrained(
@@ -212,7 +219,6 @@ class Relaunch:
         self._copy_to: str | None = None
         self._found = _Assessment()
         self._step = 0
-        self._edits: list[Edit] = []
         self._launches: list[LaunchSettings] | None = None
 
     @cached_property
@@ -276,7 +282,7 @@ class Relaunch:
         if action is Action.REFUSE:
             raise Refused(_refusal(self._directory or folder, plan.step, found, self._copy_to))
         if action is Action.WARN and exchange.rank == 0:
-            logger.warning(self._warning(found, config, plan.step))
+            logger.warning(self._warning(found, plan.step))
 
     def explain(self, error: LayoutMismatch, folder: str) -> None:
         """Add the likely cause and its remedy, if the checkpoint is a download from a copy."""
@@ -330,15 +336,16 @@ class Relaunch:
         if job.is_restart:
             differences = [one for one in differences if one.kind >= Kind.SPLIT]
         is_same_launch = before is not None and bool(now.launch) and before.launch == now.launch
+        ignored: list[Edit] = []
         if not (is_same_launch or reason is StartReason.RESTART):
             differences += _command_differences(before, now)
             ignored = self._ignored(before)
-            self._edits = ignored
             if before is not None:
                 taken = {edit.value for edit in ignored}
                 differences += _setting_differences(before, now, ignored_values=taken)
             differences += [
-                Difference(_kind_of_edit(edit, before), str(edit), "ignored") for edit in ignored
+                Difference(_kind_of_edit(edit, before), str(edit), "ignored", is_overridden=True)
+                for edit in ignored
             ]
             told = set(map(str, ignored))
             self._state.notes[:] = [note for note in self._state.notes if note not in told]
@@ -351,6 +358,9 @@ class Relaunch:
             differences += [
                 one for one in recorded.other_program(before, now) if one not in differences
             ]
+        if guest is not None and is_guest and not differences:
+            has_ended = self._progress(folder, config.lineage) is not Progress.UNFINISHED
+            differences += _other_folder(guest, folder) if has_ended else []
         return _Assessment(
             self._progress(folder, config.lineage) if differences else Progress.UNFINISHED,
             differences,
@@ -360,6 +370,7 @@ class Relaunch:
             guest,
             is_edited=Permission.EDITS in config.permissions
             or (before is not None and before.script != now.script),
+            branch_advice=self._branch_advice(ignored, config.lineage),
         )
 
     def _ignored(self, before: LaunchSettings | None) -> list[Edit]:
@@ -388,22 +399,23 @@ class Relaunch:
                 return Progress.EXTENDED if may_grow and self._job.can_extend else Progress.FINISHED
         return Progress.UNFINISHED
 
-    def _warning(self, found: _Assessment, config: RunConfig, step: int) -> str:
+    def _warning(self, found: _Assessment, step: int) -> str:
         lines = [f"WARNING: this launch differs from the run, which continues from step {step}:"]
         lines += [f"  {one.effect}: {one.text}" for one in found.differences]
-        flags = branch_flags(self._edits, self._now.restored)
-        if flags and config.lineage in (MAIN_LINEAGE, self._head_lineage()):
-            branch = shlex.join(["unbroken", "branch", self._directory, "--switch", *flags])
-            if not (arguments := _printable_arguments()):
-                branch += "  # and then the same command"
-            else:
-                branch += f" && unbroken run {arguments}"
-            lines += ["To apply the ignored settings from here on, stop the job and run:"]
-            lines += [f"  {branch}"]
+        lines += filter(None, [found.branch_advice])
         advice = _anew_advice("To train anew:", self._copy_to) or (
             f"To train anew, use a new run folder{' and copy_to' if self._copy_to else ''}."
         )
         return "\n".join([*lines, advice])
+
+    def _branch_advice(self, ignored: Sequence[Edit], lineage: str) -> str:
+        flags = branch_flags(ignored, self._now.restored)
+        if not flags or lineage not in (MAIN_LINEAGE, self._head_lineage()):
+            return ""
+        branch = shlex.join(["unbroken", "branch", self._directory, "--switch", *flags])
+        arguments = _printable_arguments()
+        then = f" && unbroken run {arguments}" if arguments else "  # and then the same command"
+        return f"{_TO_APPLY}\n  {branch}{then}"
 
     def _head_lineage(self) -> str:
         return find_head(self._directory, read_heads(self._directory)).lineage
@@ -412,6 +424,16 @@ class Relaunch:
 def _reason(directory: str, before: LaunchSettings | None) -> StartReason:
     """A restart that has not trained a step yet is still compared with the launch that has."""
     return start_reason(directory) if before is None else reason_after(before.launch)
+
+
+def _other_folder(guest: PendingTakeover, folder: str) -> list[Difference]:
+    """Equal commands can be different trainings, and a new folder asks for a new one."""
+    if not guest.is_download:
+        return []
+    owner = read_owner(tier_at(guest.url))
+    if owner is None or owner.folder == identity_of(folder):
+        return []
+    return [Difference(Kind.COMMAND, f"it has finished in {owner}")]
 
 
 def _is_guess() -> bool:
@@ -511,6 +533,9 @@ def _refusal(directory: str, step: int, found: _Assessment, copy_to: str | None)
     elif needed == {Permission.SPLIT}:
         template = _OTHER_SPLIT
         certain = [one for one in certain if one.kind is Kind.SPLIT]
+    elif found.progress is Progress.UNFINISHED and needed == {Permission.SETTINGS}:
+        template = _OVERRIDDEN
+        certain = [one for one in certain if one.is_overridden]
     elif all(one.kind is Kind.COMMAND for one in certain):  # such as a repaired evaluation
         template = _OTHER_COMMAND
     else:
@@ -520,6 +545,8 @@ def _refusal(directory: str, step: int, found: _Assessment, copy_to: str | None)
     )
     if arguments := _printable_arguments():
         text += f"\nThis command continues:\n  {allowing(*needed)} unbroken run {arguments}"
+    if template is _OVERRIDDEN and found.branch_advice:
+        text += f"\n{found.branch_advice}"
     return text + anew
 
 

@@ -2,6 +2,9 @@
 
 On slow storage, the wait is left to the exit of the process, so that the script's code after the
 training need not wait.
+
+A script that relies on our saves has no other copy of its result. If its last checkpoint cannot be
+written, the job waits as in any outage, and then exits with 5.
 """
 
 from __future__ import annotations
@@ -9,17 +12,23 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
 
 from unbroken.agent.client import AgentClient
+from unbroken.core.errors import GaveUp, SaveFailed
 from unbroken.core.limits import COPY_WAIT_S, PERSIST_TIMEOUT_S, REMOVAL_WAIT_S
+from unbroken.core.log import print_refusal
+from unbroken.core.options.settings import early_option
+from unbroken.core.restarts.restart_policy import OUTAGE_S
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.collectives.turned_off import has_turned_off
 from unbroken.training.connections import Connections
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.replication import wait_for_copy, wait_for_removal
 from unbroken.training.settings import RunSettings
+from unbroken.worker.attach.trainings import may_train_plain
 
 _waits: dict[tuple[int, str], Callable[[], None]] = {}
 """By process and run. A forked child inherits none."""
@@ -29,6 +38,17 @@ def finish_last_write(run_key: str) -> None:
     """Call at the exit, and before this process opens the same run again."""
     if (wait := _waits.pop((os.getpid(), run_key), None)) is not None:
         wait()
+
+
+def exit_if_given_up(end: Callable[[], None]) -> None:
+    """Run an exit handler. Python would only print its GaveUp, and exit with 0."""
+    try:
+        end()
+    except GaveUp as error:
+        print_refusal(str(error))
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+        os._exit(error.exit_code)
 
 
 class Ending:
@@ -101,13 +121,38 @@ class Ending:
             self._checkpointer.journal.end()  # the agent then cancels an older write
             self._connections.watchdog.stop()
             _waits[os.getpid(), self._run_key] = partial(self._wait_at_exit, link.hand_off())
-            atexit.register(finish_last_write, self._run_key)
+            atexit.register(exit_if_given_up, partial(finish_last_write, self._run_key))
             return
 
+        self._require_stored(link, timeout_s)
         self._wait_for_checkpoint(timeout_s)
         self._checkpointer.protection.review(step, last=True)
         self._wait_for_upkeep(link, timeout_s)
         self._checkpointer.journal.end()
+
+    def _require_stored(self, link: AgentClient, timeout_s: float) -> None:
+        """Raise GaveUp on rank 0 if the script's result cannot be stored.
+
+        A job that is asked to stop does not wait for an outage, and its exit code is not 0 anyway.
+        """
+        last = self._snapshots.pending
+        if last is None or not self._is_first_rank or self._checkpointer.is_stopping:
+            return
+        if link.has_committed(*last) or may_train_plain(self._settings.directory):
+            return
+        try:
+            link.wait_for_step(last.step, timeout_s, milestone=last.milestone)
+        except SaveFailed:
+            self._connections.watchdog.stop()
+            outage_s = early_option("launch", "outage_timeout_s")
+            wait_s = OUTAGE_S if outage_s is None else float(outage_s)
+            try:
+                link.write_again(last.step, wait_s, milestone=last.milestone)
+            except SaveFailed as error:
+                raise GaveUp(
+                    f"the training has ended, but {error}. Older checkpoints are untouched. Repair "
+                    "the cause, and run the same command again"
+                ) from error
 
     def _wait_for_checkpoint(self, timeout_s: float) -> None:
         self._connections.link.settle(self._snapshots.pending, timeout_s, aloud=self._is_first_rank)
@@ -127,6 +172,7 @@ class Ending:
 
     def _wait_at_exit(self, link: AgentClient) -> None:
         with contextlib.closing(link):
+            self._require_stored(link, PERSIST_TIMEOUT_S)
             link.settle(self._snapshots.pending, PERSIST_TIMEOUT_S, aloud=False)
             self._wait_for_upkeep(link, PERSIST_TIMEOUT_S)
 

@@ -56,7 +56,7 @@ from unbroken.training.session.causes import Cause, LostAgent, Regroup, Rejoin, 
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.compile_caches import CompileCaches
 from unbroken.training.session.context import RunContext
-from unbroken.training.session.ending import Ending, finish_last_write
+from unbroken.training.session.ending import Ending, exit_if_given_up, finish_last_write
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.grace import SAVE_SHARE_OF_GRACE, grace_period_s
 from unbroken.training.session.membership import Group
@@ -564,4 +564,5 @@ class Session:
             self.leave(error)
         else:
             self.exchange.abandon()
-            self.close(PERSIST_TIMEOUT_S if self.exchange.world_size == 1 else EXIT_TIMEOUT_S)
+            timeout_s = PERSIST_TIMEOUT_S if self.exchange.world_size == 1 else EXIT_TIMEOUT_S
+            exit_if_given_up(lambda: self.close(timeout_s))

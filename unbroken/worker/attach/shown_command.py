@@ -10,10 +10,10 @@ import sys
 from collections.abc import Sequence
 
 from unbroken.core.launch.attachment import attachment_in_force
+from unbroken.core.redaction import HIDDEN, hide_secrets
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.record.credentials import has_credentials
 
-HIDDEN = "HIDDEN"
 MAX_CHARS = 4000
 
 _SECRET_FLAG = re.compile(r"(?i)pass(?:w|phrase|$)|secret|credential|(?:token|key|auth|pwd|pin)$")
@@ -34,7 +34,7 @@ def shown(words: Sequence[str]) -> str:
     """Quote a command for a shell, and replace each value that may be a credential."""
     pairs = itertools.pairwise(["", *words])
     text = shlex.join(_without_secret(before, word) for before, word in pairs)
-    return os.fsencode(text).decode(errors="replace")[:MAX_CHARS]
+    return os.fsencode(hide_secrets(text)).decode(errors="replace")[:MAX_CHARS]
 
 
 def _without_secret(before: str, word: str) -> str:

@@ -4,8 +4,10 @@
 must not cost the user the `out/best.pt` of a real training.
 
 The program writes where it always does. Before it empties, replaces or removes an earlier file, a
-copy is kept. An earlier file that it appends to or changes in place may be another job's too, so it
-stays as it is.
+copy is kept. So it is of each file that the program names in a command, such as `cp a.pt best.pt`.
+
+An earlier file that it appends to may be another job's too, so only the program's own rows are
+taken out again. One that it changes in place stays as it is.
 """
 
 from __future__ import annotations
@@ -13,12 +15,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import filecmp
 import hashlib
 import os
+import re
 import shutil
 import sys
 import threading
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +31,10 @@ import msgspec
 
 from unbroken.core.launch.trial import PROGRESS, Trial
 from unbroken.worker.job_files.classify import Kind, is_of_kind
-from unbroken.worker.job_files.versions import VersionStore, put_back
+from unbroken.worker.job_files.versions import SMALL_BYTES, VersionStore, put_back
+from unbroken.worker.record.storage import decoded
+
+_WORD = re.compile(r"""[^\s"'=;&|<>()\0]+""")
 
 
 class Change(msgspec.Struct):
@@ -40,6 +48,14 @@ class Change(msgspec.Struct):
     path: bytes
     existed: bool
     is_output: bool = False
+
+
+class _Rows(msgspec.Struct, array_like=True):
+    """One write to the end of a file."""
+
+    path: bytes
+    offset: int
+    text: bytes
 
 
 class ChangedFiles:
@@ -70,6 +86,13 @@ class ChangedFiles:
             self._entry(path, "new").write_bytes(msgspec.msgpack.encode(change))
             self._entry(path, "new").replace(self._entry(path, "change"))
 
+    def appended(self, path: str, offset: int, text: bytes) -> None:
+        """Note that a trial has added text to a file, at this offset."""
+        if self._entry(path, "change").exists():  # it is put back or removed as a whole
+            return
+        with open(self._entry(path, "rows"), "ab") as rows:
+            rows.write(msgspec.json.encode(_Rows(os.fsencode(path), offset, text)) + b"\n")
+
     def changes(self) -> dict[str, Change]:
         """Return the changes by path, each folder after its content."""
         entries = (entry.read_bytes() for entry in self._folder.glob("*.change"))
@@ -88,10 +111,13 @@ class ChangedFiles:
                     (os.rmdir if _is_folder(path) else os.remove)(path)
         for path in (path for path, change in changes.items() if change.existed):
             kept = self._store.entry(path)
-            if os.path.lexists(kept.copy):
-                put_back(kept)
-            else:
+            if not os.path.lexists(kept.copy):
                 os.makedirs(path, exist_ok=True)
+            elif change.is_output or not _has_same_bytes(path, kept.copy):
+                put_back(kept)
+        for entry in self._folder.glob("*.rows"):
+            if writes := list(decoded(entry.read_bytes(), _Rows)):
+                _take_out(writes)
         shutil.rmtree(self._folder)
 
     def _keep(self, path: str) -> bool:
@@ -115,7 +141,7 @@ class _Watcher:
 
     def __init__(self, trial: Trial, has_trained: Callable[[], bool]) -> None:
         self._has_trained = has_trained
-        self._files = ChangedFiles(trial.files)
+        self.files = ChangedFiles(trial.files)
         self._is_restart = not trial.copies
         ours = trial.files, os.path.dirname(trial.directory)
         self._ours = tuple(map(os.path.realpath, ours))
@@ -129,6 +155,10 @@ class _Watcher:
                 self.writing(args[0], destroys=bool(args[2] & os.O_TRUNC))
             case "sqlite3.connect":
                 self.writing(args[0], destroys=False)
+            case "os.system":
+                self._running(args[:1], None)
+            case "subprocess.Popen":
+                self._running(args[1], args[2])
             case "os.mkdir":
                 self._note(_located(args[0], args[2]), destroys=False)
             case "os.link" | "os.symlink":
@@ -147,7 +177,18 @@ class _Watcher:
         if isinstance(file, str | bytes | os.PathLike):
             self._note(os.path.realpath(os.fsdecode(file)), destroys=destroys)
 
-    def _note(self, path: str, *, destroys: bool) -> None:
+    def _running(self, command: Iterable[Any], folder: Any) -> None:
+        """Keep the files that a command names, also as `cp best.pt out/` does."""
+        words = _WORD.findall(" ".join(map(os.fsdecode, command)))
+        named = [os.path.realpath(Path(os.fsdecode(folder or ""), word)) for word in words]
+        files = list(filter(os.path.isfile, named))
+        folders = filter(os.path.isdir, named)
+        files += [os.path.join(one, os.path.basename(file)) for one in folders for file in files]
+        for path in files:
+            if os.path.isfile(path) and os.access(path, os.W_OK) and _may_be_result(path):
+                self._note(path, destroys=True, is_written=False)
+
+    def _note(self, path: str, *, destroys: bool, is_written: bool = True) -> None:
         """List a path, unless it is ours, a library's or a device."""
         thread = threading.get_ident()
         if (
@@ -158,12 +199,12 @@ class _Watcher:
             return
         if not path.startswith(self._working) and is_of_kind(path, Kind.RUNTIME):
             return
-        if is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED):
+        if is_written and is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED):
             PROGRESS.events.add("save")
         self._busy_threads.add(thread)
         try:
-            is_output = self._is_restart or self._has_trained()
-            self._files.before_change(path, destroys=destroys, is_output=is_output)
+            is_output = is_written and (self._is_restart or self._has_trained())
+            self.files.before_change(path, destroys=destroys, is_output=is_output)
         finally:
             self._busy_threads.discard(thread)
 
@@ -184,6 +225,37 @@ def before_native_save(file: Any) -> None:
     if _watcher is not None:
         PROGRESS.events.add("save")
         _watcher.writing(file, destroys=True)
+
+
+def note_appended(path: str, offset: int, text: bytes) -> None:
+    """Call after the job has added text to a log."""
+    if _watcher is not None:
+        _watcher.files.appended(path, offset, bytes(text))
+
+
+def _take_out(writes: list[_Rows]) -> None:
+    """Remove the trials' lines from the end of one file. Those of other writers stay."""
+    own = Counter(b"".join(one.text for one in writes).splitlines(keepends=True))
+    with contextlib.suppress(FileNotFoundError), open(writes[0].path, "rb+") as file:
+        start = file.seek(min(one.offset for one in writes))
+        others = []
+        for line in file.readlines():
+            own[line] -= 1
+            others += [line] * (own[line] < 0)
+        file.seek(start)
+        file.write(b"".join(others))
+        file.truncate()
+
+
+def _may_be_result(path: str) -> bool:
+    """A large file with another name is taken for an input, which would be slow to copy."""
+    is_small = os.path.getsize(path) <= SMALL_BYTES and not os.access(path, os.X_OK)
+    return is_small or is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED)
+
+
+def _has_same_bytes(path: str, other: str) -> bool:
+    is_plain = os.path.isfile(path) and not (os.path.islink(path) or os.path.islink(other))
+    return is_plain and filecmp.cmp(path, other, shallow=False)
 
 
 def _located(name: Any, folder_fd: int | None) -> str:

@@ -32,8 +32,11 @@ from unbroken.worker.record.entries import Appended, Entry, Opened, Rewritten, i
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
-MAX_LOGS = 64
+MAX_LOGS = 1024
 """A rank follows the logs that it has opened last. The others may get a step twice."""
+
+MAX_WRITTEN_WHOLE = 64
+"""Beyond so many followed files, those that were written whole and closed are forgotten."""
 
 MAX_CUT_BYTES = 64 << 20
 """More than this is data, not the rows of repeated steps. It is left as it is."""
@@ -69,6 +72,10 @@ class _Log:
         """Add a file object, and forget the closed ones."""
         # Another thread's `flush` may be reading the old set.
         self.files = weakref.WeakSet([*(one for one in self.files if not one.closed), file])
+
+    @property
+    def is_closed(self) -> bool:
+        return all(file.closed for file in list(self.files))
 
     @property
     def is_exclusive(self) -> bool:
@@ -201,6 +208,8 @@ class Logs:
         """Begin to follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
+        if log is None and len(self._logs) >= MAX_WRITTEN_WHOLE:
+            self._make_room()
         is_rewritten = not appends or self.tallies.has_shrunk(path, size)
         if log is not None and log.recorded_section >= 0 and is_rewritten and is_training(section):
             self._storage.add(Rewritten(path, step))
@@ -209,8 +218,6 @@ class Logs:
         log.add(file)
         self.tallies.count(path, file, size, appends=appends)
         self._logs[path] = log
-        if len(self._logs) > MAX_LOGS:
-            self._forget_one()
         if self._is_replaying and path in self._earlier:
             self._before_set_up.setdefault(path, (size, self.tallies.num_bytes(path)))
             log.recorded_section = 0
@@ -253,13 +260,14 @@ class Logs:
         cast(TextIO, file).buffer.write(text[:size])
         file.flush()
 
-    def _forget_one(self) -> None:
-        """Stop following one file: preferably one that was written whole and is closed."""
-        closed = [
-            path for path, log in list(self._logs.items()) if all(file.closed for file in log.files)
-        ]
-        written_whole = [path for path in closed if self._logs[path].recorded_section < 0]
-        self._forget(next(iter(written_whole or closed or self._logs)))
+    def _make_room(self) -> None:
+        """Stop following the files that are no logs, and the oldest log if there are too many."""
+        for path, log in list(self._logs.items()):
+            if log.recorded_section < 0 and log.is_closed:
+                self._forget(path)
+        if len(self._logs) >= MAX_LOGS:
+            closed = (path for path, log in list(self._logs.items()) if log.is_closed)
+            self._forget(next(closed, next(iter(self._logs))))
 
     def _forget(self, path: str) -> None:
         self._logs.pop(path, None)

@@ -5,6 +5,9 @@ the restart would take them for the whole. So a process lists each file from its
 closing, with a copy of the previous version if there is one. The next start of that program on this
 host puts the previous versions back, and moves the new files aside until it has made them again.
 
+The node may be lost with that list. So the new files are listed in the run folder too, for the
+process that takes this rank on another host.
+
 A cache may also be a folder. The files in a new folder therefore stay on the list of a training
 program's first set-up, until that reads one of them, goes on to write elsewhere or opens its run.
 
@@ -25,7 +28,7 @@ from typing import IO, Any
 
 from msgspec.structs import replace
 
-from unbroken.core.host.os import is_alive
+from unbroken.core.host.os import hostname, is_alive
 from unbroken.core.log import logger
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.versions import (
@@ -59,6 +62,8 @@ class UnfinishedWrites:
         self._call = call
         self._pid = os.getpid()
         self._store: VersionStore | None = None
+        self._in_run_folder: VersionStore | None = None
+        self._has_listed_there = False
         self._open: set[str] = set()
         self._interrupted: set[str] = set()
         self.in_new_folders: dict[str, set[str]] = {}
@@ -86,16 +91,28 @@ class UnfinishedWrites:
             listed = self.in_new_folders.setdefault(new_folder, set())
             # A final slash stands for a folder alone. Without one, all its files count too.
             names = {new_folder + os.sep, path if len(listed) < MAX_FILES else new_folder}
-            store.note_absent(names)
+            self._note_absent(names)
             listed |= names
         elif status is None:
-            store.note_absent({path})
+            self._note_absent({path})
         elif path not in store.files:
             if not 0 < status.st_size <= SMALL_BYTES or os.path.islink(path):
                 return False
             store.add_copy(store.describe(path, status))
         self._open.add(path)
         return True
+
+    @property
+    def _lists(self) -> list[VersionStore]:
+        return [one for one in (self._store, self._in_run_folder) if one is not None]
+
+    def _note_absent(self, paths: set[str]) -> None:
+        if self._in_run_folder is not None and not self._has_listed_there:
+            self._has_listed_there = True
+            with contextlib.suppress(OSError):  # the run may not exist yet
+                os.makedirs(os.path.dirname(self._in_run_folder.folder), exist_ok=True)
+        for listed in self._lists:
+            listed.note_absent(paths)
 
     def end_on_close(self, path: str, file: IO[Any]) -> None:
         """Have `end` called when the file is closed.
@@ -123,8 +140,10 @@ class UnfinishedWrites:
         self._interrupted.discard(path)
         if not any(path in listed for listed in self.in_new_folders.values()):
             self._drop({path})
-        elif self._store is not None and path in self._store.files:
-            self._store.note([replace(self._store.files[path], is_closed=True)])
+            return
+        for listed in self._lists:
+            if path in listed.files:
+                listed.note([replace(listed.files[path], is_closed=True)])
 
     def end_folders(self, folders: Iterable[str]) -> None:
         """Note that new folders are complete, because the set-up uses them or has gone on."""
@@ -140,10 +159,19 @@ class UnfinishedWrites:
             self._drop(set(self._store.files))
             self.in_new_folders = {}
             self._open = set()
+        self._tidy_run_folder()
+
+    def _tidy_run_folder(self) -> None:
+        listed = self._in_run_folder
+        if self._has_listed_there and listed is not None and not listed.files:
+            self._has_listed_there = False
+            if os.getpid() == self._pid:
+                listed.remove()
 
     def _drop(self, paths: set[str]) -> None:
-        if self._store is not None and os.getpid() == self._pid:
-            self._store.drop(paths)
+        if os.getpid() == self._pid:
+            for listed in self._lists:
+                listed.drop(paths)
 
     def _at_exit(self) -> None:
         """After an orderly exit, keep only the writes listed that an exception has interrupted."""
@@ -154,6 +182,7 @@ class UnfinishedWrites:
             self._drop(self._store.files.keys() - self._interrupted)
             if not self._store.files:
                 self._store.remove()
+        self._tidy_run_folder()
 
     def undo(self, store: str) -> None:
         """Take back the writes of this program's dead processes. Call at a start.
@@ -161,7 +190,7 @@ class UnfinishedWrites:
         The list of a live process is left alone, because that may be training meanwhile.
 
         Args:
-            store: The folder for the unfinished files.
+            store: The folder for this rank's unfinished files, in the run folder.
         """
         if os.path.isdir(store):  # the last start has failed before it made them again
             self._displace(store)
@@ -174,6 +203,11 @@ class UnfinishedWrites:
                 launch, _, pid = os.path.basename(folder).rpartition("-")
                 if int(pid) == self._pid or not is_alive(int(pid)):
                     self._undo(VersionStore(folder), store, is_recent=launch == self._launch)
+        for folder in glob.glob(f"{glob.escape(store)}@*@*"):
+            _, host, pid = folder.rsplit("@", 2)
+            if host != hostname() or int(pid) == self._pid or not is_alive(int(pid)):
+                self._undo(VersionStore(folder), store, is_recent=False)
+        self._in_run_folder = VersionStore(f"{store}@{hostname()}@{self._pid}", is_lasting=True)
 
     def _undo(self, listed: VersionStore, store: str, *, is_recent: bool) -> None:
         """Take back the writes on one list. With `is_recent`, it is from this launch."""

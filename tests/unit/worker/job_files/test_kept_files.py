@@ -517,6 +517,21 @@ def test_I28_a_start_leaves_the_rewrite_of_a_live_process_alone(tmp_path, monkey
     assert answers.read_text() == ""
 
 
+def test_a_file_that_a_lost_node_was_writing_is_moved_aside_on_another(tmp_path, monkeypatch):
+    store, rows, done = str(tmp_path / "run/kept/unfinished"), tmp_path / "rows", tmp_path / "done"
+    with monkeypatch.context() as lost_node:
+        lost_node.setattr("unbroken.worker.job_files.unfinished.hostname", lambda: "lost")
+        lost_node.setattr(os, "getpid", os.getppid)
+        writes = UnfinishedWrites(str(tmp_path / "lost"), "", lambda _: None)
+        writes.undo(store)
+        for path in (done, rows):
+            writes.begin(str(path))
+            path.write_text("some")
+        writes.end(str(done))
+    UnfinishedWrites(str(tmp_path / "spare"), "", lambda _: None).undo(store)
+    assert (rows.exists(), done.exists()) == (False, True)
+
+
 def test_a_kill_between_a_row_and_its_count_leaves_it_once(job):
     with job.start():
         os.mkdir("out")

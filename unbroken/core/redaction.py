@@ -1,0 +1,64 @@
+"""The one filter for secrets in what unbroken prints, journals or sends.
+
+It hides a value with a credential's name (`--hf_token X`, `"password": "X"`), the user information
+and signatures of a URL, and tokens of well-known forms. A value that this process was given under
+such a name, as an argument or a variable, is hidden wherever it appears.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import sys
+from typing import Any
+
+HIDDEN = "HIDDEN"
+
+MIN_CHARS = 8
+"""A shorter value could be any word or number of a message."""
+
+_NAME = (
+    r"(?:passw(?:or)?d|passphrase|secret|credentials?|token|(?:api|access|secret|account)[_-]?key)"
+)
+_SECRET_NAME = re.compile(rf"(?i){_NAME}$")
+_NAMED = re.compile(rf"""(?i){_NAME}["']?(?:\s?[=:]\s?| )["']?([^\s"',;&]{{{MIN_CHARS},}})""")
+_SHAPED = re.compile(
+    r"(?<=://)[^/\s:@]*:[^/\s]+(?=@)|\bhf_[A-Za-z0-9]{30,}|\bsk-[\w-]{32,}|\bgh[pousr]_\w{30,}|"
+    r"(?<=[Bb]earer )[\w.~+/=-]{16,}|(?<=[?&]sig=)[^&\s]+|(?<=Signature=)[^&\s]+"
+)
+_ORDINARY = re.compile(r"[a-z_.-]+|[A-Z_]+|[\d.]+|[<\[$].*|[./~].*")
+"""A word, a constant, a number, a special token or variable, or a path."""
+
+
+def hide_secrets(text: str) -> str:
+    """Return `text` with `HIDDEN` in place of each secret."""
+    if len(text) < MIN_CHARS:
+        return text
+    values = {*_given(tuple(sys.argv), len(os.environ)), *_NAMED.findall(text)}
+    for value in sorted(filter(_may_be_secret, values), key=len, reverse=True):
+        text = text.replace(value, HIDDEN)
+    return _SHAPED.sub(HIDDEN, text)
+
+
+@functools.lru_cache(maxsize=1)
+def _given(arguments: tuple[str, ...], num_variables: int) -> list[str]:
+    """Return this process's secrets. It looks again when variables are added, as by a `.env`."""
+    variables = [value for name, value in os.environ.items() if _SECRET_NAME.search(name)]
+    return variables + _NAMED.findall(" ".join(arguments))
+
+
+def _may_be_secret(value: str) -> bool:
+    return len(value) >= MIN_CHARS and not _ORDINARY.fullmatch(value.rstrip(".:)"))
+
+
+def hide_in_values(value: Any) -> Any:
+    """Like `hide_secrets`, for each text in nested dicts and lists."""
+    match value:
+        case str():
+            return hide_secrets(value)
+        case dict():
+            return {name: hide_in_values(inner) for name, inner in value.items()}
+        case list():
+            return list(map(hide_in_values, value))
+    return value
