@@ -157,7 +157,7 @@ def test_a_scaler_goes_on_where_it_was(tmp_path: Path) -> None:
     train(tmp_path / "run", 1, scaler=scaler_at(256.0, 1998))
     end_agent(tmp_path / "run")
     fresh = torch.amp.GradScaler("cpu")
-    train(tmp_path / "run", 2, scaler=fresh)
+    train(tmp_path / "run", 2, scaler=fresh, if_changed="settings")
     assert (fresh.get_scale(), fresh._get_growth_tracker()) == (512.0, 0), (
         "a fresh one would be at 65536"
     )

@@ -205,7 +205,7 @@ def test_I13_what_an_optimizer_keeps_besides_parameters_state_comes_back(
     resumes(tmp_path, make)
 
 
-def test_options_that_the_checkpoint_overrides_are_told(
+def test_options_that_the_checkpoint_overrides_are_refused(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     def make(lr: float) -> Parts:
@@ -214,11 +214,8 @@ def test_options_that_the_checkpoint_overrides_are_told(
 
     life(tmp_path / "run", 1, lambda: make(0.1))
     assert "is not used" not in capfd.readouterr().err
-    life(tmp_path / "run", 2, lambda: make(0.5))
-    assert (
-        "optimizer: lr=0.5 in the script is not used, the checkpoint has 0.1"
-        in capfd.readouterr().err
-    )
+    with pytest.raises(unbroken.Refused, match=r"lr=0\.5 in the script is not used, .* has 0\.1"):
+        life(tmp_path / "run", 2, lambda: make(0.5))
 
 
 @pytest.mark.parametrize("what", ["optimizer", "scheduler"])

@@ -333,12 +333,12 @@ def test_a_refused_update_is_journalled_and_the_loss_scale_kept(tmp_path: Path) 
     assert 0 < unbroken.open(tmp_path / "run").certify().num_skipped < STEPS
 
 
-def test_a_request_to_stop_ends_training_at_the_boundary_with_exit_code_0(
+def test_a_request_to_stop_ends_training_at_the_boundary_with_exit_code_143(
     plain: Any, tmp_path: Path
 ) -> None:
     with pytest.raises(SystemExit) as caught:
         train(tmp_path / "run", Breaks(9, signal.SIGTERM))
-    assert caught.value.code == 0
+    assert caught.value.code == 143
     assert unbroken.open(tmp_path / "run").steps()[-1].step == 5, (
         "the step that was under way is finished"
     )

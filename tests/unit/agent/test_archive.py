@@ -16,6 +16,7 @@ from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
 from tests.rigs.tiny_run import end_agent, flip
 from tests.rigs.waiting import wait_until
+from unbroken.agent.write_gate import StorageFailed
 from unbroken.core.errors import NoCheckpoint, Refused, SaveFailed, UnbrokenError
 from unbroken.core.host import mounts
 from unbroken.core.ports import arm
@@ -173,12 +174,13 @@ def test_the_golden_list_is_read():
     assert {one.url for one in listed.values()} == {"s3://bucket/run"}
 
 
-def test_milestones_that_meet_an_outage_are_written_after_it(tmp_path):
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space"), StorageFailed("No margin")])
+def test_milestones_that_meet_an_outage_are_written_after_it(tmp_path, error):
     training, failures = Training(tmp_path, "off"), iter(range(3))
 
     def fill_disk():
         if next(failures, None) is not None:
-            raise OSError(errno.ENOSPC, "No space left on device")
+            raise error
 
     def begin_outage(step):
         if step == 2:
@@ -254,5 +256,5 @@ def test_a_bare_mount_point_does_not_become_the_archive(tmp_path, monkeypatch):
 
 def test_the_launcher_refuses_a_copy_inside_the_run_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("UNBROKEN_COPY_TO", f"file://{tmp_path}/run/backup")
-    run_command("run", "--attach", tmp_path / "run", "--", "true", code=2)
+    assert run_command("run", "--attach", tmp_path / "run", "--", "true").returncode == 2
     assert not (tmp_path / "run").exists()

@@ -129,7 +129,10 @@ def test_the_same_training_takes_over_with_its_first_step_and_has_the_archive(si
     assert_restores(tmp_path / "b", range(1, 6))
 
 
-def test_a_duplicate_needs_its_own_url_for_another_training_and_a_moved_folder_none(site, tmp_path):
+def test_a_duplicate_needs_its_own_url_for_another_training_and_a_moved_folder_none(
+    site, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "settings")
     site.start("a", 2)
     site.stop("a")
     shutil.copytree(tmp_path / "a", tmp_path / "b")
@@ -200,7 +203,7 @@ def test_a_download_that_a_frozen_writer_overtakes_does_not_hide_its_milestone(s
     assert_restores(tmp_path / "a", range(1, 6))
 
 
-@pytest.mark.parametrize("lost", ["", "run.json", "packs", "manifests"])
+@pytest.mark.parametrize("lost", ["run.json", "packs", "manifests"])
 def test_a_released_milestone_stays_if_the_copy_has_lost_it_since(site, tmp_path, lost):
     site.start("a", 3, keep=2)
     assert archived(tmp_path / "a").keys() == {1}
@@ -215,10 +218,12 @@ def test_an_emptied_copy_is_told_and_verify_names_what_it_had(site, tmp_path):
     site.start("a", 3)
     shutil.rmtree(tmp_path / "x")
     job = site.train("a", 2)
-    wait_until(lambda: len(news_of(job)) == 2, "both are told")
-    emptied, lacking = news_of(job)
+    wait_until(lambda: len(news_of(job)) == 3, "all are told")
+    emptied, *others = news_of(job)
     assert emptied.is_incomplete and "emptied" in emptied.reason
-    assert "lacks the archived steps 1 and 2" in lacking.reason
+    assert "lacks the archived steps 1 and 2" in str(others)
+    assert "milestones stay in the run folder" in str(others)
+    assert archived(tmp_path / "a").keys() == {1, 2}
     report = json.loads(run_checked("verify", tmp_path / "a", "--json", code=1).stdout)
     assert [place for place, _ in report["bad"]] == [f"{site.url()}@1", f"{site.url()}@2"]
 

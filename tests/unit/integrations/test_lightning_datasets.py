@@ -105,9 +105,12 @@ def test_a_loader_with_an_older_data_set_than_the_modules_is_not_verified(direct
     assert "model.problems" in str(reasons(directory))
 
 
-def test_a_data_set_with_too_many_records_is_named_before_any_restart(directory, caplog):
-    fit(directory, [], lambda crash_at: Regenerating(crash_at, rows=3000))
-    assert "model.problems has changed and cannot be saved" in caplog.text
+def test_a_data_set_with_thousands_of_records_is_saved(directory):
+    def make(crash_at):
+        return Regenerating(crash_at, rows=3000)
+
+    assert fit(directory, [7], make) == fit(None, [], make)
+    assert reasons(directory) == []
 
 
 def test_a_layers_running_mean_may_begin_as_none(directory):

@@ -214,7 +214,7 @@ def test_a_training_with_odd_values_resumes_to_the_plain_weights(train, director
     assert "turned off" not in said.text and "not protected" not in said.text
 
 
-def test_an_attached_loop_with_odd_values_in_its_history_resumes(directory, said):
+def test_an_attached_loop_with_odd_values_in_its_history_resumes_with_consent(directory, said):
     script = Script(
         directory.parent,
         f"""
@@ -226,7 +226,8 @@ def test_an_attached_loop_with_odd_values_in_its_history_resumes(directory, said
         """,
     )
     assert script.attached(fail_after=CRASH_AFTER + 1, every=1) is None
-    resumed = script.attached()
+    assert "history could not be restored" in script.refusal()
+    resumed = script.allowing("lost")
     assert script.num_updates == STEPS - CRASH_AFTER
     assert resumed == script.plain()
     assert "history[0]['sparse'] cannot be saved" in said.text

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -77,7 +76,7 @@ def test_a_file_that_a_command_of_the_script_replaces_comes_back(tmp_path, monke
     inode = os.stat("last.pt").st_ino
     trial = Trial(directory="trials/1", kill_step=4, last_step=8, files="list")
     _Watcher(trial, lambda: True).audit("os.system", (command.encode(),))
-    subprocess.run(["sh", "-c", command], check=True)
+    Path("out/best.pt").write_text("what the command has left")
     ChangedFiles("list").put_back(keeps_caches=True)
     assert Path("out/best.pt").read_text() == "out/best.pt"
     assert os.stat("last.pt").st_ino == inode

@@ -212,8 +212,7 @@ class JobLogs:
             _kept.reached(files.record.completed())
         if files.is_replaying:
             return self._saved
-        lengths, saved = files.record.call(files.snapshot) or ([], None)
-        temporary = files.record.call(files.temporary.keep) or []
+        lengths, saved, temporary = files.record.call(files.snapshot) or ([], None, [])
         if saved is not None or temporary:
             return msgspec.msgpack.encode(_Saved(lengths, saved or SavedFiles(), temporary))
         return msgspec.msgpack.encode(lengths) if lengths else b""

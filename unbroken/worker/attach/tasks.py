@@ -74,6 +74,8 @@ def numeric_arguments() -> dict[str, float]:
                 is_setting = type(number) in (int, float) and abs(number) < _MAX_SETTING
                 if is_setting and type(key) is str and not _OF_THE_PROCESS.search(key):
                     found.setdefault(key, number)
+        if frame.f_code.co_name == "<module>":
+            break  # the rest only runs the script
     return dict(islice(found.items(), MAX_ITEMS))
 
 

@@ -486,15 +486,15 @@ class JobFiles:
         has_results = any(output.section for output in self.outputs.earlier.values())
         return self.logs.has_any_to_resume or self.undo.has_earlier or has_results
 
-    def snapshot(self) -> tuple[list[Length], SavedFiles | None]:
-        """Return what a snapshot holds of the job's logs, and of its other files."""
+    def snapshot(self) -> tuple[list[Length], SavedFiles | None, list[str]]:
+        """Return what a snapshot holds of the job's logs, other files and temporary files."""
         section, step = self.record.moment
         self.unfinished.end_all()
         was_undone = bool(self.undo.unavailable)
         saved = self.undo.saved(step, lambda: int(unix_time(SystemClock()) * 1e9))
         if was_undone:
             self.on_view_change()
-        return self.logs.lengths(section, step), saved
+        return self.logs.lengths(section, step), saved, self.temporary.keep()
 
     def resume_outputs(
         self, lengths: list[Length], saved: SavedFiles, *, is_early: bool, last_step: int

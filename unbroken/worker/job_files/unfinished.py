@@ -159,7 +159,8 @@ class UnfinishedWrites:
             self._drop(set(self._store.files))
             self.in_new_folders = {}
             self._open = set()
-        self._tidy_run_folder()
+        if self._has_listed_there:
+            self._tidy_run_folder()
 
     def _tidy_run_folder(self) -> None:
         listed = self._in_run_folder

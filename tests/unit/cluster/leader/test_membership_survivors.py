@@ -71,17 +71,19 @@ def test_without_a_spare_an_elastic_job_restarts_smaller():
     assert job.run(5).lost == () and starts(job) == {"a": 2, "c": 2}
 
 
-def test_a_spare_of_another_size_restarts_all_and_a_healthy_one_is_preferred():
+def test_a_healthy_spare_is_preferred_and_one_of_another_size_gets_no_seat():
     job = job_of("abc", options=Options(same_step=100))
     job.add("d", workers=1)
     job.add("e", risk=2)
     job.add("f")
     job.run(2)
-    for victim in "bcf":
-        assert starts(job)["a"] == 1
+    for victim in "bc":
         job.exited.add(victim)
         job.run(5)
-    assert job.order == ["a", "d", "e"] and starts(job)["a"] == 2
+    assert job.order == ["a", "f", "e"] and starts(job)["a"] == 1
+    job.exited.add("f")
+    job.run(5)
+    assert "d" not in job.order
 
 
 def test_one_node_that_cannot_stay_restarts_all_and_counts_once():

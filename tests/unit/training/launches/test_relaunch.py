@@ -1,7 +1,10 @@
 """A launch never saves another experiment's weights, and names what it does not apply (I29)."""
 
 import contextlib
+import errno
 import importlib
+import itertools
+import math
 import shlex
 import sys
 
@@ -15,6 +18,7 @@ from tests.rigs.paths import ROOT
 from tests.rigs.recorded import RecordedJob
 from tests.rigs.tiny_run import end_agent
 from unbroken.core.options.permissions import EVERYTHING, Permission
+from unbroken.core.ports import arm
 from unbroken.same_training.inputs import arguments_by_name
 from unbroken.same_training.rule import Action, Difference, Kind, Progress, Start, decide, lacking
 from unbroken.same_training.settings import (
@@ -36,10 +40,10 @@ ACTIONS = {"w": Action.WARN, "a": Action.BEGIN_ANEW, "r": Action.REFUSE}
 @pytest.mark.parametrize(
     ("progress", "of_trainers", "of_own_loops"),
     [
-        (Progress.UNTRAINED, "aaaaaa", "aaaaaa"),
-        (Progress.UNFINISHED, "wwwrrr", "wwwwwr"),
-        (Progress.EXTENDED, "wwrrrr", "wwwwwr"),
-        (Progress.FINISHED, "wrrrwr", "wrrrwr"),
+        (Progress.UNTRAINED, "aaaaaaa", "aaaaaaa"),
+        (Progress.UNFINISHED, "wwwrrrr", "wwwwwrr"),
+        (Progress.EXTENDED, "wwrrrrr", "wwwwwrr"),
+        (Progress.FINISHED, "wrrrwrr", "wrrrwrr"),
     ],
 )
 def test_the_rule_for_each_kind_of_difference(progress, of_trainers, of_own_loops):
@@ -273,8 +277,12 @@ def test_steps_that_no_checkpoint_holds_count_if_a_local_disk_may_have_them(
     if has_local_disk:
         monkeypatch.setenv("UNBROKEN_LOCAL_DISK", str(tmp_path / "disk"))
     launch(0.1)
-    launch(0.2)
-    assert ("begins anew" in capfd.readouterr().err) == (not (has_local_disk and num_steps))
+    if has_local_disk and num_steps:
+        with pytest.raises(unbroken.Refused):
+            launch(0.2)
+    else:
+        launch(0.2)
+        assert "begins anew" in capfd.readouterr().err
 
 
 def test_I29_a_finished_run_is_refused_each_time(driver, tmp_path, monkeypatch):
@@ -314,22 +322,47 @@ def test_the_arguments_of_a_ray_worker_are_no_settings(launch, capfd):
     assert "WARNING" not in capfd.readouterr().err
 
 
-def test_I29_the_command_that_has_finished_a_run_still_resumes_it(driver, tmp_path, capfd):
+def test_I29_the_command_that_has_finished_a_run_still_resumes_it(
+    driver, tmp_path, capfd, monkeypatch
+):
     train(driver, tmp_path / "run", crashes_at=4)
-    finished = train(driver, tmp_path / "run", lr=0.04)
+    with monkeypatch.context() as consent:
+        consent.setenv("UNBROKEN_IF_CHANGED", "settings")
+        finished = train(driver, tmp_path / "run", lr=0.04)
     assert finished == train(driver, tmp_path / "new") == train(driver, tmp_path / "run", lr=0.04)
     assert capfd.readouterr().err.count("ignored: optimizer: initial_lr=0.04") == 2
 
 
-def test_I29_the_warnings_command_applies_the_setting(driver, tmp_path, capfd):
+def test_I29_an_overridden_setting_is_refused_with_the_command_that_applies_it(
+    driver, tmp_path, capfd
+):
     train(driver, tmp_path / "run", crashes_at=4)
-    train(driver, tmp_path / "run", lr=0.04, crashes_at=4)
-    said = capfd.readouterr().err
-    assert said.count("WARNING") == 1
-    (line,) = (one for one in said.splitlines() if "unbroken branch" in one)
+    with pytest.raises(unbroken.Refused) as refused:
+        train(driver, tmp_path / "run", lr=0.04)
+    (line,) = (one for one in str(refused.value).splitlines() if "unbroken branch" in one)
     end_agent(tmp_path / "run")
     result = run_command(*shlex.split(line, comments=True)[1:])
     assert result.returncode == 0, result.stderr
     _, last_rate = train(driver, tmp_path / "run", lr=0.04)
     said = capfd.readouterr().err
     assert last_rate == 0.04 / 4 and "Resumed from step 4" in said and "WARNING" not in said
+
+
+@pytest.mark.parametrize("num_failures", [3, math.inf])
+def test_a_last_save_waits_for_an_outage_and_then_fails_the_job(
+    driver, tmp_path, monkeypatch, num_failures
+):
+    writes = itertools.count()
+
+    def fill_disk():
+        if 0 < next(writes) <= num_failures:  # step 0 is stored
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setenv("UNBROKEN_OUTAGE_TIMEOUT_S", "60" if num_failures == 3 else "0.1")
+    arm("drain.written", fill_disk)
+    try:
+        with contextlib.nullcontext() if num_failures == 3 else pytest.raises(unbroken.GaveUp):
+            train(driver, tmp_path / "run", steps=1)
+        assert unbroken.open(tmp_path / "run").steps()[-1].step == (num_failures == 3)
+    finally:
+        arm("drain.written", None)

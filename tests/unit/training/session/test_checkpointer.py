@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 from tests.rigs.agent_end import AgentEnd, HandClock, Said
 from tests.rigs.cost_clock import CLOCK
 from tests.rigs.step_rank import CPU, stack_of
-from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
+from unbroken.core.errors import GaveUp, SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.journal.events import STOPPED
 from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.limits import MAX_ATTEMPTS
@@ -445,12 +445,8 @@ def test_a_run_resumed_from_memory_is_durable_before_it_closes(
             yield from news
 
     one = make_rig(answer, source="memory", step=4)
-    with pytest.warns(SaveWarning) as caught:
+    with pytest.warns(SaveWarning), pytest.raises(GaveUp, match="step 4 was not saved: no space"):
         one.close(5.0)
-    assert (
-        str(caught[-1].message)
-        == "the checkpoint of step 4 was not saved: no space; older checkpoints are untouched"
-    )
 
 
 # -- another agent ---------------------------------------------------------------------------------
