@@ -210,7 +210,7 @@ def _kill_at(last: int, point: str = "") -> None:
         register_module_forward_hook(pass_one)
 
 
-def _be_rank(train: Callable[..., str], rank: int, port: int, told: int, job: list[Any]) -> None:
+def _be_rank(train: Callable[..., str], rank: int, port: int, told_fd: int, job: list[Any]) -> None:
     folder, num_ranks, kill, options, settings = job
     os.environ |= settings
     os.environ |= {
@@ -230,7 +230,7 @@ def _be_rank(train: Callable[..., str], rank: int, port: int, told: int, job: li
     try:
         text = train(folder, **options)
         if rank == 0:
-            os.write(told, text.encode())
+            os.write(told_fd, text.encode())
         code = 0
     except BaseException:
         traceback.print_exc()

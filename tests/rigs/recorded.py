@@ -146,4 +146,4 @@ class RecordedJob:
         key = section, step = self.record.section, self.step
         self._last_steps[section] = max(step, self._last_steps.get(section, 0))
         self.record.call(self.files.background.reached, Boundary(self.step, is_late=True))
-        self.snapshots[key], self.saved_files[key] = self.record.call(self.files.snapshot)
+        self.snapshots[key], self.saved_files[key], _ = self.record.call(self.files.snapshot)

@@ -555,7 +555,8 @@ class SnapshotRegistry:
         Its snapshot stays held, and no later one is written before it. If the job dies meanwhile,
         it therefore resumes from an earlier step, and takes the milestone again.
         """
-        return outcome.is_outage and (outcome.cut.milestone or _stamp(outcome.cut) == self._final)
+        is_awaited = _stamp(outcome.cut) == self._final and self.has_workers()
+        return outcome.is_outage and (outcome.cut.milestone or is_awaited)
 
     def _plan_retry(self, outcome: Outcome) -> None:
         stamp = _stamp(outcome.cut)

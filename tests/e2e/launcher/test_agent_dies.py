@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+import unbroken
 from tests.rigs.fake_trainer import prepared_agent
 from tests.rigs.tiny_run import agent_pid, commits, end_agent, loss_of, open_run
 from tests.rigs.waiting import kill, wait_until
 from unbroken.agent import client as agent_client
-from unbroken.core.errors import SaveWarning
 
 pytestmark = [
     pytest.mark.long,
@@ -94,8 +94,8 @@ def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
     monkeypatch.setattr(agent_client, "WAIT_NEWS_S", 0.2)
     run = open_run(directory, total_steps=3, lose_at_most="100 steps")
     pid = 0
-    with pytest.warns(
-        SaveWarning, match="step 3 is not known to be durable: the node agent does not answer"
+    with pytest.raises(
+        unbroken.GaveUp, match="step 3 is not known to be durable: the node agent does not answer"
     ) as told:
         for batch in run:
             for micro in batch:
@@ -104,7 +104,7 @@ def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
             if run.completed == 3:
                 pid = agent_pid(directory) or 0
                 freeze_agent(pid, monkeypatch)
-    assert "older checkpoints are untouched" in str(told[-1].message)
+    assert "Older checkpoints are untouched" in str(told.value)
     words = (
         "waiting until the checkpoint of step 3 is durable, for at most 1800 s (2 s if the node "
         "agent does not answer)"

@@ -117,8 +117,8 @@ def _steps(directory: Path) -> int:
 
 
 @pytest.mark.real
-def test_I9_a_disk_that_fills_up_does_not_end_the_run(tmp_path: Path) -> None:
-    """8 MB of tmpfs under the run folder: saves fail, are listed, and the run ends well."""
+def test_I9_a_disk_that_fills_up_ends_the_run_only_at_its_last_save(tmp_path: Path) -> None:
+    """8 MB of tmpfs under the run folder: saves fail, the training goes on, and then gives up."""
     mount = tmp_path / "small"
     mount.mkdir()
     done = subprocess.run(
@@ -131,10 +131,11 @@ def test_I9_a_disk_that_fills_up_does_not_end_the_run(tmp_path: Path) -> None:
     try:
         filler = mount / "filler"
         filler.write_bytes(b"\0" * ((8 << 20) - (400 << 10)))
-        process = launch(mount / "run", 12, ranks=3, TORTURE_INTERVAL="1 steps")
+        process = launch(
+            mount / "run", 12, ranks=3, TORTURE_INTERVAL="1 steps", UNBROKEN_OUTAGE_TIMEOUT_S="1"
+        )
         code, _, err = finish(process)
-        assert code == 0, err
-        assert "were not saved" in err or "not saved" in err, err
+        assert code == 5 and "the checkpoint of step 12 was not durable" in err, err
         assert "No space left" in err, err
         filler.unlink()
         archive = unbroken.open(str(mount / "run"))

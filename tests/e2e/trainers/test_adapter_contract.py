@@ -172,7 +172,8 @@ def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_
     for passes in (1, 4 * per_step + 1):
         assert trainings.run(tmp_path / "job", kill=(0, passes, "step.forward"), **options) is None
     for _ in range(2):
-        assert trainings.run(tmp_path / "job", **options)["weights"] == finished[1]["weights"]
+        result = trainings.run(tmp_path / "job", **options)
+        assert result.get("weights") == finished[1]["weights"], result
     end_agent(tmp_path / "job/run")
     assert [step for step, _ in starts(tmp_path / "job/run")] == [0, 0, 4, STEPS]
     assert newest(tmp_path / "job/run") == newest(finished[0] / "run")

@@ -49,6 +49,8 @@ def audited_changes(
     graph: ObjectGraph, is_left_out: Callable[[str], bool], free_s: float = SNAPSHOT_S
 ) -> bytes:
     """Scan, and return a copy of all that has changed, or b"". See `Audit.scan`."""
+    if not graph.audit.watches:
+        return b""
     changes = _Changes(doubtful=graph.audit.scan(free_s, is_left_out))
     encoder = _InlineEncoder(graph)
     for path, watch in graph.audit.watches.items():

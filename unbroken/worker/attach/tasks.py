@@ -28,7 +28,7 @@ _POOLS = ("multiprocessing.pool", "concurrent.futures.process", "joblib.external
 _SEARCHES = ("optuna", "hyperopt", "skopt", "bayes_opt", "nevergrad", "smac", "ax")
 _MAX_SETTING = 10**9
 """A larger number may be a time or an address."""
-_OF_THE_PROCESS = re.compile(r"^_|(?:^|_)(?:port|addr|gpu|device|pid|time|worker|resume)(?:$|_)")
+_OF_THE_PROCESS = re.compile(r"^_|(?:^|_)(?:port|addr|gpu|device|pid|fd|time|worker|resume)(?:$|_)")
 _RANDOM_NAME = re.compile(r"/tmp[\w]{8}\b|[0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8}")
 
 
