@@ -158,7 +158,7 @@ LAUNCH = Table(
             default=None,
             help=(
                 'After a stop signal to one worker or launcher, "stop" the job, or let that part '
-                '"leave" and be replaced.'
+                '"leave" and be replaced. Given "stop", a stopped job exits with 0.'
             ),
             check=choice("stop", "leave"),
         ),

@@ -169,7 +169,7 @@ class FollowedRun:
         A larger `num` extends a finished run.
 
         After SIGTERM or SIGUSR1, the current step is finished and saved, and the process exits with
-        0.
+        128 plus the signal's number.
         """
         self._require_open()
         self._stop.install()

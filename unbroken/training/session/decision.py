@@ -1,4 +1,4 @@
-"""Decide whether a start may train on with what is known against its resume (I38).
+"""Decide whether a start may train on with what is known against its resume (I37).
 
 For example, a scheduler's `load_state_dict` raises. The restore reports a `Finding` that needs the
 word "lost". Without `UNBROKEN_IF_CHANGED=lost`, the rank that has found it ends the job before the
