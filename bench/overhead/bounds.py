@@ -117,7 +117,7 @@ def stop_s(folder: Path) -> float:
         job.wait_for_marks("applied", 2)
         began = time.monotonic()
         job.signal(signal.SIGTERM)
-        assert job.wait() == 0, job.stderr
+        assert job.wait() == 143, job.stderr
         seconds = time.monotonic() - began
     wait_for_no_agent(folder / "run")
     return seconds

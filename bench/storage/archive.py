@@ -77,7 +77,7 @@ def train(url: str, archive: str) -> float:
             job.wait_for(is_done, "it has its milestones")
         finally:
             job.process.terminate()
-            times_s = job.finish().output.split()
+            times_s = job.finish(143).output.split()
             end_agent(job.run)
     return (NUM - 1) * EVERY / (float(times_s[NUM * EVERY - 1]) - float(times_s[EVERY - 1]))
 

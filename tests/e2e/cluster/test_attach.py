@@ -196,7 +196,7 @@ def test_a_stop_signal_reaches_the_trainer_behind_a_shell_which_goes_no_further(
     job.process.send_signal(signal.SIGTERM)
     job.wait_for(lambda: "workers finish their step" in job.errors, "the signal is passed on")
     job.release()
-    outcome = job.finish().outcome
+    outcome = job.finish(143).outcome
     assert outcome["end_signal"] == "SIGTERM" and outcome["committed"] == job.steps()[-1] < 12
     assert not (tmp_path / "merged").exists()
 

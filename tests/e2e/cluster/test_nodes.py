@@ -167,7 +167,7 @@ def test_a_signal_to_one_launcher_commits_and_ends_both(tmp_path):
         faults=[fault("preempt", 1, 4, 0)],
     ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
-        assert [node.wait() for node in nodes] == [0, 0]
+        assert [node.wait() for node in nodes] == [143, 143]
     (stopped,) = event_records(tmp_path, "stopped")
     assert unbroken.open(tmp_path / "run").steps()[-1].step == stopped["step"] >= 4
 

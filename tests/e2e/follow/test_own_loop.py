@@ -93,7 +93,7 @@ def test_a_request_to_stop_ends_at_the_boundary_and_a_start_goes_on(tmp_path: Pa
                 signal.raise_signal(signal.SIGTERM)
             run.step()
             run.boundary()
-    assert caught.value.code == 0
+    assert caught.value.code == 143
     assert newest(tmp_path / "run") == run.completed == 4, "the step that was under way is finished"
     again = follow(tmp_path / "run", Tiny())
     assert (again.is_resumed, again.completed) == (True, 4)

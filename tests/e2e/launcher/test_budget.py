@@ -65,7 +65,7 @@ def test_a_budget_holds_across_trainings_restarts_and_launches(tmp_path, program
     job = launch(10**6)
     kill_and_wait_for_restart()
     job.process.terminate()
-    first = job.finish().outcome
+    first = job.finish(143).outcome
     spent = read_spending(DiskTier(str(job.run))).amount
     assert spent == pytest.approx(first["seconds"], rel=0.3) or "torchrun" in program
     assert not first["is_over_budget"]

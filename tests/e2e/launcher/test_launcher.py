@@ -237,7 +237,7 @@ time.sleep(600)
     with launched(tmp_path, script, *THREE) as job:
         job.wait_for_marks("armed", 3)
         job.signal(signal.Signals[sent])
-        assert job.wait() == 0, job.stderr
+        assert job.wait() == 128 + signal.Signals[sent], job.stderr
         assert [mark["signal"] for mark in job.marks("got")] == [got] * 3
         assert job.outcome()["restarts"] == 0
 

@@ -75,7 +75,7 @@ def test_a_straggler_is_named_and_causes_one_snapshot_and_a_crash_keeps_its_tele
         cluster.until(lambda: list(run.glob("health/nodes/*/failure-*.csv")), "preserved telemetry")
         cluster.until(lambda: "after 1 restart" in status(run), "the restart")
         nodes[0].process.send_signal(signal.SIGTERM)
-        assert [node.wait() for node in nodes] == [0, 0]
+        assert [node.wait() for node in nodes] == [143, 143]
     (alert,) = [record["facts"] for record in journal(run) if record.get("name") == "health"]
     assert (
         alert["nodes"] == [slow]

@@ -78,7 +78,7 @@ def test_twenty_short_outages_restart_nothing(tmp_path):
                 lambda before=before: committed() > before + 3, f"training after outage {number}"
             )
         nodes[0].process.send_signal(signal.SIGTERM)
-        assert [node.wait() for node in nodes] == [0, 0]
+        assert [node.wait() for node in nodes] == [143, 143]
     assert start_sources(tmp_path) == [("fresh", 2)] and not any(
         "started again" in node.stderr for node in nodes
     )

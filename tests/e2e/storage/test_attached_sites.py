@@ -63,7 +63,7 @@ def test_I13_a_sweep_with_unseeded_splits_ends_at_the_second_site_like_the_first
     job = launch(east, "bash job.sh", copy_to=url, lose_at_most="5 steps")
     job.wait_for(lambda: any(one.step for one in steps_in(f"{url}-2")), "a step is copied")
     os.kill(job.process.pid, signal.SIGTERM)
-    job.finish()
+    job.finish(143)
     for run in ("run", "run-2"):
         end_agent(east / run)
     copied = steps_in(f"{url}-2")[-1].step
@@ -126,7 +126,7 @@ def test_kills_and_outages_at_random_moments_lose_no_milestone(tmp_path, url, s3
             end_agent(job.run)
     job.wait_for(lambda: len(quantised()) >= 20, "20 milestones are archived")
     os.kill(job.process.pid, signal.SIGTERM)
-    last = job.finish().outcome["committed"]
+    last = job.finish(143).outcome["committed"]
     end_agent(job.run)
 
     milestones = [one for one in steps_in(job.run) if one.milestone]
@@ -158,7 +158,7 @@ def test_I35_the_exported_url_serves_one_training_and_each_remedy_works(tmp_path
     refused = launch(west, "python train.py a 100 8", **options).finish(4)
     assert f"is the copy of {first.run}" in refused.errors and not refused.steps()
     os.kill(first.process.pid, signal.SIGTERM)
-    stopped_at = first.finish().outcome["committed"]
+    stopped_at = first.finish(143).outcome["committed"]
     end_agent(first.run)
 
     files = tier_at(url).list("")
@@ -185,7 +185,7 @@ def test_what_0_5_0_has_archived_and_stopped_goes_on_at_either_site(tmp_path, ur
     job = launch(east, command, programs=release, **options)
     job.wait_for(lambda: len([one for one in steps_in(job.run) if one.archived_in]) > 1, "archived")
     os.kill(job.process.pid, signal.SIGTERM)
-    job.finish()
+    job.finish(143)
     end_agent(job.run)
     (east / "slow-a").unlink()
     assert not tier_at(url).list(".owner") and unbroken.open(job.run).verify().num_archived > 1

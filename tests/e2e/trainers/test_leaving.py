@@ -42,7 +42,7 @@ def stop_at(step, folder, command, path=()):
     job.wait_until_held()
     job.process.terminate()
     job.wait_for(lambda: "SIGTERM" in job.errors, "the signal is passed on")
-    assert "Finished" not in job.finish().errors
+    assert "Finished" not in job.finish(143).errors
     return unbroken.open(job.run).steps()[-1].step
 
 

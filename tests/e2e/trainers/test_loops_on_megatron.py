@@ -110,7 +110,7 @@ def test_batch_scaling_reaches_the_optimizer_inside_megatrons(tmp_path, monkeypa
     first = start(tmp_path, 1, 1, 1, "constant", **options)
     first.wait_for(lambda: "rate 1 " in first.output, "its second step")
     first.process.terminate()
-    first.finish()
+    first.finish(143)
     second = start(tmp_path, 2, 1, 1, "constant", **options).finish()
     rates = {int(step): float(lr) for step, lr in re.findall(r"rate (\d+) (\S+)\n", second.output)}
     assert rates and 0 not in rates

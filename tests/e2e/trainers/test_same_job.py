@@ -106,7 +106,7 @@ def test_a_launch_by_hand_continues_and_without_the_record_its_refusal_is_a_fail
     job = attached(project(tmp_path / "attached"), command)
     reach(job, 2)
     job.process.terminate()
-    job.finish()
+    job.finish(143)
     assert (
         "the training is unfinished"
         in attached(job.folder, command, UNBROKEN_LAUNCH_RECORD="off").finish(4).errors

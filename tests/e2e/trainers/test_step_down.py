@@ -85,17 +85,16 @@ def test_a_job_outlives_each_hook_that_raises(tmp_path, plain, driver, row):
     )
 
 
-def test_three_ranks_leave_out_a_callbacks_state_and_keep_their_bits(tmp_path, plain):
+def test_three_ranks_leave_out_a_callbacks_state_only_with_consent(tmp_path, plain):
     (tmp_path / "tally is broken").touch()
-    job = start(tmp_path, "lightning", ranks=3, kills="update:7:1").finish()
+    job = start(tmp_path, "lightning", ranks=3, kills="update:7:1").finish(4)
+    assert "Counting" in job.errors and "UNBROKEN_IF_CHANGED=lost" in job.errors
+    assert not (tmp_path / "weights").exists()
+
+    consent = {"UNBROKEN_IF_CHANGED": "lost"}
+    job = start(tmp_path, "lightning", ranks=3, name="again", env=consent).finish()
     assert result_of(job) == plain("lightning", 3)
-    ((level, name),) = levels_of(job)
-    assert level == "value" and "Counting" in name
-    assert job.outcome["restarts"] == 3
-    assert f"WARNING: After an error in the restore of {name}" in job.errors
-    certificate = unbroken.open(job.run).certify()
-    assert certificate.grade == "sequence" and name in certificate.step_downs[0]
-    assert certificate.resumes[-1].verdict == "not verified"
+    assert unbroken.open(job.run).certify().grade == "inexact"
 
 
 def test_a_job_with_a_feature_that_cannot_be_resumed_trains_without_its_run(tmp_path, plain):
@@ -111,31 +110,18 @@ def test_if_unprotected_stop_refuses_such_a_feature(tmp_path):
     assert job.outcome["restarts"] == 0
 
 
-def test_if_unprotected_stop_gives_nothing_up(tmp_path):
-    (tmp_path / "tally is broken").touch()
-    job = start(tmp_path, "lightning", kills=KILL, env={"UNBROKEN_IF_UNPROTECTED": "stop"})
-    assert job.finish(5).outcome["gave_up"]["cause"]["kind"] == "unbroken"
-    assert levels_of(job) == []
-
-
+@pytest.mark.parametrize("flags", [(), ("--resume",)])
 @pytest.mark.parametrize("driver", CALLED)
-def test_weights_that_cannot_be_restored_come_from_the_programs_checkpoint(tmp_path, plain, driver):
+def test_weights_that_cannot_be_restored_stop_the_job_and_all_is_kept(
+    tmp_path, plain, driver, flags
+):
     (tmp_path / "weights are broken").touch()
-    job = start(tmp_path, driver, "--resume", ranks=2, kills=f"{KILL},update:10:1").finish()
-    assert result_of(job) == plain(driver, 2)
-    assert levels_of(job) == [("snapshots", str(job.run))]
-    assert (tmp_path / "log.txt").read_text().split().count("1") == 1
-
-
-@pytest.mark.parametrize("driver", CALLED)
-def test_without_a_checkpoint_of_its_own_the_job_stops_and_keeps_all(tmp_path, plain, driver):
-    (tmp_path / "weights are broken").touch()
-    job = start(tmp_path, driver, kills=KILL).finish(5)
+    job = start(tmp_path, driver, *flags, kills=KILL).finish(5)
     assert job.outcome["gave_up"]["cause"]["kind"] == "unbroken"
     assert "Fix the error" not in job.errors and levels_of(job) == []
 
     (tmp_path / "weights are broken").unlink()
-    again = start(tmp_path, driver, name="again").finish()
+    again = start(tmp_path, driver, *flags, name="again").finish()
     assert result_of(again) == plain(driver)
     assert (tmp_path / "log.txt").read_text().split().count("1") == 1
 

@@ -1,0 +1,52 @@
+"""State that is large, deep or in a temporary file, and that decides the result."""
+
+from tests.generator.catalogue import habit
+
+for name, num_records, weight in (("many_records", 2000, 6), ("very_many_records", 300_000, 1)):
+    habit(
+        "state",
+        name,
+        weight,
+        tags="records",
+        needs="own_loop",
+        excludes="records",
+        build=f'records = [{{"seen": 0}} for _ in range({num_records})]',
+        batch="""
+        records[1500 + step % 3]["seen"] += 1
+        batch = batch * (1 + 0.01 * records[1500]["seen"])
+        """,
+    )
+habit(
+    "state",
+    "deep_counter",
+    4,
+    needs="own_loop",
+    top="""
+    def nest(depth):
+        return {"inner": nest(depth - 1)} if depth else {"seen": 0}
+
+    def innermost(value):
+        return innermost(value["inner"]) if "inner" in value else value
+    """,
+    build="nested = nest(50)",
+    batch="""
+    innermost(nested)["seen"] += 1
+    batch = batch * (1 + 0.01 * innermost(nested)["seen"])
+    """,
+)
+habit(
+    "state",
+    "best_in_temporary_folder",
+    5,
+    needs="epochs",
+    imports="import tempfile",
+    build="""
+    scratch = tempfile.TemporaryDirectory()
+    torch.save(model.state_dict(), f"{scratch.name}/best.pt")
+    """,
+    epoch="""
+    if epoch == 0:
+        torch.save(model.state_dict(), f"{scratch.name}/best.pt")
+    """,
+    after='Path(out, "best.txt").write_text(str(torch.load(f"{scratch.name}/best.pt")))',
+)
