@@ -34,6 +34,7 @@ def launch(folder: Path, ranks: int, faults: list[dict[str, Any]]) -> None:
         folder,
         ranks=ranks,
         faults=faults,
+        code=143,
         env={"HF_HUB_OFFLINE": "1"},
     )
     assert job.outcome["restarts"] == len(faults) - 1

@@ -156,7 +156,7 @@ def test_a_standing_cluster_outlives_a_node_a_worker_and_a_stop(tmp_path, reques
             cluster.node_of(1).processes()[pid].kill()
         with held_after(job, 12):
             psutil.Process(job.process.pid).children()[0].terminate()
-            job.finish()
+            job.finish(143)
         assert job.outcome["restarts"] == 1 and job.outcome["committed"] >= 11
         assert "unbroken: WARNING" not in job.errors and "is kept as" not in job.errors
         cluster.wait_until_clean()

@@ -33,7 +33,7 @@ def check(struck: Struck, strike: Strike) -> None:
     is_early = (strike.stage in BEFORE_RUN and strike.own_handler != "before") or (
         strike.stage == "warm-up" and not strike.own_handler
     )
-    assert struck.code == (128 + signal.Signals[strike.sig] if is_early else 0), text
+    assert struck.code == 128 + signal.Signals[strike.sig], text
     if is_early:
         assert struck.committed == struck.applied == 0
         return
