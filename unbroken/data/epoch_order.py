@@ -25,6 +25,9 @@ Record = Mapping[str, Any]
 """An epoch's order: "epoch", "size", "global_batch" and the "generator" state, which is None
 without shuffling. After a change of the split, batch n starts at position
 `n * global_batch + shift`, in an order of "dealt" samples if the data no longer has its "size".
+
+Of an unknown order, a change of the split records only the "epoch", and under "partly_used" the
+result of `SplitChange.partly_used`.
 """
 
 
@@ -161,6 +164,17 @@ class Dealer:
                 )
             )
         return torch.Generator().manual_seed(seed).get_state()
+
+
+def without_used(batches: Iterator[Any], record: Record) -> Iterator[Any]:
+    """Take the samples that another split has used out of the batch in which the epoch continues.
+
+    If they are no whole number on each rank, the batch stays whole.
+    """
+    partial_number, numerator, denominator = record["partly_used"]
+    for number, batch in enumerate(batches):
+        num_used, rest = divmod(len(batch) * numerator, denominator)
+        yield batch[num_used:] if number == partial_number and not rest else batch
 
 
 def size_of(record: Record) -> int:

@@ -380,7 +380,8 @@ class StatefulLoader(_Share):
         """
         self._set_epoch()
         with self._aside():
-            return iter(self._loader)
+            batches: Iterator[Any] = iter(self._loader)
+        return batches
 
     def _set_epoch(self) -> None:
         for owner in (

@@ -179,7 +179,7 @@ class PositionedLoader:
             The number of batches to skip now, or None if the order of either loader is unknown.
         """
         record = saved.get("epoch_order", {})
-        is_current = record.get("epoch") == epoch
+        is_current = record.get("epoch") == epoch and "size" in record
 
         # An earlier change of the split may have left used samples, although no batch has been
         # finished since.
@@ -195,7 +195,7 @@ class PositionedLoader:
             or not is_current
             or (change.is_resized and size_of(record) != dealer.size)
         ):
-            saved["epoch_order"] = {}
+            saved["epoch_order"] = {"epoch": epoch, "partly_used": change.partly_used(done)}
             self._lost_position = change.lost_position()
             self._warn_of_repeats("unless the loader keeps its order", change.most_repeated(done))
             return None

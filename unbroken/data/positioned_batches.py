@@ -36,7 +36,7 @@ from unbroken.core.journal.inexact import Finding
 from unbroken.core.options.permissions import Permission
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.dataset_state import Attributes
-from unbroken.data.epoch_order import Dealer, Record
+from unbroken.data.epoch_order import Dealer, Record, without_used
 from unbroken.data.kept_batch import DealtBatchSampler
 from unbroken.data.order_state import Numbers, OrderState
 from unbroken.data.source import seed_streams
@@ -239,6 +239,10 @@ class PositionedBatches(BatchSampler):
             else:
                 dealt = self.dealer.batches(self.epoch_order)
             return (batch for _, batch in zip(drawn, dealt, strict=False))
+
+        if "partly_used" in self.epoch_order and self.epoch_order["epoch"] == expected.epoch:
+            may_be_short = type(self._inner) is BatchSampler and not self._inner.drop_last
+            return without_used(drawn, self.epoch_order) if may_be_short else drawn
 
         if expected.replay is None:
             self.epoch_order = self.dealer.record(expected.epoch) if self.dealer else {}

@@ -325,7 +325,7 @@ class UnitStream:
         `seed` seeds the workers outside of samples.
         """
         self.close()
-        settings = self._settings | {
+        settings: dict[str, Any] = self._settings | {
             "worker_init_fn": WorkerStart(self._settings.get("worker_init_fn"))
         }
         generator = torch.Generator()

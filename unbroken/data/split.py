@@ -129,11 +129,25 @@ class SplitChange:
         used = done * _global_batch(self.before) or done * size // max(length, 1)
         return max(0, min(used, int(self.now.get("num_samples", -1)) - used))
 
+    def partly_used(self, done: int) -> tuple[int, int, int]:
+        """Return which new batch follows `done` old ones, and the fraction of it that is used.
+
+        For example, 13 batches on each of 3 ranks are 19 and 1/2 on each of 2 ranks.
+        """
+        old_length, length = (int(side.get("batches", -1)) for side in (self.before, self.now))
+        if _global_batch(self.before) and _global_batch(self.now):
+            old, new = _global_batch(self.before), _global_batch(self.now)
+        elif old_length > 0 and length > 0:
+            old, new = length, old_length
+        else:
+            old, new = _data_ranks(self.before), _data_ranks(self.now)
+        return *divmod(done * old, new), new
+
     def batches(self, done: int, accumulation: int | None = None) -> int:
         """Convert a rank's number of finished batches in the current epoch.
 
-        Without `converted`, the result is rounded down to a whole update, so a few samples may be
-        used twice. A finished epoch stays finished.
+        Without `converted`, the result is rounded down to a whole update. See `partly_used` for
+        the rest. A finished epoch stays finished.
 
         Args:
             done: The number at the checkpoint.
@@ -144,12 +158,7 @@ class SplitChange:
         old_length, length = (int(side.get("batches", -1)) for side in (self.before, self.now))
         if 0 < old_length <= done and length > 0:
             return length
-        if _global_batch(self.before) and _global_batch(self.now):
-            done = done * _global_batch(self.before) // _global_batch(self.now)
-        elif old_length > 0 and length > 0:
-            done = done * length // old_length
-        else:
-            done = done * _data_ranks(self.before) // _data_ranks(self.now)
+        done, *_ = self.partly_used(done)
         if length > 0:
             done = min(done, length - 1)
         return done - done % (accumulation or int(self.now.get("accumulation", 1)))

@@ -84,3 +84,20 @@ def test_nothing_is_promised_for_an_unknown_order(capfd):
     converted = position.resplit(position.state(), 0, 1, SplitChange(*sides))
     assert "may repeat or omit" in str(SplitChange(*sides, converted))
     assert "uses up to 2 samples twice" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("known", [{"batch": 2}, {}], ids=["batch size", "only lengths"])
+@pytest.mark.parametrize("done", range(1, 8))
+def test_I8_a_scripts_sampler_continues_inside_a_batch(known, done):
+    cpu = torch.device("cpu")
+    before, now = (known | {"world_size": ranks, "batches": 24 // ranks} for ranks in (3, 2))
+    change, rest = SplitChange(before, now), []
+    for rank in range(2):
+        loader = DataLoader(range(48), 2, sampler=list(range(rank, 48, 2)))
+        position = PositionedLoader(loader, None, rank)
+        saved = position.state()
+        assert position.resplit(saved, 0, done, change) is None
+        position.restore(saved, is_resplit=True)
+        position.enter(0, RngState(0, cpu), saved, change.batches(done))
+        rest += [int(sample) for batch in loader for sample in batch]
+    assert sorted(rest) == list(range(6 * done, 48))

@@ -201,16 +201,19 @@ def _convert_cursor(
     done = saved["fetched"] - ahead
     num_passes = (loader["fetches"] - saved["fetched"]) // (saved["length"] or 1)
 
-    length = exact = None
+    length = None if tracker is None else tracker.positioner.length
+    # For `SplitChange`, an unknown number of batches is -1.
+    change = SplitChange(
+        {**change.before, "batches": saved.get("batches") or -1},
+        {**change.now, "batches": length or -1},
+        is_automatic=change.is_automatic,
+    )
+    exact = None
     if tracker is not None:
-        length = tracker.positioner.length
         exact = tracker.positioner.resplit(saved["place"], saved["number"] - 1, done, change)
     else:
         saved["place"]["epoch_order"] = {}
-    # For `SplitChange`, an unknown number of batches is -1.
-    before = {**change.before, "batches": saved.get("batches") or -1}
-    now = {**change.now, "batches": length or -1}
-    done = SplitChange(before, now, exact).batches(done)
+    done = replace(change, converted=exact).batches(done)
     # A pass that has not begun has no prefetched batch, and a finished one has none left to fetch.
     if done in (0, length):
         ahead = 0
