@@ -1,5 +1,6 @@
 # Each target installs what it needs into $(VENV).
-PYTHON ?= python3
+# Ray has no build for Python 3.15, which the leg `newest` of test-versions tests.
+PYTHON ?= python$(file < .python-version)
 VENV ?= .venv
 BIN := $(VENV)/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check

@@ -90,6 +90,11 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+def pytest_unconfigure() -> None:
+    """Triton reports frozen objects as leaks at exit."""
+    gc.unfreeze()
+
+
 @pytest.fixture(autouse=True, scope="module")
 def small_heap() -> None:
     """Freeze what earlier files have imported, because each run searches the heap for loaders."""

@@ -4,6 +4,7 @@ messages, leases, slots.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import socket
@@ -276,17 +277,19 @@ def test_a_made_up_packet_is_damage_or_a_message(tag: str, fields: dict[str, Any
     outcome(lambda: channel.decode(raw), Damaged)
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        f'{{"type":"bye","x":{DEEP}}}',
-        f'{{"type":"begin","world_size":1,"resume":"auto","options":{DEEP}}}',
-        "[" * MAX_MESSAGE_BYTES,
-    ],
-)
-def test_depth_without_end_in_a_packet_is_damage(text: str) -> None:
+@pytest.mark.parametrize("key", ["x", "options"])
+def test_the_deepest_packet_is_a_message_or_damage(key: str) -> None:
+    """From Python 3.14, the size of the stack decides which."""
+    depth = MAX_MESSAGE_BYTES // 2 - 100
+    value = '{"a":' + "[" * depth + "]" * depth + "}"
+    raw = f'{{"type":"begin","world_size":1,"resume":"auto","{key}":{value}}}'.encode()
+    with contextlib.suppress(Damaged):
+        assert channel.decode(raw).world_size == 1
+
+
+def test_depth_without_end_in_a_packet_is_damage() -> None:
     with pytest.raises(Damaged):
-        channel.decode(text.encode()[:MAX_MESSAGE_BYTES])
+        channel.decode(b'{"type":"bye","x":'.ljust(MAX_MESSAGE_BYTES, b"["))
 
 
 def test_whatever_a_peer_sends_the_channel_says_damage_and_lives() -> None:
@@ -296,7 +299,7 @@ def test_whatever_a_peer_sends_the_channel_says_damage_and_lives() -> None:
         b"x",
         b"\0" * 5,
         b"[" * 50_000,
-        f'{{"type":"bye","x":{DEEP}}}'.encode(),
+        f'{{"type":"bye","x":{DEEP}'.encode(),
         b"x" * (MAX_MESSAGE_BYTES + 1),
     ):
         theirs.send(raw)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import msgspec
 
-from tests.golden.test_containers import held_state_of
+from tests.rigs.held import held_state_of
 from unbroken.data.draw_log import DrawLog
 
 GOLDEN = Path(__file__).with_name("audited.json")

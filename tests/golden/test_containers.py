@@ -14,15 +14,12 @@ import pytest
 import rich.progress
 import torch
 
+from tests.rigs.held import held_state_of
 from tests.rigs.loop_variables import Variables
-from unbroken.core.ports import SystemClock
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
-from unbroken.state.parts import Parts
-from unbroken.training.own_loops.held.held_state import HeldState
-from unbroken.training.own_loops.held.roots import Roots
 
 GOLDEN = Path(__file__).with_name("containers.json")
 CPU = torch.device("cpu")
@@ -63,12 +60,6 @@ def train(state):
     state.board.ranked["best"] = 1
     state.notes = OwnAttributes()
     state.task = state.progress.add_task("epoch", total=5, completed=2)
-
-
-def held_state_of(state):
-    model = torch.nn.Linear(1, 1)
-    parts = Parts(models={"": model}, optimizers={"": torch.optim.SGD(model.parameters())})
-    return HeldState(parts, lambda: Roots({"state": state}), CPU, SystemClock())
 
 
 def restored_by_loop(stored):

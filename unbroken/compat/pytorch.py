@@ -1,4 +1,4 @@
-"""What differs in torch 2.6 to 2.10.
+"""What differs in torch 2.6 to 2.15.
 
 The differences of its launcher are in `torchrun`, and those of FSDP2 in `fsdp`.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -16,6 +16,9 @@ _IS_BEFORE_2_8 = tuple(map(int, torch.__version__.split(".")[:2])) < (2, 8)
 
 ADOPTED_SOCKET_OPTIONS: dict[str, Any] = {"use_libuv": False} if _IS_BEFORE_2_8 else {}
 """What a TCPStore needs in order to take `master_listen_fd`."""
+
+keeping_state_dtypes = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
+"""Within it, an optimizer loads its state in the saved dtypes. Older versions always cast it."""
 
 
 def current_accelerator(*, check_available: bool = False) -> torch.device | None:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from unbroken.compat.pytorch import keeping_state_dtypes
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Unsupported
 from unbroken.state import local_shards, optimizer_memory, pointers, sharded, unportable, wrappers
@@ -541,7 +542,8 @@ class OptimizerState:
             (member, {key: vars(member).get(key) for key in _STANDARD_KEYS})
             for member in self._members.values()
         ]
-        self._optimizer.load_state_dict(state_dict)
+        with keeping_state_dtypes():
+            self._optimizer.load_state_dict(state_dict)
         self._members = members(self._optimizer)
         if [member for member, _ in before] != list(self._members.values()):
             return

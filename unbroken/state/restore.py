@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch.nn.parameter import is_lazy
 
+from unbroken.compat.pytorch import keeping_state_dtypes
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.limits import MAX_DEPTH
@@ -724,7 +725,8 @@ def warn_of_lost_types(pieces: Pieces, objects: Sequence[str]) -> None:
 
 def load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     """load_state_dict(), undoing its silent cast of floating state to the parameter's dtype."""
-    optimizer.load_state_dict(state)
+    with keeping_state_dtypes():
+        optimizer.load_state_dict(state)
     if "param_groups" not in state or not hasattr(optimizer, "state"):
         return
     live = [p for group in optimizer.param_groups for p in group["params"]]

@@ -69,4 +69,5 @@ class Counters:
     @classmethod
     def restored(cls, kept: dict[str, Any]) -> Counters:
         """Rebuild the object from the result of `as_dict`."""
-        return cls(**kept | {"watch": Watch.restored(kept.get("watch", {}))})
+        fields: dict[str, Any] = kept | {"watch": Watch.restored(kept.get("watch", {}))}
+        return cls(**fields)

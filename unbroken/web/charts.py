@@ -41,7 +41,7 @@ class Axis:
 
     def share(self, values: ArrayLike) -> NDArray[np.float64]:
         """Map the range to 0..1."""
-        return (np.asarray(values, float) - self.low) / (self.high - self.low)
+        return (np.asarray(values, np.float64) - self.low) / (self.high - self.low)
 
     def ticks(self, most: int, *, whole: bool = False) -> dict[float, str]:
         """Return the labels of round values, by position."""
@@ -103,12 +103,8 @@ def percent(share: ArrayLike) -> str:
 
 def coordinates(x: ArrayLike, y: ArrayLike) -> str:
     """Format positions from 0 to 1, with y upwards, as the points of a polyline or polygon."""
-    return " ".join(
-        f"{a:.1f},{b:.1f}"
-        for a, b in zip(
-            np.multiply(x, _SIZE).tolist(), (np.subtract(1, y) * _SIZE).tolist(), strict=True
-        )
-    )
+    across, down = np.asarray(x, np.float64) * _SIZE, (1 - np.asarray(y, np.float64)) * _SIZE
+    return " ".join(f"{a:.1f},{b:.1f}" for a, b in zip(across.tolist(), down.tolist(), strict=True))
 
 
 def marker(at: float, colour: str, hint: str, label: str = "") -> Html:

@@ -87,7 +87,7 @@ FOLLOWED = {
     specific("Fabric Manager"): Fault(RuntimeError("Error 802: system not yet initialized")),
     specific("visible devices"): Fault(RuntimeError("Found no NVIDIA driver on your system")),
     causes.REPLACE_PART: HERE + "test_a_broken_device_is_repaired_or_gets_a_spare",
-    REMEDIES["unbroken"]: "e2e/trainers/test_step_down.py::test_without_a_checkpoint_of_its_own_",
+    REMEDIES["unbroken"]: "e2e/trainers/test_step_down.py::test_weights_that_cannot_be_restored_",
     causes.AFTER_RESTORE: "unit/integrations/loops/test_way_out.py::test_no_step_is_skipped_and_",
     causes.EVERY_BATCH: Fault(in_loader(RuntimeError("no padding token")), step=1),
     causes.MEMORY_BETWEEN_STEPS: HERE + "test_smaller_batches_in_the_evaluation",

@@ -99,7 +99,7 @@ habit(
     top="torch._C._set_graph_executor_optimize(False)",
     model="""
     model[0].register_buffer("spare", torch.ones(2))
-    model[0] = torch.jit.script(model[0])
+    model[0] = torch.jit._script.script(model[0])
     """,
 )
 habit(

@@ -7,11 +7,10 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-import torch
-import torch.distributed as dist
 from msgspec.structs import replace
 from torch._C import _distributed_c10d as c10d
 
+from tests.rigs.flight_recorder import record_all_reduce
 from unbroken.agent.hang import RankStall, Stall, Timer, judge
 from unbroken.agent.heartbeat import Phase
 from unbroken.diagnosis import collectives
@@ -272,11 +271,10 @@ def test_an_idle_loader_worker_is_not_at_the_line_where_it_was_forked():
 
 
 def test_the_installed_recorder_gives_names_sizes_and_lines():
-    group = dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
-    group.allreduce([torch.ones(4, 256)]).wait()
+    record_all_reduce(4, 256)
     dump = json.loads(c10d._dump_fr_trace_json())
-    last = dump["entries"][-1] | {"process_group": ["0", "default_pg"], "retired": False}
-    lines = collectives.unfinished_lines(c10d._dump_fr_trace)
+    last = dump["entries"][-1] | {"state": "scheduled", "retired": False}
+    lines = collectives.unfinished_lines(lambda *_: c10d._dump_fr_trace())  # finished calls too
     (call,) = collectives.parse(json.dumps({"entries": [last]}).encode(), lines).calls
     assert (call.group, call.name, call.size, call.is_pending) == (
         "gloo:0",
@@ -284,7 +282,7 @@ def test_the_installed_recorder_gives_names_sizes_and_lines():
         "1,024 Float",
         True,
     )
-    assert call.line.startswith("test_hangs.py:")
+    assert call.line.startswith("flight_recorder.py:")
     assert collectives.read_recorders().count == last["record_id"] + 1
 
 

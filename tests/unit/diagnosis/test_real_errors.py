@@ -8,11 +8,10 @@ import signal
 import traceback
 
 import pytest
-import torch
-import torch.distributed as dist
 from torch._C import _distributed_c10d as c10d
 from torch._utils import ExceptionWrapper
 
+from tests.rigs.flight_recorder import record_all_reduce
 from unbroken.cluster.launcher.progress import Progress
 from unbroken.cluster.launcher.root_cause import explain, is_mistake, root_cause
 from unbroken.core.restarts.bad_steps import SKIPPABLE
@@ -412,10 +411,9 @@ def test_a_network_error_loses_against_another_ranks_own_failure(tmp_path, lost,
 
 def test_an_abort_for_a_timeout_is_explained_by_the_flight_recorders_dumps(tmp_path):
     def dump(rank, size):
-        group = dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
-        group.allreduce([torch.ones(size)]).wait()
+        record_all_reduce(size)
         entry = pickle.loads(c10d._dump_fr_trace())["entries"][-1] | {
-            "process_group": ("0", "default_pg"),
+            "state": "scheduled",
             "retired": False,
         }
         (tmp_path / f"{rank}.json{RECORDER_SUFFIX}{rank}").write_bytes(
@@ -434,7 +432,7 @@ def test_an_abort_for_a_timeout_is_explained_by_the_flight_recorders_dumps(tmp_p
         dump(rank, size)
     failure = ended(tmp_path, timed_out)
     assert (failure.kind, failure.rank) == ("mismatch", 2)
-    assert "all_reduce of 5 Float at test_real_errors.py" in failure.summary
+    assert "all_reduce of 5 Float at flight_recorder.py" in failure.summary
     (tmp_path / f"2.json{RECORDER_SUFFIX}2").write_bytes(b"\x80\x02}")
     assert ended(tmp_path, timed_out).kind == "timeout"
 

@@ -39,6 +39,18 @@ def test_a_link_flaps_if_it_drops_three_times_in_an_hour(form, states, device):
     assert not suspects(flaps(form, states, [100, 90_000, 180_000]))
 
 
+def test_a_stamp_without_a_year_may_be_of_a_leap_day():
+    def drops(hours):
+        return suspects(
+            f"Feb 29 {hour}:0{minute}:01 n kernel: e1000e: eth0 NIC Link is {state}"
+            for minute, hour in enumerate(hours)
+            for state in ("Down", "Up")
+        )
+
+    assert drops(["04", "04", "04"]) == {"eth0"}
+    assert not drops(["04", "12", "20"])
+
+
 def test_unused_ports_disks_and_daily_reboots_are_no_flaps():
     assert not suspects(
         f"[9.1] mlx5_core 0000:5e:00.{port} eth{port}: Link down" for port in [0, 1, 2, 3] * 3

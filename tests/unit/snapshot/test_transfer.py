@@ -99,7 +99,7 @@ def test_bad_requests_get_no_data_and_the_server_continues(server, monkeypatch):
     ):
         assert reply_to(server, request).startswith(b"HTTP/1.1 403")
     assert reply_to(server, b"POST / HTTP/1.1\r\n" + b"A: b\r\n" * 101).startswith(b"HTTP/1.1 431")
-    assert reply_to(server, b"\x01\x00garbage\r\n") == b""
+    assert reply_to(server, b"\x01\x00garbage\r\n").startswith(b"HTTP/1.1 400")
     with (
         contextlib.closing(
             HttpClient(server.host, server.port, SECRET, None, lambda _: None)

@@ -20,7 +20,8 @@ from unbroken.state.tree import flatten, rebuild
 
 def test_versions_are_those_of_what_computes() -> None:
     found = environment.versions(CPU)
-    assert (found["torch"], found["numpy"]) == (torch.__version__, numpy.__version__)
+    assert (found["torch"], found["numpy"]) == (torch.__version__.split("+")[0], numpy.__version__)
+    assert found["cuda"] == str(torch.version.cuda)
     assert found["python"].count(".") == 2
     assert "absent" not in found.values()
     assert all(isinstance(value, str) and value for value in found.values())

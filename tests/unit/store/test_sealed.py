@@ -96,9 +96,10 @@ def test_a_newer_file_that_this_version_may_read_is_read() -> None:
         b"[]",
         b"null",
         b'{"run_id":"r","created":"now","options":[]}',
-        b'{"run_id":"r","created":"now","options":' + b'{"a":' * 20_000 + b"1" + b"}" * 20_001,
+        b'{"run_id":"r","created":"now","options":' + b'{"a":' * 10**6 + b"1" + b"}" * (10**6 + 1),
         b'{"run_id":"r","created":"now","options":{"a":' + b"9" * 6_000 + b'},"authority":5}',
     ],
+    ids=lambda body: f"{len(body)} bytes",
 )
 def test_a_body_of_the_wrong_shape_is_damage_though_its_checksum_fits(body: bytes) -> None:
     with pytest.raises(Damaged):

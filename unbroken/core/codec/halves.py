@@ -89,7 +89,7 @@ def is_copy(rule: str, master: Buffer, copy: Buffer) -> bool:
 def sample(copy: Buffer) -> bytes:
     """Return evenly spaced elements of a copy, as a cheap fingerprint."""
     words = np.frombuffer(copy, "<u2")
-    return words[_spread(len(words))].tobytes()
+    return bytes(words[_spread(len(words))].tobytes())
 
 
 def sample_of(rule: str, master: Buffer) -> bytes:

@@ -126,7 +126,7 @@ class SampleOrder:
                     "epochs is ambiguous for several data sets: leave epochs out and give the run "
                     "total_steps"
                 )
-        self.global_batch = global_batch
+        self.global_batch: int = global_batch
         self.units = units
         self._base_step = 0  # the last step before `resized`
         self._base_batch = (0, 0)

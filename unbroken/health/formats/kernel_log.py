@@ -47,10 +47,10 @@ _REQUESTER = re.compile(
 _DATE_FORMATS = (
     "%Y-%m-%dT%H:%M:%S",
     "%Y-%m-%d %H:%M:%S",
-    "%b %d %H:%M:%S",
-    "%a %b %d %H:%M:%S",
-    "%b%d %H:%M",
-    "%b %d %H:%M",
+    "%Y %b %d %H:%M:%S",
+    "%Y %a %b %d %H:%M:%S",
+    "%Y %b%d %H:%M",
+    "%Y %b %d %H:%M",
 )
 _NPU = re.compile(r"\b(?:dev|device|phy)_?(?:id)?=(\d+)")
 _BOOT_RECORD = re.compile(r"(?<!\})\[Hardware Error\]: *(event severity|Error \d+, type): fatal")
@@ -173,9 +173,11 @@ def _seconds(line: str) -> float:
     text = (stamp[1] or stamp[2] or stamp[3]).strip() if stamp else ""
     if since_boot := re.match(r"\d+\.\d+", text):
         return float(since_boot[0])
+    # Most stamps have no year. In a leap year, each day exists.
+    dated = text[:19] if text[:4].isdigit() else f"2000 {text[:19]}"
     for form in _DATE_FORMATS:
         with contextlib.suppress(ValueError):
-            return calendar.timegm(time.strptime(text[:19], form))
+            return calendar.timegm(time.strptime(dated, form))
     return 0.0
 
 

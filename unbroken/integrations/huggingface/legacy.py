@@ -145,7 +145,7 @@ class LegacyLoop(TrainerLoop):
         )
         self._is_in_saved_group = bool(self._rest)
         self._num_groups = saved["groups"] - self._is_in_saved_group
-        self._num_trained = saved["trained"]
+        self._num_trained = int(saved["trained"])
         return self._num_trained + len(self._rest)
 
     def _place_loader(self, epoch: int, *, is_mid_epoch: bool) -> None:

@@ -507,7 +507,7 @@ def _is_same_file(path: str, fd: int) -> bool:
 
 
 def _encode(writer: Writer, renewals: int, status: dict[str, Any], job_round: str) -> bytes:
-    fields = msgspec.structs.asdict(writer) | {
+    fields: dict[str, Any] = msgspec.structs.asdict(writer) | {
         "node_timeout_s": node_timeout_s(),
         "process_table": process_table(),
     }

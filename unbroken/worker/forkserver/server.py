@@ -14,6 +14,7 @@ switches to the successor only if it is still safe to fork.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import gc
@@ -531,6 +532,8 @@ def _take_streams(order: Order) -> None:
 
 def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | None = None) -> None:
     """Run the order as a newly started `python -m unbroken.worker` would."""
+    # A frozen object would outlive the interpreter, and Triton would report it as a leak.
+    atexit.register(gc.unfreeze)
     signal.signal(signal.SIGINT, on_interrupt)
     os.environ.clear()
     os.environ.update(order.env | _exported)

@@ -9,6 +9,7 @@ from tests.rigs.step_rank import CPU
 from unbroken.state.model_state import ModelState
 from unbroken.training.collectives.live_buffers import LiveBuffers
 
+# torch 2.16 has only private names for `torch.jit.script` and `trace`, which older jobs call.
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
 
 PROGRAM = """
@@ -26,9 +27,11 @@ result = average.state_dict()
 """
 
 MODELS = {
-    "scripted": "torch.jit.script(layers)",
-    "traced": "torch.jit.trace(layers[:1], torch.randn(4, 8))",
-    "with a scripted layer": "torch.nn.Sequential(torch.jit.script(layers), torch.nn.Linear(8, 8))",
+    "scripted": "torch.jit._script.script(layers)",
+    "traced": "torch.jit._trace.trace(layers[:1], torch.randn(4, 8))",
+    "with a scripted layer": (
+        "torch.nn.Sequential(torch.jit._script.script(layers), torch.nn.Linear(8, 8))"
+    ),
 }
 
 
@@ -66,7 +69,7 @@ def test_an_average_that_was_never_detached_is_restored(copy, tmp_path, runtime)
 
 
 def test_the_buffers_that_replicas_share_are_tracked():
-    model = torch.jit.script(nn.BatchNorm1d(2))
+    model = torch.jit._script.script(nn.BatchNorm1d(2))
     buffers = LiveBuffers(ModelState({"": model}, CPU))
     model(torch.randn(4, 2))
     assert not buffers.replaced() and all(buffers.changed())

@@ -201,4 +201,4 @@ def _coarse(values: np.ndarray[Any, Any]) -> bytes:
     """Return the sign, the exponent and three more bits of each element."""
     with np.errstate(all="ignore"):
         bits = values.astype(np.float32).view(np.uint32)
-    return ((bits + (1 << 19)) >> 20).tobytes()
+    return bytes(((bits + (1 << 19)) >> 20).tobytes())

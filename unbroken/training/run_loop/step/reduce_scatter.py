@@ -199,7 +199,7 @@ def _subgroup(stage: Stage) -> Any:
     group = _subgroups.get(stage)
     if group not in dist.distributed_c10d._world.pg_map:
         members = dict.fromkeys(stage.members(rank) for rank in range(dist.get_world_size()))
-        group, _ = dist.new_subgroups_by_enumeration([list(ranks) for ranks in members])  # type: ignore[no-untyped-call]
+        group, _ = dist.new_subgroups_by_enumeration([list(ranks) for ranks in members])
         _subgroups[stage] = group
     return group
 
