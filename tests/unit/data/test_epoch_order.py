@@ -95,6 +95,7 @@ def test_I8_a_scripts_sampler_continues_inside_a_batch(known, done):
     for rank in range(2):
         loader = DataLoader(range(48), 2, sampler=list(range(rank, 48, 2)))
         position = PositionedLoader(loader, None, rank)
+        position.begin(0, RngState(0, cpu))
         saved = position.state()
         assert position.resplit(saved, 0, done, change) is None
         position.restore(saved, is_resplit=True)
