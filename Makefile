@@ -77,6 +77,8 @@ $(PLUGINS): $(wildcard examples/unbroken-mmengine/*.py examples/unbroken-mmengin
 $(ENGINES) $(QUANTISERS) $(OLDEST) $(PLUGINS): $(VENV)/%: $(STAMP) tests/%.txt
 	rm -rf $@
 	$(INSTALL) --no-deps --target $@ -r tests/$*.txt
+# These have no build for this Python. The tests use nothing of them that is compiled.
+	sed -n 's/^# wheel: //p' tests/$*.txt | xargs -r $(INSTALL) --no-deps --target $@ --python-version 3.12 --only-binary :all:
 # At its first import, yapf writes a cache that ranks which start together can read half-written.
 	test ! -d $@/yapf || PYTHONPATH=$@ $(BIN)/python -c 'import yapf'
 	touch $@
@@ -129,7 +131,7 @@ test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. 
 	$(call remember,test)
 	$(REPORT)
 
-test-kills: $(STAMP) $(ENGINES) $(PLUGINS) megatron ## Start each stack's unchanged command cold, kill it at a random moment, and compare with the plain command. KILL_SEED repeats the moments.
+test-kills: $(STAMP) $(ENGINES) $(OLDEST) $(PLUGINS) megatron ## Start each stack's unchanged command cold, kill it at a random moment, and compare with the plain command. KILL_SEED repeats the moments.
 	KILL_SEED=$(KILL_SEED) $(PYTEST) -n $(WORKERS) --dist load --maxschedchunk 1 --junit-xml build/tests/kills.xml tests/e2e/trainers/test_cold_kills.py
 
 test-changed: $(if $(LIST),$(BASE),$(LONG_TESTS_NEED)) ## Run the long tests that the changes SINCE=main need, by the rule in tests/changed.py. LIST=1 only prints them.

@@ -2,41 +2,34 @@
 
     torchrun --nproc-per-node 2 examples/train_torchtitan.py checkpoints
 
-With torchtitan's Trainer, set `config.checkpoint = Checkpointer.Config(enable=True, interval=500)`
-in your config function.
+With torchtitan's Trainer, set `config.checkpointer = Checkpointer.Config(interval=500)` in your
+config function.
 """
 
 import sys
-from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torchtitan.components.dataloader import ParallelAwareDataloader
-from torchtitan.components.optimizer import LRSchedulersContainer, default_adamw
+from torchtitan.components.optim import AdamW, LRSchedulersContainer, OptimizersContainer
 
 from unbroken.integrations.torchtitan import Checkpointer
 
 STEPS = 12
-CONFIG = Checkpointer.Config(enable=True, interval=2, keep_latest_k=3, last_save_model_only=False)
+CONFIG = Checkpointer.Config(interval=2, keep_latest_k=3, last_save_model_only=False)
 
 
-class Samples(torch.utils.data.IterableDataset):
-    """An endless stream. torchtitan's loader saves each rank's position through `state_dict`."""
+class Samples:
+    """An endless stream, in which the ranks take turns."""
 
     position = 0
 
-    def __iter__(self) -> Iterator[torch.Tensor]:
-        while True:
-            self.position += 1
-            yield torch.randn(
-                8,
-                generator=torch.Generator().manual_seed(
-                    self.position * dist.get_world_size() + dist.get_rank()
-                ),
-            )
+    def next_batch(self) -> torch.Tensor:
+        self.position += 1
+        seed = self.position * dist.get_world_size() + dist.get_rank()
+        return torch.randn(8, 8, generator=torch.Generator().manual_seed(seed))
 
     def state_dict(self) -> dict:
         return {"position": self.position}
@@ -63,29 +56,26 @@ def main(folder: str, config: Checkpointer.Config) -> nn.Module:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 63), nn.GELU(), nn.Linear(63, 1))
     fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
-    optimizers = default_adamw(lr=1e-2).build(model_parts=[model])
+    adamw = AdamW.Config(pattern=".*", lr=1e-2, fused=False)
+    optimizers = OptimizersContainer.Config(optimizers=[adamw]).build(model_parts=[model])
     schedulers = LRSchedulersContainer.Config(warmup_steps=5).build(
         optimizers=optimizers, training_steps=STEPS
     )
-    loader = ParallelAwareDataloader(
-        Samples(), dist.get_rank(), dist.get_world_size(), batch_size=8
-    )
-    parts = {
-        "dataloader": loader,
-        "model_parts": [model],
-        "optimizers": optimizers,
-        "lr_schedulers": schedulers,
-    }
-    train = TrainState()
+    samples, train = Samples(), TrainState()
     manager = config.build(
-        **parts, states={"train_state": train}, sd_adapter=None, base_folder=folder
+        model_parts=[model],
+        optimizers=optimizers,
+        lr_schedulers=schedulers,
+        ema=None,
+        extra_states={"train_state": train, "dataloader": samples},
+        sd_adapter=None,
+        base_folder=folder,
     )
 
     manager.load()
-    samples = iter(loader)
     while train.step < STEPS:
         train.step += 1
-        x = next(samples)
+        x = samples.next_batch()
         loss = (model(x) - x.sum(1, keepdim=True).sin()).square().mean()
         optimizers.zero_grad()
         loss.backward()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
+import multiprocessing
 import importlib.util
 import os
 import signal
@@ -88,6 +89,15 @@ def pytest_collection() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def forked_loader_workers() -> None:
+    """A fork server, the default from Python 3.14, could not import a class that a test defines.
+
+    The jobs that tests start as commands keep the default.
+    """
+    multiprocessing.set_start_method("fork", force=True)
 
 
 def pytest_unconfigure() -> None:

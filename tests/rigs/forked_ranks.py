@@ -64,9 +64,7 @@ def oldest_engine(package: str) -> str:
     folder = ENGINES.with_name("oldest")
     if not (folder / package).exists():
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up(
-            f"the oldest {package} is not installed: `make test-all` does it, from tests/oldest.txt"
-        )
+        give_up(f"the oldest {package} is not installed: `make test-kills` does it")
     return os.pathsep.join([str(folder), engine(package)])
 
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.rigs.forked_ranks import engine
+from tests.rigs.forked_ranks import engine, oldest_engine
 from tests.stacks.recipes import ENVIRONMENTS
 
 
@@ -44,6 +44,12 @@ STACKS = {
         is_trainer=False,
     ),
     "torchtitan": Stack(
+        "torchtitan",
+        "grad_norm",
+        ("torchtitan.training_engine:TrainingEngine", "forward_backward"),
+        "step-4",
+    ),
+    "torchtitan_0_3": Stack(
         "torchtitan", "grad_norm", ("torchtitan.trainer:Trainer", "forward_backward_step"), "step-4"
     ),
     "megatron": Stack(
@@ -75,5 +81,7 @@ def search_path_of(stack):
     """Return the folders that a stack needs besides the tests' own environment."""
     if stack == "megatron":
         return [megatron_path()]
+    if stack == "torchtitan_0_3":
+        return [oldest_engine("torchtitan")]
     package = STACKS[stack].package
     return [engine(package)] if package in ("torchtitan", "mmengine") else []

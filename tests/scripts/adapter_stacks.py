@@ -330,7 +330,31 @@ def mmengine_iterations(folder, saves, loads):
 
 
 def torchtitan(folder, saves, loads):
-    """A Llama's bits depend on the CPU, unless its weights are zero. ZERO_WEIGHTS makes them so."""
+    from titan_engine_on_cpu import TOKENS, tiny
+
+    os.environ["TITAN_INPUTS"] = str(titan_inputs(folder.with_name(f"inputs-{dist.get_rank()}")))
+    config = tiny()
+    config.dump_folder = str(folder / "out")
+    config.training.num_tokens_per_train_step = 2 * TOKENS * dist.get_world_size()
+    config.training.steps = length(saves)
+    if not (saves or loads):
+        config.checkpointer = None
+    trainer = config.build()
+
+    def averages():
+        return filter(torch.is_tensor, trainer.engine.optim.ema.state_dict().values())
+
+    if "ZERO_WEIGHTS" in os.environ:
+        torch._foreach_zero_([*averages()])
+    net = train_titan(trainer, *trainer.engine.model_parts)
+    # They count as weights, so that the tests compare them too.
+    for number, average in enumerate(averages()):
+        net.register_buffer(f"average_{number}", average)
+    trainer.close()
+    return net
+
+
+def torchtitan_0_3(folder, saves, loads):
     from titan_on_cpu import tiny
 
     config = tiny()
@@ -342,7 +366,11 @@ def torchtitan(folder, saves, loads):
     config.training.steps = length(saves)
     config.checkpoint.enable, config.checkpoint.last_save_model_only = bool(saves or loads), False
     trainer = config.build()
-    (net,) = trainer.model_parts
+    return train_titan(trainer, *trainer.model_parts)
+
+
+def train_titan(trainer, net):
+    """A Llama's bits depend on the CPU, unless its weights are zero. ZERO_WEIGHTS makes them so."""
     if os.environ.get("ZERO_WEIGHTS"):
         for parameter in net.parameters():
             nn.init.zeros_(parameter)
@@ -485,13 +513,14 @@ def adapt_to_device(stack):
         os.environ |= {"TORCH_COMPILE_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
         if DEVICE == "cpu":
             importlib.import_module("tests.scripts.unmodified.cuda_on_cpu").install(torch)
-    if stack == "torchtitan":
+    if stack.startswith("torchtitan"):
         if DEVICE == "cpu":
             # It gives torchtitan a device.
             runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))
         sys.path.append(str(UNMODIFIED))
         # They need Triton, and a dense model never calls them.
         sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()
+        sys.modules["torchtitan.models.common.attn_gym"] = MagicMock()
 
 
 def preload(stack):
@@ -499,9 +528,11 @@ def preload(stack):
     # A library may start the device at import, and no rank could be forked then.
     if DEVICE not in ("cpu", "standin"):
         return
-    if stack == "torchtitan":
+    if stack == "torchtitan_0_3":
         importlib.import_module("titan_on_cpu").tiny()
     modules = {
+        "torchtitan": "titan_engine_on_cpu",
+        "torchtitan_0_3": "torchtitan",
         "hugging_face": "transformers.trainer",
         "mmengine": "mmengine.runner",
         "mmengine_iterations": "mmengine.runner",

@@ -326,7 +326,7 @@ def case_a_break_or_a_stop_request_saves_its_step(folder):
     with pytest.raises(SystemExit) as caught:
         train(folder, 10, lambda run: run.completed == 4 and os.kill(os.getpid(), signal.SIGTERM))
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    assert (caught.value.code, steps_of(folder)) == (0, [1, 3, 4])
+    assert (caught.value.code, steps_of(folder)) == (143, [1, 3, 4])
 
 
 def case_intervals_milestones_and_the_best_checkpoint(folder):

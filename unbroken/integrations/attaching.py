@@ -17,6 +17,7 @@ from typing import Any
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.ports import environment
 from unbroken.integrations.library_changes import fits_libraries, warn_of_old_libraries
+from unbroken.integrations.torchtitan import manager_of
 from unbroken.integrations.versions import allows_shortcuts
 from unbroken.integrations.without_trainer import skip_training
 from unbroken.patching import table as declared
@@ -155,13 +156,14 @@ def patch_torchtitan(module: ModuleType) -> None:
     def attached_train(trainer: Any) -> Any:
         if attachment_in_force() is None:
             return train(trainer)
-        own = _managers_directory(trainer.checkpointer)
+        manager = manager_of(trainer)
+        own = _managers_directory(manager)
         with training(trainer_name(trainer), process_rank(), own_directory=own) as directory:
-            if own or not _fits(directory, "torchtitan.loop", trainer, trainer.checkpointer):
+            if own or not _fits(directory, "torchtitan.loop", trainer, manager):
                 return train(trainer)
-            from unbroken.integrations.torchtitan.loop import TitanLoop
+            from unbroken.integrations.torchtitan.loop import loop_for
 
-            with TitanLoop(trainer, directory):
+            with loop_for(trainer)(trainer, directory):
                 return train(trainer)
 
     Patch(declared.TRAINING_METHODS, module.Trainer, train=attached_train)
@@ -215,7 +217,7 @@ def _adopt_num_nodes(strategy: Any) -> None:
 def _managers_directory(manager: Any) -> str:
     """Return the folder of torchtitan's checkpoint manager if that is ours, or ""."""
     is_ours = any(kind.__module__.startswith("unbroken.") for kind in type(manager).__mro__)
-    return str(manager.folder) if is_ours and manager.enable else ""
+    return str(manager.folder) if is_ours else ""
 
 
 def _own_directory(callbacks: Iterable[Any]) -> str:

@@ -70,8 +70,8 @@ def lightning_step(path: str) -> int | None:
 
 
 def of_torchtitan(manager: Any, step: int) -> NamedCheckpoint | None:
-    """Describe torchtitan's `--checkpoint.load_step`."""
-    if step == -1 or not manager.enable:
+    """Describe torchtitan's `--resume-step`, or `--checkpoint.load_step` in version 0.3."""
+    if step == -1 or manager is None:
         return None
     read = partial(_read_numbered, "step-", (".metadata", "model.safetensors.index.json"))
     return _compare(Path(manager.folder, f"step-{step}"), _matching("step-*", manager.folder), read)

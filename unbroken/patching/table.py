@@ -576,8 +576,9 @@ MEGATRON_LOOP = Declaration(
 
 TORCHTITAN_LOOP = Declaration(
     Feature.RUN,
-    "<trainer>.{should_continue_training,train_step,forward_backward_step} <checkpointer>.load "
-    "<logger>.log",
+    "<trainer>.{should_continue_training,train_step,forward_backward_step} "
+    "<engine>.{load_checkpoint,forward_backward} <checkpointer>.load <logger>.log "
+    "<metrics>.{log_async,log_validation}",
     "Follow the steps of torchtitan, and restore the run in place of an older checkpoint.",
     AROUND_STEPS,
 )

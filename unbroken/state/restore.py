@@ -669,6 +669,8 @@ def _adopt(builder: Builder, pointer: str, built: Any, live: Any) -> Any:
             live.load_state_dict(_adopt(builder, pointer, built, live.state_dict()))
         return live
     if isinstance(built, torch.Tensor) and isinstance(live, torch.Tensor):
+        if sharded.is_distributed(live) and built.shape == sharded.local(live).shape:
+            return sharded.alike(live, built)
         return built if live.is_meta else built.to(live.device)
     if builder.is_structured(pointer):
         return _adopt_fields(builder, pointer, built, live)

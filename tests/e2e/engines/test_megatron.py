@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.forked_ranks import Jobs, newest
+from tests.rigs.forked_ranks import Jobs, engine, newest, oldest_engine
 
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(scope="module")
-def jobs() -> Iterator[Jobs]:
-    found = Jobs("megatron_jobs", "megatron")
+@pytest.fixture(scope="module", params=[engine, oldest_engine], ids=["newest", "oldest"])
+def jobs(request) -> Iterator[Jobs]:
+    found = Jobs("megatron_jobs", "megatron", PYTHONPATH=request.param("megatron"))
     yield found
     found.close()
 

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.forked_ranks import Jobs, newest
+from tests.rigs.forked_ranks import Jobs, engine, newest, oldest_engine
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(scope="module")
-def jobs() -> Iterator[Jobs]:
-    found = Jobs("torchtitan_jobs", "torchtitan")
+@pytest.fixture(scope="module", params=[engine, oldest_engine], ids=["newest", "oldest"])
+def jobs(request) -> Iterator[Jobs]:
+    found = Jobs("torchtitan_jobs", "torchtitan", PYTHONPATH=request.param("torchtitan"))
     yield found
     found.close()
 
@@ -60,3 +60,11 @@ def test_a_job_in_progress_switches_from_torchtitans_own_checkpoints(jobs, tmp_p
     assert jobs.run(switched, 2, (0, 1, "forward"), memory=memory) == end, (
         "it continues from step 12, so it runs no forward pass"
     )
+
+
+@pytest.mark.parametrize("jobs", [engine], indirect=True)
+def test_the_final_weights_are_exported_in_torchtitans_format(jobs, tmp_path):
+    end = jobs.run(tmp_path, 2, last_save_model_only=True)
+    assert (tmp_path / "checkpoint/exports/step-12/.metadata").exists()
+    assert newest(tmp_path / "checkpoint")[0] == 10
+    assert end and jobs.run(tmp_path, 2, last_save_model_only=True) == end

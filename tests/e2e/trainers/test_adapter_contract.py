@@ -20,7 +20,7 @@ from tests.rigs.attached import Job
 from tests.rigs.device import DEVICE, num_ranks
 from tests.rigs.forked_ranks import Jobs, engine, newest, starts
 from tests.rigs.journals import events, journal
-from tests.rigs.stacks import STACKS, megatron_path
+from tests.rigs.stacks import STACKS, search_path_of
 from tests.rigs.tiny_run import end_agent
 from tests.rigs.waiting import wait_until
 from tests.scripts.adapter_stacks import OWN_CHECKPOINT, QUIET_SNAPSHOTS, STEPS
@@ -45,8 +45,8 @@ class Trainings:
     def __init__(self, name):
         self.name, self.stack = name, STACKS[name]
         env = {"ADAPTER_STACK": name, "HF_HUB_OFFLINE": "1", "DS_ACCELERATOR": DEEPSPEED_DEVICE}
-        if name == "megatron":
-            env["PYTHONPATH"] = megatron_path()
+        for path in search_path_of(name):
+            env["PYTHONPATH"] = path
         self.jobs = Jobs("adapter_stacks", self.stack.package.removesuffix("-core"), **env)
 
     def run(self, folder, ranks=1, kill=None, **options):
@@ -167,8 +167,8 @@ def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_
     trainings, finished, tmp_path
 ):
     options = {"attached": True, "env": {"ZERO_WEIGHTS": "1"}}
-    # Megatron's adapter also marks the start of the whole step, and --loops only that.
-    per_step = {"megatron": 3, "loops": 1}.get(trainings.name, 2)
+    # Megatron's adapter also marks the start of the whole step, and two others only that.
+    per_step = {"megatron": 3, "loops": 1, "torchtitan": 1}.get(trainings.name, 2)
     for passes in (1, 4 * per_step + 1):
         assert trainings.run(tmp_path / "job", kill=(0, passes, "step.forward"), **options) is None
     for _ in range(2):

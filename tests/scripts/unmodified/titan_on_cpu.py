@@ -1,9 +1,10 @@
-"""A torchtitan config for CPUs: `python -m torchtitan.train --module titan_on_cpu --config tiny`.
+"""A config of torchtitan 0.3 for CPUs.
+
+    python -m torchtitan.train --module titan_on_cpu --config tiny
 
 The saboteur adds the device.
 """
 
-import torch.distributed
 from torch.distributed.fsdp import FSDPModule
 from torchtitan.models.common.attention import ScaledDotProductAttention
 
@@ -16,8 +17,6 @@ def set_gradient_divide_factor(module, factor):
 
 
 FSDPModule.set_gradient_divide_factor = set_gradient_divide_factor
-# torch 2.13 lacks it.
-vars(torch.distributed).setdefault("set_timeout", lambda timeout, group: None)
 
 
 def tiny():

@@ -12,6 +12,7 @@ from tests.rigs.journals import events
 from tests.rigs.tiny_run import end_agent
 from tests.rigs.trailed_job import Crash
 from unbroken.training.check_noise import beyond_noise
+from unbroken.core.errors import Refused
 from unbroken.training.session import step_journal
 
 MIDDLE, STEPS = 4, 7
@@ -54,16 +55,18 @@ LOSSES = ["", "optimizer", "generator", "position"]
 @pytest.mark.matrix(quick=1)
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 @pytest.mark.parametrize("loses", LOSSES)
-def test_a_restart_raises_an_alarm_only_for_lost_state(directory, monkeypatch, capsys, loses):
+def test_a_restart_stops_only_for_lost_state(directory, monkeypatch, capsys, loses):
     monkeypatch.setattr(step_journal, "nondeterminism", lambda *_: ("noisy",))
     train(directory, 1, crashes=True, every="1h")
-    train(directory, 2, loses=loses, every="1h")
+    if loses:
+        with pytest.raises(Refused, match="recomputed with a different"):
+            train(directory, 2, loses=loses, every="1h")
+        return
+    train(directory, 2, every="1h")
     certificate = unbroken.open(directory).certify()
     assert certificate.superseded_equal is False
-    assert certificate.grade == ("inexact" if loses else "sequence")
-    assert (
-        ("WARNING" in capsys.readouterr().err) == bool(loses) == bool(events(directory, "diverged"))
-    )
+    assert certificate.grade == "sequence"
+    assert "WARNING" not in capsys.readouterr().err and not events(directory, "diverged")
 
 
 @pytest.mark.matrix(quick=1)

@@ -8,7 +8,6 @@ Megatron-Core still describes, validates and merges the shards. The DCP integrat
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Mapping
 from typing import Any
 
@@ -23,18 +22,16 @@ from unbroken.integrations.dcp import memory as dcp_memory
 from unbroken.integrations.dcp.location import Url, checked_step
 from unbroken.integrations.versions import require
 
-UNTESTED = (0, 17)
+UNTESTED = (0, 22)
 """The first version that is not tested."""
 
 require("megatron-core", UNTESTED, extra="megatron")
 
-from megatron.core import dist_checkpointing  # noqa: E402  (not before its version is known to fit)
-from megatron.core.dist_checkpointing.core import CheckpointingConfig, save_config  # noqa: E402
+# Not before its version is known to fit.
+from megatron.core.dist_checkpointing import mapping, state_dict_utils, utils, validation  # noqa: E402
 from megatron.core.dist_checkpointing.dict_utils import merge, nested_values  # noqa: E402
 from megatron.core.dist_checkpointing.mapping import ShardedObject, ShardedTensor  # noqa: E402
-from megatron.core.dist_checkpointing.state_dict_utils import save_preprocess  # noqa: E402
 from megatron.core.dist_checkpointing.strategies import torch as by_torch  # noqa: E402
-from megatron.core.dist_checkpointing.strategies.base import LoadCommonStrategy, LoadShardedStrategy  # noqa: E402
 
 __all__ = ["load", "save"]
 
@@ -68,7 +65,7 @@ def save(
     Raises:
         CheckpointException: See `unbroken.integrations.dcp.StorageWriter`.
     """
-    sharded, common = save_preprocess(sharded_state_dict)
+    sharded, common = state_dict_utils.save_preprocess(sharded_state_dict)
     shards, _, _ = by_torch._replace_state_dict_keys_with_sharded_keys(
         sharded, keep_only_main_replica=True
     )
@@ -102,74 +99,41 @@ def load(
         CheckpointException: See `unbroken.integrations.dcp.StorageReader`.
         NoCheckpoint: With `memory`, there is nothing to load. Check with `dcp_memory.latest` first.
     """
-    strategy = _Load(url, checked_step(step), memory=memory)
-    # Megatron-Core reads from a folder which strategy made it.
-    with tempfile.TemporaryDirectory(prefix="unbroken-") as folder:
-        save_config(CheckpointingConfig("unbroken"), folder)
-        found: dict[str, Any] = dist_checkpointing.load(
-            sharded_state_dict, folder, sharded_strategy=strategy, common_strategy=strategy
-        )
+    step = checked_step(step)
+    utils.force_all_tensors_to_non_fp8(sharded_state_dict)
+    sharded, unsaved, factories = state_dict_utils.load_preprocess(sharded_state_dict)
+    sharded, _ = utils.extract_sharded_base(sharded)
+    validation.validate_sharding_integrity(validation.determine_global_metadata(sharded)[1])
+    state = merge(unsaved, _read(sharded, url, step, memory=memory))
+    found: dict[str, Any] = mapping.apply_factory_merges(state, factories)
     return found
 
 
-class _Load(LoadShardedStrategy, LoadCommonStrategy):  # type: ignore[misc]
-    """Loads everything at once, so that all of it comes from the same checkpoint."""
-
-    def __init__(self, url: Url, step: int | None, *, memory: bool) -> None:
-        self._url = url
-        self._step = step
-        self._memory = memory
-
-    can_handle_sharded_objects = True
-
-    def check_backend_compatibility(self, loaded_backend: str) -> None:
-        pass
-
-    def check_version_compatibility(self, loaded_version: int) -> None:
-        pass
-
-    def load_common(self, checkpoint_dir: object) -> dict[str, Any]:
-        return {}
-
-    def load_sharded_objects(
-        self, sharded_objects_state_dict: object, checkpoint_dir: object
-    ) -> dict[str, Any]:
-        raise NotImplementedError("`load` loads them")
-
-    def load_tensors_metadata(self, checkpoint_dir: object) -> dict[str, Any]:
-        raise NotImplementedError("only needed for other values of `strict`")
-
-    def load(self, sharded_state_dict: dict[str, Any], checkpoint_dir: object) -> dict[str, Any]:
-        shards, paths, names = by_torch._replace_state_dict_keys_with_sharded_keys(
-            sharded_state_dict
+def _read(wanted: dict[str, Any], url: Url, step: int | None, *, memory: bool) -> dict[str, Any]:
+    """Load the shards and the common state at once, so that both come from one checkpoint."""
+    shards, paths, names = by_torch._replace_state_dict_keys_with_sharded_keys(wanted)
+    state = {_COMMON: None, **_for_torch(shards, is_loading=True)}
+    tensors = [one for one in nested_values(wanted) if isinstance(one, ShardedTensor)]
+    planner = by_torch.MCoreLoadPlanner(
+        flatten_state_dict=False,
+        flatten_sharded_tensors=False,
+        shapes_validation_sharded_tensors=[one for one in tensors if not one.allow_shape_mismatch],
+        allow_shape_mismatch_sharded_tensors={
+            one.key: one for one in tensors if one.allow_shape_mismatch
+        },
+    )
+    if not memory:
+        torch_load(state, storage_reader=StorageReader(url, step), planner=planner)
+    elif dcp_memory.load(state, url, step, planner=planner) is None:
+        raise NoCheckpoint(
+            f"nothing was ever saved in {url}. Check with dcp_memory.latest() before loading"
         )
-        state = {_COMMON: None, **_for_torch(shards, is_loading=True)}
-        tensors = [
-            one for one in nested_values(sharded_state_dict) if isinstance(one, ShardedTensor)
-        ]
-        planner = by_torch.MCoreLoadPlanner(
-            flatten_state_dict=False,
-            flatten_sharded_tensors=False,
-            shapes_validation_sharded_tensors=[
-                one for one in tensors if not one.allow_shape_mismatch
-            ],
-            allow_shape_mismatch_sharded_tensors={
-                one.key: one for one in tensors if one.allow_shape_mismatch
-            },
-        )
-        if not self._memory:
-            torch_load(state, storage_reader=StorageReader(self._url, self._step), planner=planner)
-        elif dcp_memory.load(state, self._url, self._step, planner=planner) is None:
-            raise NoCheckpoint(
-                f"nothing was ever saved in {self._url}. Check with dcp_memory.latest() before "
-                "loading"
-            )
-        common: Any = state.pop(_COMMON)
-        parts = {key: by_torch._unwrap_pyt_sharded_tensor(value) for key, value in state.items()}
-        found = by_torch._replace_sharded_keys_with_state_dict_keys(parts, paths, names)
-        by_torch._restore_dict_types(found, sharded_state_dict)
-        merged: dict[str, Any] = merge(common, found)
-        return merged
+    common: Any = state.pop(_COMMON)
+    parts = {key: by_torch._unwrap_pyt_sharded_tensor(value) for key, value in state.items()}
+    found = by_torch._replace_sharded_keys_with_state_dict_keys(parts, paths, names)
+    by_torch._restore_dict_types(found, wanted)
+    merged: dict[str, Any] = merge(common, found)
+    return merged
 
 
 def _for_torch(shards: Mapping[str, list[Any]], *, is_loading: bool) -> dict[str, Any]:

@@ -12,6 +12,15 @@ if TYPE_CHECKING:
 
 __all__ = ["Checkpointer"]
 
+UNTESTED = (0, 6)
+"""The first version that is not tested."""
+
+
+def manager_of(trainer: Any) -> Any:
+    """Return a trainer's checkpoint manager, or None if the job has turned its checkpoints off."""
+    manager = getattr(getattr(trainer, "engine", trainer), "checkpointer", None)
+    return manager if getattr(manager, "enable", True) else None
+
 
 def __getattr__(name: str) -> Any:
     # Python asks before it imports a submodule.

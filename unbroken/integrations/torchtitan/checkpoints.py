@@ -2,7 +2,9 @@
 
 It takes torchtitan's own options.
 
-config.checkpoint = Checkpointer.Config(enable=True, interval=100)
+config.checkpointer = Checkpointer.Config(interval=100)
+
+In torchtitan 0.3, that field is `checkpoint`, and it needs `enable=True`.
 """
 
 from __future__ import annotations
@@ -20,12 +22,10 @@ from unbroken.core.log import logger
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
 from unbroken.integrations.dcp import memory as dcp_memory
 from unbroken.integrations.dcp.location import place_of
+from unbroken.integrations.torchtitan import UNTESTED
 from unbroken.integrations.versions import require
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
-
-UNTESTED = (0, 4)
-"""The first version that is not tested."""
 
 require("torchtitan", UNTESTED, extra="torchtitan")
 
@@ -45,7 +45,7 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
     Keeps `keep_latest_k` checkpoints, or all if that is 0.
 
     Without `load_step`, loads the newest intact checkpoint and warns about skipped ones.
-    `initial_load_path` and the final Hugging Face export use torchtitan's formats. Raises as
+    `initial_load_path` and the final export use torchtitan's formats. Raises as
     `unbroken.integrations.dcp` does.
 
     A job that has saved with torchtitan's own manager continues from its newest `step-N` folder.
@@ -73,7 +73,7 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
         super().__init__(
             replace(config, async_mode="disabled") if config.memory else config, **parts
         )
-        self.run_folder: str = _run_folder(self.folder) if self.enable else ""
+        self.run_folder: str = _run_folder(self.folder) if getattr(self, "enable", True) else ""
 
     def dcp_save(
         self,
@@ -87,7 +87,9 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
 
         In asynchronous mode, return a future that completes when it is durable.
         """
-        if options.get("to_hf"):
+        if options.get("to_hf") or checkpoint_id.startswith(
+            filesystem.join(self.folder, "exports")
+        ):
             return super().dcp_save(state_dict, checkpoint_id, async_mode, *args, **options)
         keep = self.keep_latest_k or KEEP_NEWEST
         milestone = not self.keep_latest_k
@@ -122,19 +124,37 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
             dcp_memory.wait(self.run_folder)
 
     @torch.no_grad()
-    def _load(self, step: int = -1) -> bool:
+    def load(self, step: int = -1) -> bool:
+        """Load a step, or the newest one. Return False if there is nothing to load."""
+        if not self.run_folder:
+            return False
         newest = dcp_memory.latest(self.run_folder) if self._memory else latest(self.run_folder)
         if newest is None or self._prefers_torchtitans(step, newest):
-            return bool(super()._load(step))  # a `step-N` folder or `initial_load_path`, if any
-        states = self._states_to_load(model_only=(newest if step == -1 else step) == 0)
+            return bool(super().load(step))  # a `step-N` folder or `initial_load_path`, if any
+
+        self._load_frozen_base()
+        names = [MODEL] if (newest if step == -1 else step) == 0 else self.states
+        chosen = {
+            name: self.states[name] for name in names if name not in self.exclude_from_loading
+        }
+        states = self._flattened_model_states_sd(chosen)
         wanted = None if step == -1 else step
         if not self._memory:
             load(states, storage_reader=StorageReader(self.run_folder, wanted))
         elif dcp_memory.load(states, self.run_folder, wanted) is None:
             # The only snapshot was corrupt.
-            return bool(super()._load(step))
+            return bool(super().load(step))
         self.states[MODEL].load_state_dict(states)
+        if "ema" in self.states.keys() - chosen.keys():
+            self.states["ema"].load_state_dict({})  # the averages start at the loaded weights
         return True
+
+    def _load_frozen_base(self) -> None:
+        """Load the weights that `model_param_checkpoint_type_map` leaves out of each checkpoint."""
+        if (base := getattr(self, "_resume_base_model_view", None)) is not None:
+            path, is_hf = self._resolve_base()
+            is_quantized = is_hf and self.initial_load_in_hf_quantized
+            self._load_checkpoint({MODEL: base}, path, from_hf=is_hf, from_quantized=is_quantized)
 
     def _prefers_torchtitans(self, step: int, newest: int) -> bool:
         """Return True if the requested step, or else a step after `newest`, is in one of
@@ -149,7 +169,7 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
         )
         return bool(is_saved) and (step != -1 or wanted > newest)
 
-    def _purge_stale_checkpoints(self) -> None:
+    def _purge_stale_checkpoints(self, **_: Any) -> None:
         """Do nothing: each save applies retention."""
 
 

@@ -189,16 +189,20 @@ def in_lightning_save(module):
     )
 
 
+def titan_step(trainer, *_):
+    return trainer.engine.num_completed_steps + 1 if hasattr(trainer, "engine") else trainer.step
+
+
 def in_torchtitan(module):
-    before(module.Trainer, "train_step", "step", lambda trainer, *_: trainer.step)
+    before(module.Trainer, "train_step", "step", titan_step)
     train_step = module.Trainer.train_step
 
     def with_bad_step(trainer, batches):
-        if str(trainer.step) == os.environ.get("SABOTAGE_BAD_STEP"):
+        if str(titan_step(trainer)) == os.environ.get("SABOTAGE_BAD_STEP"):
             raise RuntimeError("this step always fails")
         return (
             next(batches)
-            if str(trainer.step) == os.environ.get("SABOTAGE_OMITTED_STEP")
+            if str(titan_step(trainer)) == os.environ.get("SABOTAGE_OMITTED_STEP")
             else train_step(trainer, batches)
         )
 
@@ -210,7 +214,7 @@ def in_torchtitan_save(module):
         module.CheckpointManager,
         "dcp_save",
         "save",
-        lambda manager, *_: manager.states["train_state"].step,
+        lambda manager, *_: manager.states["train_state"].state_dict()["step"],
     )
 
 
