@@ -74,6 +74,9 @@ mark("after")
 mark("end")
 """
 
+FORK = 'import multiprocessing\nmultiprocessing.set_start_method("fork", force=True)\n'
+"""From Python 3.14, a script needs this if a loader's worker cannot import it or get its data."""
+
 BASE = {"training": TRAINING, "save": 'Path(out, "model.txt").write_text(weights(model))'}
 RANK_0_SECTIONS = ("folder", "setup", "epoch_start", "step", "epoch", "after", "save", "finish")
 MODULES = "copy csv glob gzip hashlib json logging math os random shutil sqlite3 subprocess sys"
@@ -127,6 +130,8 @@ class Program:
         script = self._render(SCRIPT)
         used = [name for name in MODULES.split() if re.search(rf"(?<![.\w]){name}\.", script)]
         header = f"import {', '.join(used)}\nfrom pathlib import Path\n\n"
+        if "num_workers" in script and "workers_of_a_fork_server" not in self.names:
+            header += FORK
         others = {name: self._render(text) for name, text in self.merged("files").items()}
         return {self.values["script"]: header + script} | others
 

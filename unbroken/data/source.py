@@ -7,6 +7,7 @@ with the samples, so the journal records what was actually trained on.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import threading
@@ -21,7 +22,7 @@ from numpy.typing import NDArray
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from unbroken.compat.python import add_note
-from unbroken.core.host.os import die_with_parent, heed_only
+from unbroken.core.host.os import die_with_parent, heed_only, pidfd, wait_any
 from unbroken.core.interpreter.bad_sample import name_samples_in_worker
 from unbroken.core.ports import stop_signals
 
@@ -296,13 +297,23 @@ class WorkerStart:
         self.from_main_thread = threading.current_thread() is threading.main_thread()
 
     def __call__(self, worker: int) -> None:
-        # The death signal would come with the end of the thread that made us.
-        if self.from_main_thread:
+        # A fork server outlives its client. And the death signal would come with the end of the
+        # thread that made us.
+        if os.getppid() == self.trainer and self.from_main_thread:
             die_with_parent()
+        else:
+            threading.Thread(target=self._die_with_trainer, daemon=True).start()
         heed_only(self.trainer, stop_signals())
         name_samples_in_worker()
         if self.first is not None:
             self.first(worker)
+
+    def _die_with_trainer(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            trainer = pidfd(self.trainer)
+            while not wait_any([trainer], 3600):
+                pass
+        os._exit(1)
 
 
 class UnitStream:

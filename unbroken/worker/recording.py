@@ -28,6 +28,7 @@ from unbroken.core.options.settings import early_option
 from unbroken.core.ports import environment
 from unbroken.core.scheduler.platforms import own_copy
 from unbroken.core.scheduler.scheduler_job import is_requeued
+from unbroken.worker.attach.import_hooks import is_multiprocessing_interpreter
 from unbroken.worker.attach.placeholder import is_training_program
 from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
 from unbroken.worker.attached_link import Recording, ask, own_placeholder
@@ -41,6 +42,12 @@ from unbroken.worker.record.inputs import NOT_AVAILABLE, NOT_USED
 from unbroken.worker.record.launch_record import Process, short_digest
 from unbroken.worker.stepped_down import leave_out_hooks
 from unbroken.worker.suspects import watch_errors
+
+PARENT_RECORDS = "UNBROKEN_PARENT_RECORDS"
+"""Tells a child of `multiprocessing` the folder of its parent's record.
+
+It cannot derive that during a training, which hides the attachment from its children.
+"""
 
 _RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")
 _SHELLS = ("bash", "sh", "dash", "zsh")
@@ -86,7 +93,7 @@ def begin(
         launch = None if is_off else tell(Ask())
         if launch is None or not launch.round:
             return
-        is_forked = is_inherited()
+        is_forked = is_inherited() and not is_multiprocessing_interpreter()
         end()
         process = _describe(launch, argv, is_child=is_helper or spawned_rank is not None)
         process.is_standby = is_standby
@@ -181,6 +188,8 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
     if own_placeholder() and (index := ask(link, Recording(command)).index):
         command = short_digest(f"{command} {index}")
     folder = Path(link).with_name("record")
+    if is_child and is_multiprocessing_interpreter():
+        folder = Path(environment(PARENT_RECORDS) or folder)
     first_program, command, seed, *first_arguments = _shared_with_children(
         folder, [program, command, seed, *map(short_digest, arguments)], is_child=is_child
     )

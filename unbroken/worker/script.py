@@ -25,6 +25,7 @@ from unbroken.core.launch.attachment import (
     Attachment,
     add_bootstrap,
     attachment_in_force,
+    remove_bootstrap,
 )
 from unbroken.core.ports import environment
 from unbroken.worker import head_start, recording, stages
@@ -116,6 +117,8 @@ def begin_in_interpreter(module: ModuleType) -> None:
             fork_program(attachment, argv)
             _give_head_start(attachment, argv[0])
         support_spawned_ranks()
+    elif attachment is None or attachment.is_rank:
+        remove_bootstrap()  # a rank has added it for this child alone
     recording.begin_in_interpreter(argv)
 
 

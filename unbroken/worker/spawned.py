@@ -13,12 +13,13 @@ The launcher sees one worker, and kills its descendants with it. Four things wou
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
 import os
 import signal
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.process import BaseProcess
@@ -26,7 +27,7 @@ from types import FrameType
 from typing import Any, cast
 
 from unbroken.core.host.os import HANG_EXIT_CODE
-from unbroken.core.launch.attachment import ATTACHMENT
+from unbroken.core.launch.attachment import ATTACHMENT, path_with_bootstrap
 from unbroken.core.ports import environment, stop_signals, temporary_environment
 from unbroken.core.restarts.failures import FINAL_EXIT_CODES
 from unbroken.patching import table as declared
@@ -69,7 +70,8 @@ def support_spawned_ranks() -> None:
             process._target.parent_reads = (reads or Reads()).packed()
             process._target.num_spawns = num_spawns[process._args[1]]
             num_spawns[process._args[1]] += 1
-        start(process)
+        with _hooks_for(process):
+            start(process)
         if is_rank:
             ranks.append(process)
             _forward_stop_signals(ranks)
@@ -77,6 +79,20 @@ def support_spawned_ranks() -> None:
                 _fail_with_ranks(sys.modules["torch.multiprocessing.spawn"], is_attached)
 
     Patch(declared.SPAWNED_RANKS, BaseProcess, start=start_child)
+
+
+@contextlib.contextmanager
+def _hooks_for(process: Any) -> Iterator[None]:
+    """A new interpreter imports the script again, and must get the recorded code too."""
+    record = launch_record()
+    if record is None or (process._start_method or multiprocessing.get_start_method()) == "fork":
+        yield
+        return
+    with (
+        temporary_environment("PYTHONPATH", path_with_bootstrap()),
+        temporary_environment(recording.PARENT_RECORDS, str(record.process.private.parent)),
+    ):
+        yield
 
 
 @dataclass

@@ -133,7 +133,7 @@ def test_the_printed_command_applies_the_rate_from_here_on(tmp_path, runtime):
 
 @pytest.mark.warm
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_the_trainings_of_a_pool_keep_their_runs_in_another_order(tmp_path, runtime, method):
     for name in ("hold-set-up-1", "hold-2-8", "hold-1-4", "kill-1-5"):
         (tmp_path / name).touch()
@@ -162,7 +162,7 @@ def launch_child(folder, child, added="", settings="width: 1", **env):
 
 @pytest.mark.warm
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("child", ["spawn", "fork"])
+@pytest.mark.parametrize("child", ["spawn", "fork", "forkserver"])
 def test_a_spawned_rank_is_judged_by_what_its_parent_has_read(tmp_path, runtime, child):
     trained = models(launch_child(tmp_path, child).finish().folder)
     assert models(launch_child(tmp_path, child, "# a comment\n").finish().folder) == trained != {}

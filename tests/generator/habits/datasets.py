@@ -100,12 +100,13 @@ for suffix, (weight, options) in WORKERS.items():
             "loader",
             name + suffix,
             weight,
-            tags="loader",
+            tags="loader picklable_in_worker" if options else "loader",
             excludes="ranks",
             build=f"loader = torch.utils.data.DataLoader({kind}(data), 8, shuffle=True{options})",
             **parts,
         )
 
+habit("setup", "workers_of_a_fork_server", 60, needs="picklable_in_worker function")
 habit(
     "loader",
     "pipe_in_persistent_worker",

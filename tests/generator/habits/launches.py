@@ -204,6 +204,31 @@ habit(
 )
 habit(
     "layout",
+    "process_ranks",
+    2,
+    "PyTorch's distributed tutorial",
+    tags="spawned ranks",
+    needs="python direct own_loop",
+    values={"ranks": 2},
+    layout=FUNCTIONS,
+    top="""
+    def worker(rank, seed):
+        os.environ.update(RANK=str(rank), WORLD_SIZE="2")
+        train(seed)
+        <leave>
+    """,
+    main="""
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=os.environ["FREE_PORT"])
+    ranks = [torch.multiprocessing.Process(target=worker, args=(rank, seed)) for rank in range(2)]
+    for one in ranks:
+        one.start()
+    for one in ranks:
+        one.join()
+    sys.exit(any(one.exitcode for one in ranks))
+    """,
+)
+habit(
+    "layout",
     "own_launcher",
     2,
     "Composer",

@@ -46,7 +46,9 @@ def join_world():
 def ddp(folder, tick):
     join_world()
     model = nn.parallel.DistributedDataParallel(Model())
-    return train(model, loader(num_workers=1, persistent_workers=True), tick)
+    return train(
+        model, loader(num_workers=1, persistent_workers=True, multiprocessing_context="fork"), tick
+    )
 
 
 def fsdp2(folder, tick):

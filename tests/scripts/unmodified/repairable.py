@@ -5,6 +5,7 @@ It appends the rows of each micro-batch to `seen.RANK`, and a line at each updat
 
 import argparse
 import json
+import multiprocessing
 import os
 from pathlib import Path
 
@@ -153,6 +154,7 @@ def with_accelerate():
                 optimizer.zero_grad()
 
 
+multiprocessing.set_start_method("fork", force=True)  # this script has no guard for an import
 torch.manual_seed(0)
 model = Model().to(getattr(torch, args.dtype, torch.float32))
 globals()[f"with_{args.driver}"]()

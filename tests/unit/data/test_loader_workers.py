@@ -31,7 +31,8 @@ pytestmark = [
 ROOT = Path(__file__).resolve().parents[3]
 
 HANGING_TRAINER = """
-import time
+import multiprocessing, time
+multiprocessing.set_start_method("{method}")
 from torch.utils.data._utils import worker
 from tests.rigs.loader_lives import Setting, make
 worker.ManagerWatchdog.is_alive = lambda self: True  # torch's own polling must not be what ends the workers
@@ -109,15 +110,17 @@ def test_the_trainer_itself_can_end_a_worker() -> None:
 
 
 @pytest.mark.parametrize("kind", ["batches", "torchdata"])
-def test_workers_end_at_once_when_their_trainer_is_killed(kind: str) -> None:
-    script = HANGING_TRAINER.replace("{kind}", kind)
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_workers_end_at_once_when_their_trainer_is_killed(kind: str, method: str) -> None:
+    script = HANGING_TRAINER.format(kind=kind, method=method)
     trainer = subprocess.Popen(
         [sys.executable, "-W", "ignore", "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True
     )
     try:
         assert trainer.stdout is not None
         assert trainer.stdout.readline() == "ready\n"
-        workers = workers_of(trainer.pid)
+        parents = [psutil.Process(trainer.pid), *psutil.Process(trainer.pid).children()]
+        workers = [worker for parent in parents for worker in workers_of(parent.pid)]
         assert len(workers) == 2
     finally:
         trainer.kill()

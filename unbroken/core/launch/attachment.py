@@ -80,8 +80,13 @@ def attachment_in_force() -> Attachment | None:
 
 def add_bootstrap() -> None:
     """Give the hooks to the Python processes that this one starts."""
-    remove_bootstrap()
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (BOOTSTRAP, environment("PYTHONPATH"))))
+    os.environ["PYTHONPATH"] = path_with_bootstrap()
+
+
+def path_with_bootstrap() -> str:
+    """Return the PYTHONPATH that `add_bootstrap` would set."""
+    others = without_bootstrap({"PYTHONPATH": environment("PYTHONPATH")}).get("PYTHONPATH")
+    return os.pathsep.join(filter(None, (BOOTSTRAP, others)))
 
 
 def remove_bootstrap() -> None:

@@ -49,6 +49,7 @@ OTHER_VARIABLES = frozenset(
             "END_TELLER_PID",
             "JOB_ID",
             "LAUNCH_FILE",
+            "PARENT_RECORDS",
             "STOP_SIGNALS",
             "REPLAY",
             "SEVERAL_NODES",

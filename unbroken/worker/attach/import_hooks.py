@@ -110,15 +110,24 @@ def install() -> None:
         _patch(name, sys.modules[name])
 
 
+def is_multiprocessing_interpreter() -> bool:
+    """Return True in a spawned child of `multiprocessing`, and in its fork server and their forks.
+
+    Such an interpreter imports the script again. The fork server is the default from Python 3.14.
+    """
+    marks = ("from multiprocessing.spawn import", "from multiprocessing.forkserver import")
+    return any(mark in word for word in getattr(sys, "orig_argv", ()) for mark in marks)
+
+
 def begin_launch_record() -> None:
     """Call while an interpreter starts.
 
     A script or a module may turn out to train, and so may a child of `multiprocessing`.
     """
     words = getattr(sys, "orig_argv", [])
-    is_program = sys.argv[0] not in ("", "-", "-c") or "--multiprocessing-fork" in words
+    is_program = sys.argv[0] not in ("", "-", "-c") and "UNBROKEN_ATTACHMENT" in os.environ
     is_ours = sys.argv[0] == "-m" and any(word.partition(".")[0] == "unbroken" for word in words)
-    if is_program and not is_ours and "UNBROKEN_ATTACHMENT" in os.environ:
+    if (is_program and not is_ours) or is_multiprocessing_interpreter():
         _apply(
             "unbroken.worker.script:begin_in_interpreter",
             "the launch record",

@@ -15,6 +15,7 @@ from xxhash import xxh3_64_hexdigest
 
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
+from unbroken.worker.attach.import_hooks import is_multiprocessing_interpreter
 from unbroken.worker.record.credentials import is_credential_file
 from unbroken.worker.record.entries import Input, Opened, Output, Polled, is_training
 from unbroken.worker.record.history import History
@@ -196,8 +197,7 @@ class Inputs:
         if content is None or _digest(content) != first.version:
             raise Refused(NOT_AVAILABLE.format(path=first.path))
         is_first_on_node = (
-            os.environb.get(b"LOCAL_RANK", b"0") == b"0"
-            and "--multiprocessing-fork" not in sys.orig_argv
+            os.environb.get(b"LOCAL_RANK", b"0") == b"0" and not is_multiprocessing_interpreter()
         )
         if is_first_on_node and first.path not in self._announced | self._polled:
             self._announced.add(first.path)

@@ -229,7 +229,7 @@ def test_kubeflows_variables_place_a_pod_that_leaves_on_a_signal(parsed, variabl
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("conf", "code"), [("", 0), ("on_signal=leave", 143)])
+@pytest.mark.parametrize(("conf", "code"), [("", 143), ("on_signal=stop", 0)])
 def test_a_single_node_can_report_that_it_is_unfinished(conf, code):
     script = "trap 'exit 0' TERM; echo ready; sleep 600 & wait"
     launcher = start_job(
