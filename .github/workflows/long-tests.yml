@@ -40,7 +40,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # PyPI's torch brings gigabytes of CUDA libraries, which a runner has no use for.
       - name: Install torch for CPUs
         run: |

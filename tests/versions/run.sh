@@ -1,6 +1,6 @@
 #!/bin/sh
 # Install unbroken in another environment and test it there: tests/versions/run.sh LEG [PYTEST ARGUMENTS]
-#   conda      conda-forge's Python 3.11, which lacks some system call wrappers, with the pinned packages
+#   conda      conda-forge's Python 3.14, which lacks some system call wrappers, with the pinned packages
 #   lowest     Python 3.10 with the lowest version of each extra that pyproject.toml allows
 #   newest     conda-forge's newest Python with the newest torch, Trainer, Lightning and DeepSpeed
 #   torch-2.6  a job's environment, from torch-2.6.txt, in which the README's install must change no package
@@ -41,7 +41,7 @@ requirements() {
 if ! requirements | cmp -s - "$env/installed"; then
     case $leg in
     conda)
-        conda_python python=3.11 pip
+        conda_python python=3.14 pip
         "$python" -m pip install --quiet --no-compile -c constraints.txt -e '.[torch,safetensors,object]'
         ;;
     lowest)

@@ -55,7 +55,7 @@ class Wandb:
                     "run-*.wandb",
                 )
             )
-        return max(0, int(self._run.starting_step) - 1)
+        return max(0, int(self._run.step) - 1)
 
     def write(self, rows: Sequence[Row]) -> None:
         for row in rows:

@@ -16,6 +16,7 @@ from unbroken.compat import private_names
 from unbroken.compat.private_names import BY_CLASS, TORCH, missing_names
 from unbroken.integrations import library_changes
 from unbroken.integrations.megatron import kept_batch
+from unbroken.integrations.torchtitan.loop import TitanLoop, loop_for
 from unbroken.reporting.status import status_before_run
 from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.job_files import own_checkpoints
@@ -134,3 +135,12 @@ def test_megatrons_batch_is_described_without_its_private_globals(monkeypatch):
         monkeypatch.setitem(sys.modules, name, SimpleNamespace())
     assert kept_batch.keep_default_batch(None, lambda split: split) is None
     assert kept_batch._ramp_sizes(SimpleNamespace(rampup_batch_size=["8", "4", "100"])) == [8, 4]
+
+
+@pytest.mark.parametrize("layout", [{}, {"engine": SimpleNamespace()}], ids=["0.3", "0.4"])
+def test_an_unknown_torchtitan_is_told_by_its_missing_names(directory, monkeypatch, layout):
+    monkeypatch.setattr(TitanLoop, "package", "")  # it is not installed here
+    trainer = SimpleNamespace(**layout)
+    loop = loop_for(trainer)(trainer, directory, if_unprotected="stop")
+    with pytest.raises(unbroken.Refused, match="parallel"), loop:
+        pass

@@ -16,6 +16,7 @@ from unbroken.integrations.adapter import Adapter, Origin, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.named_checkpoints import of_torchtitan
 from unbroken.integrations.torchtitan import UNTESTED, manager_of
+from unbroken.integrations.versions import require_attributes
 from unbroken.patching import table as declared
 from unbroken.training.own_loops.safeguard import guarded
 
@@ -76,6 +77,9 @@ class TitanLoop(Adapter):
             should_continue_training=self._should_continue,
             train_step=self._train_step,
         )
+
+    def _require(self, owner: Any, names: str) -> None:
+        require_attributes(owner, names.split(), self.package, self.lowest, self.untested)
 
     def describe(self) -> TrainingSetup:
         trainer, dims = self.trainer, self.dims
@@ -236,6 +240,8 @@ class EngineLoop(TitanLoop):
     def install(self) -> None:
         trainer = self.trainer
         self.engine = trainer.engine
+        self._require(self.engine, "optim parallelism_context model_parts ntokens_seen")
+        self._require(trainer, "config dataloader metrics_processor num_pp_microbatches")
         self.optim = self.engine.optim
         self.dims = self.engine.parallelism_context
         self.has_validator = trainer.config.validator is not None
@@ -295,6 +301,7 @@ class TrainerLoop(TitanLoop):
 
     def install(self) -> None:
         trainer = self.engine = self.optim = self.trainer
+        self._require(trainer, "config checkpointer metrics_processor parallel_dims")
         self.dims = trainer.parallel_dims
         self.has_validator = bool(trainer.config.validator.enable)
         self.fetches_per_pass = getattr(trainer, "num_pipeline_parallel_microbatches", 1)
