@@ -168,7 +168,7 @@ def test_the_words_of_if_changed(pinned):
 
 def test_routes(pinned, folders):
     watcher = Watcher(str(folders / "run"), Options(), SystemClock())
-    pinned.check("routes", (one.path for one in make_app(watcher, None, SystemClock()).routes))
+    pinned.check("routes", (one.path for one in make_app(watcher, "t", SystemClock()).routes))
 
 
 def test_options(pinned):
@@ -253,8 +253,8 @@ def test_metric_names(pinned, folders, tmp_path):
     watcher = Watcher(str(run.folder), Options(price=Money(2)), run)
     watcher.update()
     text = (
-        TestClient(make_app(watcher, None, SystemClock()), base_url="http://localhost")
-        .get("/metrics")
+        TestClient(make_app(watcher, "t", SystemClock()), base_url="http://localhost")
+        .get("/metrics", auth=("", "t"))
         .text
     )
     samples = [one for family in text_string_to_metric_families(text) for one in family.samples]

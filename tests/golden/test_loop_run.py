@@ -62,6 +62,7 @@ def test_the_stored_features_keep_their_keys_and_values():
         {"found": "indirectly"},
         {"engine": "megatron"},
         {"held_engines": "in modules"},
+        {"endless_loaders": "replayed"},
     ]
 
 

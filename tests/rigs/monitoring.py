@@ -24,6 +24,9 @@ import pytest
 from tests.rigs.waiting import wait_until
 
 RULES = Path(__file__).parents[2] / "examples/monitoring/alerts.yml"
+TOKEN = "a" * 32
+"""Of the dashboards that `dashboard` starts. `get` and `Browser.open` send it."""
+
 PRESS, RELEASE = {"type": "pointerDown", "button": 0}, {"type": "pointerUp", "button": 0}
 QUIET = (
     "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking "
@@ -44,7 +47,7 @@ def program(name: str) -> str:
 
 
 def get(url: str, **options: Any) -> httpx.Response:
-    return httpx.get(url, trust_env=False, timeout=60, **options)
+    return httpx.get(url, trust_env=False, timeout=60, **{"auth": ("", TOKEN)} | options)
 
 
 @contextlib.contextmanager
@@ -74,7 +77,10 @@ def dashboard(
     folder: Path, *flags: str
 ) -> contextlib.AbstractContextManager[tuple[subprocess.Popen, str]]:
     return server(
-        [sys.executable, "-m", "unbroken", "dashboard", str(folder), "--port", "0", *flags],
+        [
+            *("env", f"UNBROKEN_DASHBOARD_TOKEN={TOKEN}", sys.executable, "-m", "unbroken"),
+            *("dashboard", str(folder), "--port", "0", *flags),
+        ],
         r"127.0.0.1:(\d+)/",
     )
 
@@ -95,6 +101,8 @@ class Browser:
         self.call("goog/cdp/execute", cmd="Emulation.setDeviceMetricsOverride", params=metrics)
         media = {"features": [{"name": "prefers-color-scheme", "value": theme}]}
         self.call("goog/cdp/execute", cmd="Emulation.setEmulatedMedia", params=media)
+        if url.startswith("http://127"):
+            url = str(httpx.URL(url).copy_add_param("token", TOKEN))
         self.call("url", url=url)
 
     def evaluate(self, expression: str) -> Any:
@@ -190,6 +198,7 @@ def prometheus(folder: Path, target: str) -> Iterator[str]:
     """
     scrape = {
         "job_name": "unbroken",
+        "authorization": {"credentials": TOKEN},
         "static_configs": [{"targets": [target.removeprefix("http://")]}],
     }
     config = {

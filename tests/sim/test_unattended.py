@@ -155,8 +155,8 @@ def test_a_worker_that_cannot_exit_is_killed_and_keeps_its_exit_code(tmp_path, f
 
 
 @both_sizes
-@pytest.mark.parametrize(("env", "num_workers"), [({}, 4), ({"UNBROKEN_ON_SIGNAL": "leave"}, 8)])
-def test_a_signal_to_one_worker_stops_the_job_unless_it_may_leave(
+@pytest.mark.parametrize(("env", "num_workers"), [({}, 8), ({"UNBROKEN_ON_SIGNAL": "stop"}, 4)])
+def test_a_signal_to_one_worker_stops_the_job_only_on_request(
     tmp_path, flags, names, env, num_workers
 ):
     with simulated(tmp_path, lambda worker: ticks(100), flags, names, env) as job:
@@ -165,7 +165,7 @@ def test_a_signal_to_one_worker_stops_the_job_unless_it_may_leave(
         job.run(120)
     assert len(job.workers) == num_workers
     assert ("rank 3 got SIGTERM, so the job stops" in "".join(job.launchers[names[-1]].said)) == (
-        not env
+        bool(env)
     )
 
 

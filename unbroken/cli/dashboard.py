@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Annotated
 
 import typer
@@ -9,18 +10,12 @@ import typer
 from unbroken.cli import planning
 from unbroken.cli.output import DirArgument, LineageOption, errors_as_exit_codes, say, seconds
 from unbroken.core.errors import NoCheckpoint
-from unbroken.core.host.hosts import DASHBOARD_TOKEN_VARIABLE, dashboard_token
+from unbroken.core.host.hosts import dashboard_token
 from unbroken.core.host.os import die_with_parent, parent_pid, yield_to_others
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.ports import SystemClock
 
-HostOption = Annotated[
-    str,
-    typer.Option(
-        metavar="ADDRESS",
-        help=f"Address to listen on. Any but loopback needs a token in {DASHBOARD_TOKEN_VARIABLE}.",
-    ),
-]
+HostOption = Annotated[str, typer.Option(metavar="ADDRESS", help="Address to listen on.")]
 StallOption = Annotated[
     str | None,
     typer.Option(
@@ -53,6 +48,7 @@ def command(
     /metrics.
 
     DIR is a run folder, a folder of runs, or the --log-dir of a script that only uses the launcher.
+    The printed address has a new token, unless UNBROKEN_DASHBOARD_TOKEN sets one.
     """
     if launcher is not None:
         die_with_parent()
@@ -67,7 +63,8 @@ def command(
         from unbroken.web.server import listen, serve
         from unbroken.web.watcher import Options, Watcher
 
-        token, clock = dashboard_token(host), SystemClock()
+        given, clock = dashboard_token(), SystemClock()
+        token = given or secrets.token_hex(24)
         folder, lineage = chosen_lineage(directory, lineage)
         per_hour, limit = planning.price_and_budget(price, budget)
         stall_s = None if stall_after is None else seconds("--stall-after", stall_after)
@@ -91,5 +88,6 @@ def command(
             say(
                 "the dashboard is at "
                 f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/"
+                + ("" if given else f"?token={token}")
             )
             serve(watcher, listener, token, clock)

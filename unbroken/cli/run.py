@@ -9,6 +9,7 @@ import gc
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -128,11 +129,11 @@ def _summary(outcome: Outcome) -> str:
     )
     if outcome.directory is None:
         if outcome.log_dir is not None and Path(outcome.log_dir, FOLDER).is_dir():
-            return f"{restarts}; see `unbroken report {outcome.log_dir}`"
+            return f"{restarts}; see `unbroken report {quote(str(outcome.log_dir))}`"
         return f"{restarts}; pass --log-dir DIR to see the lost time with `unbroken report DIR`"
     failed_runs = {failure.run.rpartition("@")[0] for failure in outcome.failures if failure.run}
     if earlier := sorted(failed_runs - {outcome.directory}):  # the last one's ledger lacks them
-        return f"{restarts}; see `unbroken report {earlier[0]}`"
+        return f"{restarts}; see `unbroken report {quote(str(earlier[0]))}`"
     if not outcome.end_signal and not outcome.exit_code:
         with (
             contextlib.suppress(UnbrokenError, OSError, ValueError),
@@ -140,5 +141,5 @@ def _summary(outcome: Outcome) -> str:
         ):
             ledger = read_ledger(repository, since_s=unix_time(SystemClock()) - outcome.seconds)
             if ledger.incidents:  # it lacks a failure before the run was opened
-                return f"{ledger.summary()}; see `unbroken report {outcome.directory}`"
-    return f"{restarts}; see `unbroken report {outcome.directory}`"
+                return f"{ledger.summary()}; see `unbroken report {quote(str(outcome.directory))}`"
+    return f"{restarts}; see `unbroken report {quote(str(outcome.directory))}`"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from shlex import quote
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -118,8 +119,8 @@ def _show_overview(archive: Archive, place: CheckpointReference, as_json: bool) 
     if one is None and step is not None:
         where = f"{place.directory}, lineage {place.lineage}"
         raise NoCheckpoint(
-            f"{where}: no checkpoint of step {step}: `unbroken ls {place.directory}` lists the "
-            "available steps"
+            f"{where}: no checkpoint of step {step}: `unbroken ls {quote(str(place.directory))}` "
+            "lists the available steps"
         )
     if as_json:
         print_json(

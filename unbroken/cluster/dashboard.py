@@ -20,9 +20,9 @@ from unbroken.reporting.launches import FOLDER
 POLL_S = 1.0
 
 
-def require_dashboard(host: str) -> None:
-    """Raise ValueError unless a dashboard can be served on this address."""
-    dashboard_token(host)
+def require_dashboard() -> None:
+    """Raise ValueError unless a dashboard can be served."""
+    dashboard_token()
     for package in ("starlette", "uvicorn", "prometheus_client"):
         if importlib.util.find_spec(package) is None:
             raise ValueError(f"--dashboard: {MissingExtra(package, 'web')}")

@@ -17,8 +17,10 @@ _IS_BEFORE_2_8 = tuple(map(int, torch.__version__.split(".")[:2])) < (2, 8)
 ADOPTED_SOCKET_OPTIONS: dict[str, Any] = {"use_libuv": False} if _IS_BEFORE_2_8 else {}
 """What a TCPStore needs in order to take `master_listen_fd`."""
 
-keeping_state_dtypes = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
-"""Within it, an optimizer loads its state in the saved dtypes. Older versions always cast it."""
+
+def keeping_state_dtypes() -> AbstractContextManager[Any]:
+    """Let an optimizer load its state in the saved dtypes. Older versions always cast it."""
+    return getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)()
 
 
 def current_accelerator(*, check_available: bool = False) -> torch.device | None:

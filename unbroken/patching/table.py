@@ -258,7 +258,8 @@ UNFINISHED_FILES = Declaration(
 BACKGROUND_SAVES = Declaration(
     Feature.RECORD,
     "concurrent.futures.ThreadPoolExecutor.submit threading.Thread.start "
-    "multiprocessing.process.BaseProcess.start subprocess.Popen.__init__",
+    "multiprocessing.process.BaseProcess.start subprocess.Popen.__init__ "
+    "multiprocessing.queues.{Queue,JoinableQueue,SimpleQueue}.put",
     "While an attached job's run is open, notice a save that goes on in the background, so that a "
     "stop waits for it and a restart repeats or names it.",
     (Phase.REPEATED_SET_UP, *STEPS),

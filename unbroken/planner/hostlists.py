@@ -7,6 +7,7 @@ import math
 import re
 
 MAX_HOSTS = 1 << 17
+MAX_NAME_CHARS = 255
 _GROUP = re.compile(r"\[([^][]*)\]|\{([^{}]*)\}")
 _HOW = "write one name, or a list such as gpu-[001-016,020]"
 
@@ -26,16 +27,22 @@ def expand_hosts(text: str) -> list[str]:
     names: list[str] = []
     for entry in entries:
         names += _expand(entry, MAX_HOSTS - len(names))
+        if len(names) > MAX_HOSTS:
+            raise ValueError(f"the limit is {MAX_HOSTS:,} nodes in a list")
     return list(dict.fromkeys(names))
 
 
 def _expand(entry: str, at_most: int) -> list[str]:
     if re.search(r"[][{}*]|\.\.|^all$", _GROUP.sub("0", entry), re.IGNORECASE):
         raise ValueError(_HOW)
+    if len(_GROUP.sub("0", entry)) > MAX_NAME_CHARS:
+        raise ValueError(f"the limit is {MAX_NAME_CHARS} characters in a node's name")
     parts = re.split(r"[][{}]", entry)  # literal text and groups alternate
-    choices = [_numbers(part) if index % 2 else [part] for index, part in enumerate(parts)]
-    if math.prod(map(len, choices)) > at_most:
-        raise ValueError(f"the limit is {MAX_HOSTS:,} nodes in a list")
+    choices: list[list[str]] = []
+    for index, part in enumerate(parts):
+        choices.append(_numbers(part) if index % 2 else [part])
+        if len(choices[-1]) > 1 and math.prod(map(len, choices)) > at_most:
+            raise ValueError(f"the limit is {MAX_HOSTS:,} nodes in a list")
     return ["".join(pieces) for pieces in itertools.product(*choices)]
 
 

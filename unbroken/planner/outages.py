@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 
@@ -150,15 +151,19 @@ def _is_planned(row: Row) -> bool:
 
 
 def _outside(silences: Sequence[Fault], planned: Sequence[Fault]) -> list[Fault]:
-    """Leave out the times at which a node did not respond during its own maintenance."""
+    """Leave out the times at which a node did not respond during its own maintenance.
+
+    `planned` is a result of `_joined`.
+    """
     windows = defaultdict(list)
     for window in planned:
         windows[window.node].append(window)
-    return [
-        one
-        for one in silences
-        if not any(w.start_s <= one.start_s and one.end_s <= w.end_s for w in windows[one.node])
-    ]
+
+    def is_inside(one: Fault) -> bool:
+        earlier = bisect_right(windows[one.node], one.start_s, key=lambda window: window.start_s)
+        return bool(earlier) and one.end_s <= windows[one.node][earlier - 1].end_s
+
+    return [one for one in silences if not is_inside(one)]
 
 
 def _joined(outages: Sequence[Fault]) -> list[Fault]:

@@ -8,16 +8,15 @@ from __future__ import annotations
 import base64
 import contextlib
 import functools
+import hashlib
 import hmac
 import socket
 import threading
 from collections.abc import Callable, Mapping
-from urllib.parse import urlsplit
 
 import msgspec
 
 from unbroken.core.errors import MissingExtra
-from unbroken.core.host.hosts import is_loopback
 from unbroken.core.ports import Clock, unix_time
 from unbroken.web.chart_data import (
     FIRST_CHARTS,
@@ -43,12 +42,11 @@ try:
     import uvicorn
     from prometheus_client.exposition import choose_encoder
     from starlette.applications import Starlette
-    from starlette.datastructures import Headers
     from starlette.exceptions import HTTPException
     from starlette.middleware import Middleware
     from starlette.middleware.gzip import GZipMiddleware
     from starlette.requests import Request
-    from starlette.responses import HTMLResponse, PlainTextResponse, Response
+    from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
     from starlette.routing import Route
     from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -57,12 +55,8 @@ except ModuleNotFoundError as error:
     raise MissingExtra(str(error.name).partition(".")[0], "web") from None
 
 
-def make_app(watcher: Watcher | Fleet, token: str | None, clock: Clock) -> Starlette:
-    """Return the application.
-
-    With a token, every request needs it. Without one, only requests to a loopback name are
-    answered.
-    """
+def make_app(watcher: Watcher | Fleet, token: str, clock: Clock) -> Starlette:
+    """Return the application. Every request needs the token."""
     if isinstance(watcher, Fleet):
         routes = [
             *_fleet_routes(watcher, clock),
@@ -226,9 +220,7 @@ def listen(host: str, port: int) -> socket.socket:
         ) from None
 
 
-def serve(
-    watcher: Watcher | Fleet, listener: socket.socket, token: str | None, clock: Clock
-) -> None:
+def serve(watcher: Watcher | Fleet, listener: socket.socket, token: str, clock: Clock) -> None:
     """Follow the run and answer requests, until SIGINT or SIGTERM."""
     stop = threading.Event()
     threading.Thread(target=watcher.follow, args=(stop,), name="watcher", daemon=True).start()
@@ -249,33 +241,40 @@ def serve(
 
 
 class _Guard:
-    """Checks the token, or else the Host header.
+    """Checks the token: a password, a bearer token, or `?token=` in the printed address.
 
-    The latter keeps a web site from reading the page through DNS rebinding.
+    The last one becomes a cookie, so that it leaves the address bar.
     """
 
-    def __init__(self, app: ASGIApp, token: str | None) -> None:
+    def __init__(self, app: ASGIApp, token: str) -> None:
         self._app = app
         self._token = token
+        # Browsers share cookies between the ports of a host.
+        self._cookie = f"unbroken-{hashlib.sha256(_encoded(token)).hexdigest()[:12]}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        headers, app = Headers(scope=scope), self._app
-        if self._token is not None:
-            if not hmac.compare_digest(
-                _credential(headers.get("authorization", "")),
-                self._token.encode(errors="surrogateescape"),
-            ):
-                text = "Give the token as the password, with any user name, or as a bearer token.\n"
-                app = PlainTextResponse(
-                    text, 401, {"WWW-Authenticate": 'Basic realm="unbroken", charset="UTF-8"'}
-                )
-        elif not _names_loopback(headers.get("host", "")):
+        request, app = Request(scope), self._app
+        if self._is_token(_encoded(request.query_params.get("token", ""))):
+            app = RedirectResponse(f"?{request.url.remove_query_params('token').query}")
+            app.set_cookie(self._cookie, self._token, httponly=True, samesite="strict")
+        elif not (
+            self._is_token(_credential(request.headers.get("authorization", "")))
+            or self._is_token(_encoded(request.cookies.get(self._cookie, "")))
+        ):
             app = PlainTextResponse(
-                "Open the dashboard as localhost, or start it with a token to use another host "
-                "name.\n",
-                403,
+                "Open the address that the dashboard has printed. Or give its token as the "
+                "password, with any user name, or as a bearer token.\n",
+                401,
+                {"WWW-Authenticate": 'Basic realm="unbroken", charset="UTF-8"'},
             )
         await app(scope, receive, send)
+
+    def _is_token(self, given: bytes) -> bool:
+        return hmac.compare_digest(given, _encoded(self._token))
+
+
+def _encoded(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")
 
 
 def _credential(authorization: str) -> bytes:
@@ -284,10 +283,3 @@ def _credential(authorization: str) -> bytes:
         with contextlib.suppress(ValueError):
             return base64.b64decode(value).partition(b":")[2]
     return value.encode("latin-1") if scheme.lower() == "bearer" else b""
-
-
-def _names_loopback(host: str) -> bool:
-    try:
-        return is_loopback(urlsplit(f"//{host}").hostname or "")
-    except ValueError:
-        return False

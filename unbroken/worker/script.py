@@ -225,7 +225,8 @@ def _run_module(name: str) -> None:
 
 def _main_globals() -> dict[str, Any]:
     """Return what Python puts into `__main__`. Other modules get a dict as `__builtins__`."""
-    return {"__builtins__": builtins, "__annotations__": {}, "__cached__": None}
+    annotations: dict[str, Any] = {"__annotations__": {}} if sys.version_info < (3, 14) else {}
+    return {"__builtins__": builtins, "__cached__": None} | annotations
 
 
 def _loop_importer() -> ModuleType | None:

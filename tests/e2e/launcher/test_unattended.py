@@ -47,7 +47,7 @@ def status(run):
 
 
 def test_a_signalled_worker_and_a_device_that_computes_nan_are_replaced(tmp_path, expected):
-    with job(tmp_path, UNBROKEN_ON_SIGNAL="leave") as cluster:
+    with job(tmp_path) as cluster:
         cluster.start_all("a")
         cluster.until(lambda: cluster.step >= 5, "five steps")
         os.kill(cluster.seats[2].pid, signal.SIGTERM)
@@ -68,8 +68,8 @@ def test_a_nan_that_follows_the_data_stops_the_job_and_names_its_rank_and_step(t
     assert "UNBROKEN_SKIP_BAD_STEPS" in cluster.output
 
 
-def test_by_default_a_signal_to_one_worker_stops_the_job_and_is_named(tmp_path):
-    with job(tmp_path) as cluster:
+def test_on_request_a_signal_to_one_worker_stops_the_job_and_is_named(tmp_path):
+    with job(tmp_path, UNBROKEN_ON_SIGNAL="stop") as cluster:
         cluster.start_all("a")
         cluster.until(lambda: cluster.step >= 5, "five steps")
         os.kill(cluster.seats[1].pid, signal.SIGTERM)

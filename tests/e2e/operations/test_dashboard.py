@@ -120,10 +120,8 @@ def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(
                 assert query(expression) or panel["title"] == "Spent", panel
         assert browser.console() == []
 
-        assert (
-            "unbroken_step 21.0"
-            in get(f"{wait_until(own_dashboards, 'the dashboard of the launcher')[0]}metrics").text
-        )
+        address, token = wait_until(own_dashboards, "the launcher's dashboard")[0].split("?token=")
+        assert "unbroken_step 21.0" in get(f"{address}metrics", auth=("", token)).text
         own_process().kill()
         wait_until(lambda: len(own_dashboards()) == 2, "its restart")
         restarted = own_process()

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.rigs.large_job import ECC, large_job, write_health, write_telemetry
-from tests.rigs.monitoring import chromium, dashboard
+from tests.rigs.monitoring import TOKEN, chromium, dashboard
 from tests.rigs.timed_run import TimedRun
 from tests.rigs.waiting import wait_until
 
@@ -145,9 +145,8 @@ def test_markup_and_extreme_values_behind_a_token(tmp_path, browser, monkeypatch
     run.renew_lease(nodes=2)
     write_health(run, 2, {0: ECC}, name=MARKUP + "{}")
     write_telemetry(run, MARKUP + "0", ECC)
-    monkeypatch.setenv("UNBROKEN_DASHBOARD_TOKEN", token := "a" * 32)
     with dashboard(tmp_path) as (_, url):
-        browser.open(url.replace("//", f"//anyone:{token}@"))
+        browser.open(url.replace("//", f"//anyone:{TOKEN}@"))
         wait_until(lambda: browser.text(".more") == "Show 1 more", "the charts")
         browser.click(".more")
         assert titles(browser, "#curve") == ["loss", "step time (s)", MARKUP, "negative", *extremes]

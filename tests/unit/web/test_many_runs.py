@@ -116,7 +116,8 @@ def test_an_error_of_the_script_does_not_count_for_its_node(tmp_path):
 def test_names_stay_text(team, tmp_path):
     text = output("report", team, "--html", tmp_path / "page.html")
     assert MARKUP[:-4] in text and "\x1b" not in text
-    client = TestClient(make_app(loaded(team), None, SystemClock()), base_url="http://localhost")
+    client = TestClient(make_app(loaded(team), "t", SystemClock()))
+    client.headers["Authorization"] = "Bearer t"
     for page in (
         (tmp_path / "page.html").read_text(),
         client.get("/").text,

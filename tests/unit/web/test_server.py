@@ -36,23 +36,30 @@ def watcher(tmp_path_factory) -> Watcher:
 
 
 def client(watcher: Watcher, token: str | None = None) -> TestClient:
-    return TestClient(make_app(watcher, token, SystemClock()), base_url="http://localhost")
+    """Without `token`, the client knows the server's."""
+    headers = {} if token else {"Authorization": "Bearer known"}
+    return TestClient(make_app(watcher, token or "known", SystemClock()), headers=headers)
 
 
-@pytest.mark.long
-def test_without_a_token_only_loopback_names_are_answered(watcher) -> None:
-    hosts = {
-        "localhost:1": 200,
-        "127.0.0.1": 200,
-        "[::1]:80": 200,
-        "localhost.example": 403,
-        "[": 403,
-        "": 403,
-    }
-    for path in ("/", "/metrics", "/charts/metrics", "/static/live.js"):
-        assert {
-            host: client(watcher).get(path, headers={"Host": host}).status_code for host in hosts
-        } == hosts
+def test_the_printed_address_lets_a_browser_in(watcher) -> None:
+    browser = client(watcher, "s3cret")
+    assert browser.get("/?token=guess").status_code == browser.get("/").status_code == 401
+    page = browser.get("/?token=s3cret&last=5")
+    assert (page.status_code, page.url.query) == (200, b"last=5")
+    assert browser.get("/charts/metrics").status_code == 200
+
+
+def test_the_command_makes_a_token_unless_it_is_given(tmp_path, monkeypatch) -> None:
+    tokens = []
+    monkeypatch.setattr("unbroken.web.server.serve", lambda *given: tokens.append(given[2]))
+
+    def printed() -> str:
+        return CliRunner().invoke(app, ["dashboard", str(tmp_path), "--port=0"]).stderr
+
+    first, second = printed(), printed()
+    assert f"/?token={tokens[0]}" in first and tokens[0] not in second and len(tokens[0]) >= 32
+    monkeypatch.setenv("UNBROKEN_DASHBOARD_TOKEN", given := "3f" * 24)
+    assert given not in printed() and tokens[2] == given
 
 
 def test_with_a_token_every_request_needs_it(watcher) -> None:
@@ -206,8 +213,6 @@ def test_the_command_refuses_with_the_fix(tmp_path) -> None:
         port = f"--port={taken.getsockname()[1]}"
         code, text = refusal(port)
         assert code == 1 and "Choose another port" in text
-        code, text = refusal(port, "--host=0.0.0.0")
-        assert code == 2 and "set UNBROKEN_DASHBOARD_TOKEN" in text
         (tmp_path / "notes.txt").touch()
         assert refusal(port)[0] == 4
 
@@ -215,6 +220,6 @@ def test_the_command_refuses_with_the_fix(tmp_path) -> None:
 def test_a_token_that_is_easy_to_guess_is_refused(monkeypatch) -> None:
     monkeypatch.setenv("UNBROKEN_DASHBOARD_TOKEN", "x")
     with pytest.raises(ValueError, match="openssl rand"):
-        dashboard_token("127.0.0.1")
+        dashboard_token()
     monkeypatch.setenv("UNBROKEN_DASHBOARD_TOKEN", "3f" * 24)
-    assert dashboard_token("127.0.0.1") == "3f" * 24
+    assert dashboard_token() == "3f" * 24

@@ -333,7 +333,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         attached_step=None if is_one_job else attached_step,
         requeues=args.requeue,
         leaves_on_signal=leaves,
-        replaces_signalled=leaves and on_signal == "leave",
+        replaces_signalled=config.rdzv_configs.get("on_signal") != "stop",
         program=program,
         options=options,
         end_signals=newer_option(args, "signals_to_handle"),
@@ -438,8 +438,8 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
         if not is_forked:
             given["preload"] = ""
     settings = _wanted_settings(args, **given)
-    if dashboard := settings["dashboard"].value:
-        require_dashboard(dashboard[0])
+    if settings["dashboard"].value:
+        require_dashboard()
     if _has_hot_standbys(settings) and (args.no_python or not modules(settings["preload"].value)):
         raise ValueError(
             "hot standbys are forked, so they cannot be used with --no-python or an empty --preload"

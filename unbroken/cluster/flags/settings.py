@@ -158,7 +158,8 @@ LAUNCH = Table(
             default=None,
             help=(
                 'After a stop signal to one worker or launcher, "stop" the job, or let that part '
-                '"leave" and be replaced. Given "stop", a stopped job exits with 0.'
+                '"leave" and be replaced. By default a worker is replaced. Given "stop", a stopped '
+                "job exits with 0."
             ),
             check=choice("stop", "leave"),
         ),

@@ -12,6 +12,7 @@ import math
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from shlex import quote
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -230,7 +231,7 @@ class Drainer:
                 undo = (
                     ""
                     if drain.launcher
-                    else f" After its repair, run: unbroken drain {base} {node} --undo"
+                    else f" After its repair, run: unbroken drain {quote(str(base))} {node} --undo"
                 )
                 action = "drained"
                 text = f"{node} is drained, and training continues without it.{undo}"

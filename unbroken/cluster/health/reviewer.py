@@ -11,6 +11,7 @@ import contextlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 from msgspec.structs import asdict
@@ -304,7 +305,7 @@ class Reviewer:
             and not options.migrate
             and (base := placement.shared_directory(options))
         ):
-            advice += f" To move the job off the node: unbroken drain {base} {live[0]}"
+            advice += f" To move the job off the node: unbroken drain {quote(str(base))} {live[0]}"
         self._report(f"WARNING: health: {alert.text}{advice}", facts)
 
     def _consider_draining(self, now_s: float, reports: Sequence[NodeReport]) -> None:
@@ -342,7 +343,7 @@ class Reviewer:
             self._held_back = decision.node, decision.held_back
             text = (
                 f"{decision.node} is not drained automatically: {decision.held_back}. To drain "
-                f"it: unbroken drain {base} {decision.node}"
+                f"it: unbroken drain {quote(str(base))} {decision.node}"
             )
             self._report_action("hold", decision, text)
             return

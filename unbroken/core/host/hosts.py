@@ -167,10 +167,10 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def dashboard_token(host: str) -> str | None:
-    """Return the token of a dashboard that listens on `host`.
+def dashboard_token() -> str:
+    """Return the token that the user has given for dashboards, or "".
 
-    Raises ValueError if it is easy to guess, or missing off loopback.
+    Raises ValueError if it is easy to guess.
     """
     token = environment(DASHBOARD_TOKEN_VARIABLE)
     if 0 < len(token) < GOOD_TOKEN_CHARS:
@@ -181,12 +181,7 @@ def dashboard_token(host: str) -> str | None:
         if len(token) < MIN_TOKEN_CHARS:
             raise ValueError(problem)
         logger.warning("%s", problem)
-    if not token and not is_loopback(host):
-        raise ValueError(
-            f"a dashboard on {host!r} can be reached from other hosts: set "
-            f"{DASHBOARD_TOKEN_VARIABLE} to a long random text"
-        )
-    return token or None
+    return token
 
 
 def own_addresses(host: str) -> list[str]:

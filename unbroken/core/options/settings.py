@@ -167,8 +167,8 @@ class SettingsFile:
         """
         inside = ""
         for number, line in enumerate(self.text.splitlines(), 1):
-            if head := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
-                inside = head[1].strip("\"'")
+            if head := re.match(r"\s*\[([^\[\]]+)\]", line):
+                inside = head[1].strip().strip("\"'")
             if inside == section and (
                 re.match(rf"\s*[\"']?{re.escape(key)}[\"']?\s*[=.]", line) if key else head
             ):

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from shlex import quote
 from typing import TypeVar
 
 import msgspec
@@ -169,7 +170,8 @@ def takeover_remedy(directory: str, url: str, takeover: PendingTakeover | None) 
     if takeover is not None and not takeover.is_download:
         return f"To train on in {directory}, give it its own copy_to."
     return (
-        f"{TRAIN_ANEW} To continue that run with this command, run `unbroken failover {url}` first."
+        f"{TRAIN_ANEW} To continue that run with this command, run "
+        f"`unbroken failover {quote(url)}` first."
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from shlex import quote
 from typing import Any
 
 import torch
@@ -47,8 +48,8 @@ def require_place(context: RunContext) -> None:
     if replay is None and step is not None:
         raise Refused(
             f"lineage {lineage!r} holds step {step} as a recomputation and cannot be trained: "
-            f"`unbroken branch {directory} {step} NAME --lineage {lineage}` creates a branch that "
-            "can"
+            f"`unbroken branch {quote(str(directory))} {step} NAME --lineage {lineage}` "
+            "creates a branch that can"
         )
 
 

@@ -14,6 +14,8 @@ A *save* is any of these, begun during the steps:
     a task of a thread pool, a thread    if a checkpoint library starts it, or if its function saves
     or a `multiprocessing` process       or uploads. That covers DCP, Lightning and torchtitan.
     another program, such as `cp`        if its command line names a checkpoint that the job wrote
+    an order for a lasting process       if it has a checkpoint's path and content, until that file
+                                         is written
     a checkpoint file                    from its opening to its closing, by any other thread
 
 A thread that serves a queue or has a `while` loop is no save, and neither is an open log.
@@ -27,7 +29,9 @@ import contextlib
 import functools
 import glob
 import inspect
+import io
 import itertools
+import multiprocessing
 import os
 import re
 import subprocess
@@ -37,6 +41,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
+from multiprocessing import queues
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import CodeType
@@ -49,7 +54,8 @@ from unbroken.diagnosis.stacks import own_stack, script_line
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
-from unbroken.worker.job_files.versions import remove
+from unbroken.worker.job_files.known_files import open_for_writing
+from unbroken.worker.job_files.versions import remove, status_of
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.launch_record import LaunchRecord
 
@@ -80,6 +86,7 @@ _SAVING_CALL = re.compile(
 )
 _WHILE = re.compile(r"^\s*while\b", re.MULTILINE)
 _MAX_PATH = 1024
+_MAX_PARTS = 16
 
 
 class Boundary(NamedTuple):
@@ -147,6 +154,9 @@ class BackgroundSaves:
         self._hook(ThreadPoolExecutor, "submit", self._before_task)
         self._hook(threading.Thread, "start", self._before_thread)
         self._hook(BaseProcess, "start", self._before_process)
+        self._hook(queues.Queue, "put", self._before_order)
+        self._hook(queues.JoinableQueue, "put", self._before_order)
+        self._hook(queues.SimpleQueue, "put", self._before_order)
         self._hook(subprocess.Popen, "__init__", self._before_program)
 
     def stop_watching(self) -> None:
@@ -201,6 +211,23 @@ class BackgroundSaves:
         if process.daemon or not _is_save(function) or _is_service(function):
             return None
         return lambda _: self._add(paths, functools.partial(is_alive, process.pid or 0))
+
+    def _before_order(
+        self, queue: Any, order: Any = None, /, *_: Any, **__: Any
+    ) -> Callable[[Any], object] | None:
+        """A path without content may be meant for reading, as by an evaluator."""
+        parts = [*order.values()] if isinstance(order, dict) else order
+        if not isinstance(parts, tuple | list) or not any(map(_is_content, parts[:_MAX_PARTS])):
+            return None
+        paths = [
+            path
+            for path in _paths_among(parts[:_MAX_PARTS])
+            if is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED)
+        ]
+        if not paths:
+            return None
+        is_running = functools.partial(_is_unwritten, paths[0], _version_of(paths[0]))
+        return lambda _: self._add(paths, is_running, self.clock.monotonic() + MAX_HOLD_S)
 
     def _before_program(
         self, program: subprocess.Popen[Any], args: Any = (), *_: Any, **__: Any
@@ -365,6 +392,24 @@ def _is_busy(thread: threading.Thread) -> bool:
         frame = frame.f_back
     is_served = frame is not None and frame.f_globals.get("__name__") == "queue"
     return thread.is_alive() and not is_served
+
+
+def _is_content(value: Any) -> bool:
+    """Return True for what a checkpoint is made of: bytes, or a state dict."""
+    return isinstance(value, bytes | bytearray | io.BytesIO | dict)
+
+
+def _version_of(path: str) -> tuple[int, int] | None:
+    status = status_of(path)
+    return None if status is None else (status.st_ino, status.st_mtime_ns)
+
+
+def _is_unwritten(path: str, before: tuple[int, int] | None) -> bool:
+    """Return True until a child process has written this file or folder anew, and closed it."""
+    if _version_of(path) in (None, before):
+        return True
+    written = open_for_writing(child.pid or 0 for child in multiprocessing.active_children())
+    return any(path in (one, *parents(one)) for one in written)
 
 
 def _target_of(worker: Any) -> tuple[Any, list[str]]:

@@ -279,7 +279,7 @@ def test_a_library_that_depends_on_what_a_skipped_one_did_is_skipped_too(job: Jo
 def test_a_draw_at_import_is_harmless_unless_the_generator_was_seeded(
     job: Job, generator: str, is_seeded: bool
 ) -> None:
-    job.install(odd=f"import {generator}; number = {generator}.random()")
+    job.install(odd=f"import {generator}; {generator}.random()")
     script = (
         f"import {generator}\n"
         + f"{generator}.seed(1)\n" * is_seeded

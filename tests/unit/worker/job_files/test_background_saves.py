@@ -212,3 +212,21 @@ def test_a_stop_waits_for_a_save_within_its_limit(save_s, waited_s):
     stop.save_wait_s = 20
     stop.wait_for_saves()
     assert sum(sleeps) == pytest.approx(waited_s, abs=0.1)
+
+
+@pytest.mark.parametrize("kind", ["Queue", "SimpleQueue", "JoinableQueue"])
+@pytest.mark.parametrize("exists", [False, True])
+def test_an_order_for_a_lasting_writer_is_a_save_until_its_file_is_written(job, kind, exists):
+    orders = getattr(multiprocessing, kind)()
+    with job.start():
+        if exists:
+            Path(PATH).write_bytes(b"older")
+        train_and_start(job, lambda: orders.put((PATH, 2)))
+        assert not recorded_launch.is_saving(), "an evaluator gets no content"
+        orders.put((PATH, b"weights"))
+        assert recorded_launch.holds_snapshots()
+        assert [orders.get()[0], orders.get()[0]] == [PATH, PATH]
+        Path("part").write_bytes(b"weights")
+        os.replace("part", PATH)
+        assert not recorded_launch.is_saving()
+    orders.close()
