@@ -143,10 +143,11 @@ def test_a_copy_with_links_dropped_or_followed_has_the_same_newest(
 
 
 @pytest.mark.parametrize(
-    ("umask", "file_mode", "folder_mode"), [(0o022, 0o644, 0o755), (0o007, 0o660, 0o770)]
+    ("umask", "file_mode", "folder_mode", "pack_mode"),
+    [(0o022, 0o644, 0o755, 0o600), (0o007, 0o660, 0o770, 0o660), (0o002, 0o664, 0o775, 0o660)],
 )
-def test_modes_follow_the_umask(
-    tmp_path: Path, umask: int, file_mode: int, folder_mode: int
+def test_modes_follow_the_umask_but_only_a_groups_folder_shares_the_state(
+    tmp_path: Path, umask: int, file_mode: int, folder_mode: int, pack_mode: int
 ) -> None:
     before = os.umask(umask)
     try:
@@ -155,8 +156,14 @@ def test_modes_follow_the_umask(
     finally:
         os.umask(before)
     paths = [tmp_path / "run", *(tmp_path / "run").rglob("*")]
-    modes = {(path.is_dir(), stat.S_IMODE(path.stat().st_mode)) for path in paths}
-    assert modes == {(False, file_mode), (True, folder_mode)}
+    modes = {
+        (path.is_dir(), path.suffix == ".pack", stat.S_IMODE(path.stat().st_mode)) for path in paths
+    }
+    assert modes == {
+        (False, False, file_mode),
+        (False, True, pack_mode),
+        (True, False, folder_mode),
+    }
 
 
 @pytest.fixture

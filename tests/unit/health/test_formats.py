@@ -231,3 +231,9 @@ def test_tables_from_spreadsheets(tmp_path, above):
         f"{above}index,temperature.gpu,power.draw [W]\n0,61,\uff14\uff11\uff12\uff0e\uff15\n"
     )
     assert read_saved(str(path)).devices[0].values == {"temp_c": 61, "power_w": 412.5}
+
+
+def test_a_file_of_millions_of_lines_is_refused(tmp_path):
+    (tmp_path / "saved").write_text("a\n" * 2_000_000)
+    with pytest.raises(ValueError, match="the limit is 1,000,000 lines"):
+        read_saved(str(tmp_path / "saved"))

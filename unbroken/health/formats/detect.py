@@ -31,6 +31,7 @@ from unbroken.health.predictor import Predictor
 from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample, fold, merge
 
 MAX_FILE_BYTES = 64 * MIB
+MAX_LINES = 1_000_000
 MAX_REPORTS = 256
 """Of a longer series, such as `nvidia-smi -l` writes, only the newest reports are read."""
 
@@ -156,6 +157,8 @@ def read_saved(path: str) -> Sample:
 
 def parse(text: str) -> Sample:
     """Parse every report and every log line in a text."""
+    if text.count("\n") > MAX_LINES:
+        raise ValueError(f"the limit is {MAX_LINES:,} lines. Give it the end of the file.")
     text = textwrap.dedent(text).strip(" \n")
     if not text:
         raise ValueError("the file is empty. Check that the tool ran, and save its output again.")

@@ -38,7 +38,7 @@ from unbroken.core.host.os import (
     sync_directory,
 )
 from unbroken.core.ports import Buffer, Nonces, SystemClock, SystemNonces, failpoint, unix_time
-from unbroken.store.paths import is_inside
+from unbroken.store.paths import PACKS, is_inside
 from unbroken.store.tiers.direct import BlockWriter, past_cache
 from unbroken.store.tiers.into import ReadInto
 
@@ -100,7 +100,8 @@ def _checked(path: str) -> str:
 class DiskTier:
     """Objects are files under `root`.
 
-    Modes follow the umask; names in the folder are durable when a call returns.
+    Modes follow the umask, apart from those of packs. Names in the folder are durable when a call
+    returns.
     """
 
     def __init__(self, root: str, nonces: Nonces | None = None) -> None:
@@ -115,6 +116,12 @@ class DiskTier:
     def _mount_point(self) -> str:
         return mounts.point_of(self.root)
 
+    @cached_property
+    def _pack_mode(self) -> int:
+        """Saved state can hold a credential. Only a group's folder shares it, with that group."""
+        is_shared = os.stat(self.root).st_mode & (stat.S_IWGRP | stat.S_ISGID)
+        return 0o660 if is_shared else 0o600
+
     def create(self, path: str, parts: Iterable[Buffer]) -> int:
         with _explained(path, missing_is_passing=True):
             final = self._locate(path)
@@ -123,8 +130,9 @@ class DiskTier:
             folder, name = os.path.split(final)
             self._make_folder(folder)
             temporary = os.path.join(folder, self._temporary(name))
+            mode = self._pack_mode if path.startswith(f"{PACKS}/") else 0o666
             try:
-                size = _write_new(temporary, parts)
+                size = _write_new(temporary, parts, mode)
                 failpoint("store.create.before_link")
                 _link(temporary, final)
                 failpoint("store.create.after_link")
@@ -392,8 +400,8 @@ def _revalidate(folder: str) -> bool:
     return True
 
 
-def _write_new(path: str, parts: Iterable[Buffer]) -> int:
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+def _write_new(path: str, parts: Iterable[Buffer], mode: int) -> int:
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
         writer = BlockWriter(fd)
         for part in parts:

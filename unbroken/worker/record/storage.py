@@ -114,6 +114,8 @@ class Storage:
             return (self._private / _CONTENTS / version).read_bytes()
         for rank in {0, self.rank}:
             path = self._of_this_user(self._shared_path(rank, f".{_CONTENTS}"))
+            if self._may_be_anothers_work(path):
+                continue
             contents = dict(decoded(self._read(path), tuple[str, bytes]))
             if version in contents:
                 return bytes(contents[version])
@@ -213,6 +215,14 @@ class Storage:
         file = os.path.join(self._directory, path)
         is_anothers = os.path.exists(file) and not os.access(file, os.R_OK | os.W_OK)
         return f"{path}.{os.geteuid()}" if is_anothers else path
+
+    def _may_be_anothers_work(self, path: str) -> bool:
+        """A restart runs the recorded code, and the run folder may be writable for a group."""
+        try:
+            status = os.stat(os.path.join(self._directory, path))
+        except OSError:  # a bucket has no owners
+            return False
+        return status.st_uid != os.geteuid() or bool(status.st_mode & 0o022)
 
     def share_later(self) -> None:
         """Share in the background, now and after each new entry.

@@ -68,6 +68,13 @@ def test_a_launch_by_hand_takes_an_edit_and_lists_it_once(edited, how):
             ]
 
 
+def test_a_restart_runs_no_recorded_code_that_another_user_could_have_changed(edited):
+    (contents,) = edited.run.rglob("*.contents")
+    contents.chmod(0o660)
+    with edited.start(node="spare"), pytest.raises(Refused, match=r"recorded_recipe\.py"):
+        read()
+
+
 def test_files_that_were_removed_are_still_there(edited):
     os.remove("recorded_recipe.py")
     os.remove("settings.json")
