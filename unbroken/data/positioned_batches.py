@@ -149,7 +149,7 @@ class PositionedBatches(BatchSampler):
 
         # Call iter() now, as the loader would: some samplers draw their order in it.
         inner = iter(self._inner)
-        batches = self._iterate(inner, start)
+        batches = self._iterate(inner, start, self._order.read_numbers())
         if not self.shows_state or not hasattr(inner, "state_dict"):
             return batches
         return _WithState(
@@ -198,7 +198,9 @@ class PositionedBatches(BatchSampler):
             self._order.dataset.compare(self._owed_dataset)
             self._owed_dataset = None
 
-    def _iterate(self, batches: Iterator[Any], start: dict[str, Any]) -> Iterator[Any]:
+    def _iterate(
+        self, batches: Iterator[Any], start: dict[str, Any], numbers: Numbers
+    ) -> Iterator[Any]:
         # This is decided at the first batch, because a DataLoader with workers makes an iterator
         # that it never advances.
         expected = self._expected
@@ -209,6 +211,8 @@ class PositionedBatches(BatchSampler):
             return
 
         self._expected = None
+        # After its own checkpoint, Lightning calls set_epoch() between iter() and the first batch.
+        self._is_disturbed |= numbers != self._order.read_numbers()
         first = self._with_globals(self._order.read_generators())
         self.trace = {"start": start, "first": first, "draws": {}, "disturbed": {}}
         for number, batch in enumerate(self._draw_epoch(batches, expected)):

@@ -120,13 +120,13 @@ def test_the_printed_command_applies_the_rate_from_here_on(tmp_path, runtime):
     launch(tmp_path, attach=once).process.wait(600)
     job = launch(tmp_path, "--lr 0.04", attach=once)
     job.process.wait(600)
-    assert "ignored: optimizer: initial_lr=0.04" in job.errors, job.errors
+    assert "initial_lr=0.04 in the script is not used" in job.errors, job.errors
     (line,) = (one for one in job.errors.splitlines() if "unbroken branch" in one)
     (tmp_path / "fail-1-6").unlink()
     path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
     script = f"PATH={shlex.quote(path)}; {line}"
     done = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, check=False)
-    assert done.returncode == 0 and b"ignored:" not in done.stderr, done.stderr.decode()
+    assert done.returncode == 0 and b"is not used" not in done.stderr, done.stderr.decode()
     assert unbroken.open(job.run).steps()[-1].step == 12
     assert models(tmp_path) and models(tmp_path) != plain(tmp_path)
 
