@@ -12,8 +12,10 @@ import torch
 import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.noisy_loaders import SLOW_DISK
+from tests.rigs.waiting import wait_until
 from tests.scripts import held_state as scripts
 from tests.scripts.held_state import Keeper, Net
+from unbroken.store.logs.lease import holder
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings(SLOW_DISK)]
 
@@ -123,6 +125,7 @@ def test_the_printed_command_applies_the_rate_from_here_on(tmp_path, runtime):
     assert "initial_lr=0.04 in the script is not used" in job.errors, job.errors
     (line,) = (one for one in job.errors.splitlines() if "unbroken branch" in one)
     (tmp_path / "fail-1-6").unlink()
+    wait_until(lambda: holder(str(job.run), "main") is None, "the refused launch's agent has left")
     path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
     script = f"PATH={shlex.quote(path)}; {line}"
     done = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, check=False)
