@@ -40,9 +40,10 @@ LOST_MOUNTS = Declaration(
 SPAWNED_RANKS = Declaration(
     Feature.WORKER,
     "multiprocessing.process.BaseProcess.start torch.multiprocessing.spawn.ProcessContext.join "
-    "torch.distributed.rendezvous._create_c10d_store <process>._target",
-    "Let a script start its own ranks: they get their store and the stop signals, and report "
-    "their errors. The loss of one fails the script.",
+    "torch.distributed.rendezvous._create_c10d_store <process>._target os.putenv "
+    "torch.distributed.distributed_c10d._update_default_pg",
+    "Let a script start its own ranks: they get their store, a launch record and the stop signals, "
+    "and report their errors. The loss of one fails the script.",
     ALWAYS,
     is_permanent=True,
     is_optional=True,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
 import os
 import re
 import runpy
@@ -244,7 +245,9 @@ def _shared_with_children(folder: Path, own: list[str], *, is_child: bool) -> li
     """
     with contextlib.suppress(OSError):
         if is_child:
-            return (folder / f"process-{os.getppid()}").read_text().split("\n")
+            # The parent that counts is not a fork server.
+            parent = getattr(multiprocessing.parent_process(), "pid", os.getppid())
+            return (folder / f"process-{parent}").read_text().split("\n")
         folder.mkdir(exist_ok=True)
         (folder / f"process-{os.getpid()}").write_text("\n".join(own))
     return own

@@ -63,11 +63,12 @@ def support_spawned_ranks() -> None:
         # Loader workers and pools are daemons.
         if target is not None and (is_rank or not process.daemon):
             child = _Child(target, launchers_port, is_rank, is_helper=group_rank() is not None)
+            record = launch_record()
+            child.may_become_rank = not (child.is_helper or record is None or record.section)
+            if is_rank or child.may_become_rank:
+                child.parent_reads = ((record and record.call(record.reads)) or Reads()).packed()
             Patch(declared.SPAWNED_RANKS, process, _target=child)
         if is_rank:
-            record = launch_record()
-            reads = record and record.call(record.reads)
-            process._target.parent_reads = (reads or Reads()).packed()
             process._target.num_spawns = num_spawns[process._args[1]]
             num_spawns[process._args[1]] += 1
         with _hooks_for(process):
@@ -100,13 +101,15 @@ class _Child:
     """The target of a child process.
 
     It is a class so that `multiprocessing` can send it to a new interpreter. It `is_helper` if its
-    parent is a rank, which may outlive its error.
+    parent is a rank, which may outlive its error. It `may_become_rank` if its parent has not begun
+    to train, as with the bare `Process` of PyTorch's tutorial.
     """
 
     target: Callable[..., Any]
     launchers_port: str
     is_rank: bool = False
     is_helper: bool = False
+    may_become_rank: bool = False
     num_spawns: int = 0
     parent_reads: bytes = b""
 
@@ -122,9 +125,9 @@ class _Child:
                 _create_c10d_store=partial(self._create_store, rendezvous._create_c10d_store),
             )
         if self.is_rank:
-            recording.begin(sys.argv, spawned_rank=args[1], num_spawns=self.num_spawns)
-            if (record := launch_record()) is not None:
-                record.parent_reads = Reads.unpacked(self.parent_reads)
+            self._begin_record(args[1])
+        elif self.may_become_rank:
+            self._wait_for_rank()
         if self.is_helper:
             return self.target(*args, **kwargs)
         if self.is_rank:
@@ -139,6 +142,39 @@ class _Child:
                     note_rank(rank)
                 tell_last_error(error)
             raise
+
+    def _begin_record(self, rank: int) -> None:
+        recording.begin(
+            sys.argv, spawned_rank=rank, num_spawns=self.num_spawns, is_late=not self.is_rank
+        )
+        if (record := launch_record()) is not None:
+            record.parent_reads = Reads.unpacked(self.parent_reads)
+
+    def _wait_for_rank(self) -> None:
+        """Begin the record when this process sets RANK, or joins others in a process group."""
+        putenv = os.putenv
+
+        def become(rank: int) -> None:
+            if self.may_become_rank:
+                self.may_become_rank = False
+                self._begin_record(rank)
+
+        def put(name: Any, value: Any) -> None:
+            putenv(name, value)
+            if os.fsdecode(name) == "RANK" and value.isdigit():
+                become(int(value))
+
+        Patch(declared.SPAWNED_RANKS, os, putenv=put)
+        c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
+        if c10d is not None:
+            update = c10d._update_default_pg
+
+            def join(group: Any) -> None:
+                update(group)
+                if group is not None and group.size() > 1:
+                    become(group.rank())
+
+            Patch(declared.SPAWNED_RANKS, c10d, _update_default_pg=join)
 
     def _create_store(
         self, create: Callable[..., Any], hostname: str, port: int, *args: Any, **kwargs: Any

@@ -213,6 +213,8 @@ habit(
     layout=FUNCTIONS,
     top="""
     def worker(rank, seed):
+        if BATCHES * EPOCHS % 3:  # some programs join before they tell the rest of the script
+            torch.distributed.init_process_group("gloo", rank=rank, world_size=2)
         os.environ.update(RANK=str(rank), WORLD_SIZE="2")
         train(seed)
         <leave>
