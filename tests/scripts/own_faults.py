@@ -1,5 +1,5 @@
 """Train once plainly, and once for each function of unbroken with a bug injected into it on one
-rank: `own_faults.py STACK FOLDER`.
+rank: `own_faults.py STACK FOLDER [opening]`. If it is not attached, it uses our callback.
 
 Rank 0 prints a line of JSON for each function, and all ranks compare their own weights.
 """
@@ -128,7 +128,7 @@ def main():
     plain = train(None, lambda: None)
     logging.getLogger("unbroken").addHandler(handler)
     for number, target in enumerate(
-        OPENING if attachment_in_force() else SHARED + OWN[sys.argv[1]]
+        OPENING if "opening" in sys.argv else SHARED + OWN[sys.argv[1]]
     ):
         module, _, path = target.partition(":")
         owner, _, name = path.rpartition(".")
@@ -139,7 +139,7 @@ def main():
         warnings.clear()
         if target in OPENING:
             setattr(owner, name, faulty)
-        folder = None if target in OPENING else os.path.join(sys.argv[2], f"run{number}")
+        folder = None if attachment_in_force() else os.path.join(sys.argv[2], f"run{number}")
         weights = train(folder, lambda: setattr(owner, name, faulty))  # noqa: B023
         setattr(owner, name, theirs)
         counts = torch.tensor(

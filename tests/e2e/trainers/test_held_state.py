@@ -32,17 +32,17 @@ def held_pointers(directory):
 @pytest.mark.parametrize("kind", scripts.SAVED[1:])
 @pytest.mark.parametrize("driver", scripts.DRIVERS)
 def test_I24_a_restart_continues_with_all_that_has_changed(directory, driver, kind, capfd):
-    for step in (2, 4, 7):
-        scripts.fail(driver, directory, kind, step)
-    is_equal, grade = (
-        driver(directory, kind) == driver(None, kind),
-        unbroken.open(directory).certify().grade,
-    )
+    scripts.fail(driver, directory, kind, 2)
     # The script itself overwrites it after `follow`.
     if (driver, kind) == (scripts.accelerate, scripts.Anchor):
-        assert grade == "inexact" and "the script has overwritten" in capfd.readouterr().err
-    else:
-        assert (is_equal, grade) == (True, "sequence") and "WARNING" not in capfd.readouterr().err
+        with pytest.raises(unbroken.Refused, match="the script has overwritten"):
+            driver(directory, kind)
+        return
+    for step in (4, 7):
+        scripts.fail(driver, directory, kind, step)
+    assert driver(directory, kind) == driver(None, kind)
+    assert unbroken.open(directory).certify().grade == "sequence"
+    assert "WARNING" not in capfd.readouterr().err
 
 
 @pytest.mark.long
@@ -70,14 +70,19 @@ def test_a_teacher_that_never_changes_is_in_no_checkpoint(directory, driver):
 
 @pytest.mark.long
 @pytest.mark.parametrize("driver", scripts.DRIVERS)
-def test_I21_what_cannot_be_saved_is_named_at_once_and_in_the_certificate(directory, driver, capfd):
+def test_I21_what_cannot_be_saved_is_named_at_once_and_needs_consent_at_a_resume(
+    directory, driver, capfd, monkeypatch
+):
     scripts.fail(driver, directory, scripts.LateOptimizer, 5)
     assert "keeper.probe has changed and cannot be saved" in capfd.readouterr().err
+    with pytest.raises(unbroken.Refused, match="keeper could not be restored"):
+        driver(directory, scripts.LateOptimizer)
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "lost")
     assert driver(directory, scripts.LateOptimizer) == driver(None, scripts.LateOptimizer)
-    assert "could not be given its earlier values" in capfd.readouterr().err
+    assert "could not be restored" in capfd.readouterr().err
     end_agent(directory)
     (resume,) = unbroken.open(directory).certify().resumes
-    assert resume.verdict == "not verified" and "keeper" in resume.reasons[0]
+    assert resume.verdict == "inexact" and "keeper" in resume.reasons[0]
 
 
 @pytest.mark.long

@@ -1,5 +1,5 @@
-"""A bug of unbroken on one of three ranks neither ends nor hangs a trainer, and changes no bit
-(I23).
+"""A bug of unbroken on one of three ranks neither ends nor hangs an attached trainer, and changes
+no bit (I23).
 """
 
 import json
@@ -16,36 +16,30 @@ pytestmark = [
 ]
 
 
+def start(folder, stack, *words, is_attached=True):
+    flags = ["--attach", folder / "run"] * is_attached + ["--nproc-per-node", 3]
+    command = ["python", "-m", "unbroken", "run", *flags, "--max-restarts", 0]
+    env = {"UNBROKEN_LOSE_AT_MOST": "2 steps"}
+    return Job(folder, [*command, own_faults.__file__, stack, folder, *words], env=env)
+
+
+def check_results(job, targets):
+    lines = job.finish(timeout_s=280).output.splitlines()
+    assert [json.loads(line) for line in lines if line.startswith('{"target"')] == [
+        {"target": target, "equal": 3, "warnings": 1} for target in targets
+    ]
+
+
 @pytest.mark.parametrize("stack", own_faults.OWN)
 def test_a_bug_in_each_hook_in_turn_leaves_the_plain_bits(tmp_path, stack):
-    command = [
-        "python",
-        "-m",
-        "unbroken",
-        "run",
-        "--nproc-per-node",
-        3,
-        "--max-restarts",
-        0,
-        own_faults.__file__,
-        stack,
-        tmp_path,
-    ]
-    job = Job(tmp_path, command).finish(timeout_s=280)
-    results = [json.loads(line) for line in job.output.splitlines() if line.startswith('{"target"')]
-    assert results == [
-        {"target": target, "equal": 3, "warnings": 1}
-        for target in own_faults.SHARED + own_faults.OWN[stack]
-    ]
+    check_results(start(tmp_path, stack), own_faults.SHARED + own_faults.OWN[stack])
 
 
 @pytest.mark.parametrize("stack", own_faults.OWN)
 def test_a_bug_while_an_attached_run_is_created_leaves_the_plain_bits(tmp_path, stack):
-    flags = ["--attach", tmp_path / "run", "--nproc-per-node", 3, "--max-restarts", 0]
-    job = Job(
-        tmp_path, ["python", "-m", "unbroken", "run", *flags, own_faults.__file__, stack, tmp_path]
-    ).finish(timeout_s=280)
-    results = [json.loads(line) for line in job.output.splitlines() if line.startswith('{"target"')]
-    assert results == [
-        {"target": target, "equal": 3, "warnings": 1} for target in own_faults.OPENING
-    ]
+    check_results(start(tmp_path, stack, "opening"), own_faults.OPENING)
+
+
+def test_a_bug_stops_a_script_that_relies_on_our_callback(tmp_path):
+    job = start(tmp_path, "trainer", is_attached=False).finish(5)
+    assert "KeyError: 'injected'" in job.errors and "Training continues" not in job.errors

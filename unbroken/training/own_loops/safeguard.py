@@ -73,7 +73,8 @@ class Safeguard(OptionalPart):
             session.stop.remove,
         ]
         steps.append(lambda: context.connections.launcher.report("leaves"))
-        if is_first:
+        must_stop = context.config.if_unprotected == "stop" or not self._may_train_plain
+        if is_first and not must_stop:
             steps.append(
                 lambda: session.checkpointer.protection.reject(
                     session.counters.step + 1, reason, REMEDY
@@ -82,7 +83,7 @@ class Safeguard(OptionalPart):
         for step in steps:
             with contextlib.suppress(Exception):  # the bug may be in any of them
                 step()
-        if context.config.if_unprotected == "stop" or not self._may_train_plain:
+        if must_stop:
             raise GaveUp(reason)
         if session.stop.requested:  # no boundary will obey it
             signal.raise_signal(signal.Signals[session.stop.name])
