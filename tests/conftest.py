@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import multiprocessing
 import importlib.util
+import multiprocessing
 import os
 import signal
 import tempfile

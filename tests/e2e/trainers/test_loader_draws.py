@@ -124,7 +124,7 @@ def test_a_failure_after_the_end_of_a_stream_repeats_its_last_step(directory):
 
 @LONG
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning])
-def test_a_stream_that_shuffles_with_the_models_generator_is_reported(
+def test_a_stream_that_shuffles_with_the_models_generator_resumes_exactly(
     driver, directory, monkeypatch, capfd
 ):
     def shuffle(self):
@@ -136,9 +136,9 @@ def test_a_stream_that_shuffles_with_the_models_generator_is_reported(
     with pytest.raises(scripts.Failure):
         driver(directory, Loading(stream=True, samples=40), 9)
     limits = {"max_epochs": 1} if driver is scripts.lightning else {}
-    driver(directory, Loading(stream=True, samples=40), **limits)
-    assert "did not repeat its samples" in capfd.readouterr().err
-    assert unbroken.open(directory).certify().grade == "inexact"
+    loading = Loading(stream=True, samples=40)
+    assert driver(directory, loading, **limits) == driver(None, loading, **limits)
+    assert "WARNING" not in capfd.readouterr().err
 
 
 @LONG

@@ -11,8 +11,8 @@ import unbroken
 from tests.rigs.journals import events
 from tests.rigs.tiny_run import end_agent
 from tests.rigs.trailed_job import Crash
-from unbroken.training.check_noise import beyond_noise
 from unbroken.core.errors import Refused
+from unbroken.training.check_noise import beyond_noise
 from unbroken.training.session import step_journal
 
 MIDDLE, STEPS = 4, 7

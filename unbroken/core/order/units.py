@@ -146,7 +146,7 @@ class SampleOrder:
         self._offsets = np.cumsum([0, *(p.num_samples for p in self.parts)]).tolist()
         self._check_epochs_per_step()
         self.drop_last = drop_last
-        self.end_epoch = epochs
+        self.end_epoch: int | None = epochs
         if drop_last is not None and len(self.parts) > 1:
             raise ValueError("drop_last is ambiguous for several data sets: leave it out")
         if drop_last and self.walks[0].length < global_batch:

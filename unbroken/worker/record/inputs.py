@@ -15,7 +15,6 @@ from xxhash import xxh3_64_hexdigest
 
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
-from unbroken.worker.attach.import_hooks import is_multiprocessing_interpreter
 from unbroken.worker.record.credentials import is_credential_file
 from unbroken.worker.record.entries import Input, Opened, Output, Polled, is_training
 from unbroken.worker.record.history import History
@@ -196,8 +195,8 @@ class Inputs:
         content = self._storage.content(first.version)
         if content is None or _digest(content) != first.version:
             raise Refused(NOT_AVAILABLE.format(path=first.path))
-        is_first_on_node = (
-            os.environb.get(b"LOCAL_RANK", b"0") == b"0" and not is_multiprocessing_interpreter()
+        is_first_on_node = os.environb.get(b"LOCAL_RANK", b"0") == b"0" and not any(
+            "from multiprocessing." in word for word in sys.orig_argv
         )
         if is_first_on_node and first.path not in self._announced | self._polled:
             self._announced.add(first.path)
