@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from unbroken.core.interpreter.instances import has_dict
 from unbroken.state import wrappers
 
 CLASS_KEY = "__unbroken_class__"
@@ -157,7 +158,7 @@ def _holds_only_attributes(kind: Any) -> bool:
         return False
     if dataclasses.is_dataclass(kind) or issubclass(kind, argparse.Namespace):
         return True
-    return bool(kind.__dictoffset__) and not any(
+    return has_dict(kind) and not any(
         _SPECIAL_METHODS & vars(base).keys() for base in kind.__mro__[:-1]
     )
 

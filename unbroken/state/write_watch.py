@@ -23,6 +23,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from unbroken.core.interpreter.instances import has_dict
+
 _WORD_BYTES = 8
 _TAG_OFFSET = object.__basicsize__ + _WORD_BYTES  # it follows the number of entries
 _DICTS = (dict, defaultdict)  # an OrderedDict's tag misses `move_to_end`
@@ -79,7 +81,7 @@ def can_watch(holder: Any) -> bool:
         return False
     if issubclass(kind, dict | list | deque | set | type):
         return kind in _DICTS
-    if not kind.__dictoffset__ or type(entries := _dict_of(holder)) is not dict:
+    if not has_dict(kind) or type(entries := _dict_of(holder)) is not dict:
         return False
     # A proxy's `__dict__` may be another object's, or a new one each time.
     pointer = _dict_pointer()(id(holder))

@@ -158,7 +158,7 @@ def test_check_names_a_variable_that_cannot_be_saved_even_if_it_has_not_mattered
     )
     (tmp_path / "train.py").write_text(text)
     command = ["python", "-m", "unbroken", "check", "--attach", "run", "--loops", "train.py", "out"]
-    job = Job(tmp_path, command, path=[LOOPS]).finish()
+    job = Job(tmp_path, command, path=[LOOPS]).finish(1)
     assert job.output.startswith("not verified") and "late could not be restored" in job.output
 
 

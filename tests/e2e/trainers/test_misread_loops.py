@@ -27,7 +27,7 @@ def expected(tmp_path_factory):
 @pytest.mark.parametrize("kind", ["object", "number"])
 def test_the_last_message_has_a_command_that_continues_with_restarts(tmp_path, expected, kind):
     job = killed(tmp_path, kind).finish(5)
-    assert "unbroken has probably caused it" in job.errors
+    assert "The restore has probably caused this error" in job.errors
     assert not any(text in job.errors for text in ("Fix the error", "Skipping", "leave out"))
     (command,) = (line for line in job.errors.splitlines() if " unbroken run --attach" in line)
     saved = (tmp_path / "last.pt").read_bytes()
@@ -69,11 +69,11 @@ LEAVES_OUT = UNMODIFIED / "loops" / "leaves_out_a_batch.py"
 THREE_RANKS = ["torchrun", "--standalone", "--nproc-per-node", 3]
 
 
-def with_left_out_batch(folder, lose_at_most):
+def with_left_out_batch(folder, lose_at_most, **consent):
     folder.mkdir()
     (folder / "fault").touch()
     env = {"UNBROKEN_LOSE_AT_MOST": lose_at_most, "UNBROKEN_HANG_TIMEOUT": "5s"}
-    return Job(folder, [*THREE_RANKS, LEAVES_OUT], attach=["--loops"], env=env).finish()
+    return Job(folder, [*THREE_RANKS, LEAVES_OUT], attach=["--loops"], env=env | consent).finish()
 
 
 @pytest.mark.deadline
@@ -85,7 +85,7 @@ def test_ranks_at_different_batches_go_back_to_before_they_parted(tmp_path):
 
 
 @pytest.mark.deadline
-def test_without_a_checkpoint_from_before_that_the_other_ranks_catch_up(tmp_path):
-    job = with_left_out_batch(tmp_path / "job", "1 step")
-    assert "the other ranks leave out as many" in job.errors
+def test_without_a_checkpoint_from_before_that_the_other_ranks_may_catch_up(tmp_path):
+    job = with_left_out_batch(tmp_path / "job", "1 step", UNBROKEN_IF_CHANGED="data")
+    assert "rank 1 has left out 1 batch, and no recent checkpoint" in job.errors
     assert unbroken.open(job.run).certify().grade == "inexact"

@@ -101,7 +101,7 @@ def test_what_the_last_release_has_stopped_resumes_in_the_same_folders(tmp_path,
     job = launch(folder, command, {"PYTHONPATH": None}, attach=["--loops"], programs=release)
     job.wait_for(lambda: f"step {name} 10\n" in job.output, "it trains")
     os.kill(job.process.pid, signal.SIGTERM)
-    committed = job.finish(143).outcome["committed"]
+    committed = job.finish(0).outcome["committed"]  # that release's code for a stop
     assert b"sampled_start" not in (job.run / ".launch/settings.jsonl").read_bytes()
 
     (folder / f"slow-{name}").unlink()

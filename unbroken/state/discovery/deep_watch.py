@@ -20,6 +20,7 @@ import numpy as np
 from torch.utils.data import Sampler
 from xxhash import xxh3_64_digest
 
+from unbroken.core.interpreter.instances import has_dict
 from unbroken.core.ports import COST_CLOCK
 from unbroken.state import packing, tensors
 from unbroken.state.discovery import entries, origins
@@ -205,4 +206,4 @@ def _reader_of(cls: Any) -> _Reader | None:
         return None
     if entries.slot_names(cls):
         return _WITH_SLOTS
-    return _WITH_DICT if cls.__dictoffset__ else None
+    return _WITH_DICT if has_dict(cls) else None

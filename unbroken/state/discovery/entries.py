@@ -15,6 +15,7 @@ from itertools import chain, compress, repeat
 from types import CellType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
+from unbroken.core.interpreter.instances import has_dict
 from unbroken.state.packing import SCALARS
 
 SEQUENCES = (list, deque, set)
@@ -32,7 +33,7 @@ class Contents:
         self._instances = [
             holder
             for holder in holders
-            if type(holder).__dictoffset__ and not issubclass(type(holder), type)
+            if has_dict(type(holder)) and not issubclass(type(holder), type)
         ]
         self._slotted = list(filter(has_slots, holders))
         self._before: list[Any] | None = list(self._read())
@@ -137,9 +138,9 @@ def attributes_of(value: Any) -> dict[str, Any] | None:
     """Return a copy of an object's `__dict__` and slots."""
     kind: Any = type(value)
     slots = slot_names(kind)
-    if not kind.__dictoffset__ and not slots:
+    if not has_dict(kind) and not slots:
         return None
-    found = dict(object.__getattribute__(value, "__dict__")) if kind.__dictoffset__ else {}
+    found = dict(object.__getattribute__(value, "__dict__")) if has_dict(kind) else {}
     for name, descriptor in slots.items():
         with contextlib.suppress(AttributeError):
             found[name] = descriptor.__get__(value)
@@ -173,7 +174,7 @@ def _live_views(holder: Any) -> list[Any]:
         return [base_of(holder).keys(holder), dict.values(holder)]
     if issubclass(kind, type):
         return [vars(holder).values()]
-    return [object.__getattribute__(holder, "__dict__").values()] if kind.__dictoffset__ else []
+    return [object.__getattribute__(holder, "__dict__").values()] if has_dict(kind) else []
 
 
 def has_slots(holder: Any) -> bool:

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, dataloader
 
+from unbroken.core.interpreter.instances import has_dict
 from unbroken.state import generators
 from unbroken.state.discovery import origins
 from unbroken.state.packing import SCALARS
@@ -73,7 +74,7 @@ def _is_external(cls: type) -> bool:
 
 
 def _is_native_iterator(cls: Any) -> bool:
-    has_attributes = cls.__dictoffset__ or hasattr(cls, "__slots__")
+    has_attributes = has_dict(cls) or hasattr(cls, "__slots__")
     return issubclass(cls, dataloader._BaseDataLoaderIter) or (
         issubclass(cls, Iterator) and not has_attributes
     )

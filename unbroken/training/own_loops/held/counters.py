@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
+from unbroken.core.interpreter.instances import has_dict
 from unbroken.data.attribute_history import STATISTICS
 from unbroken.state.discovery import origins
 from unbroken.state.discovery.graph import MAX_ITEMS
@@ -118,7 +119,7 @@ def _is_unsaved_library_object(value: Any) -> bool:
     cls: Any = type(value)
     return (
         kind_of(value) is Kind.OBJECT
-        and bool(cls.__dictoffset__)  # the object has a `__dict__`
+        and has_dict(cls)
         and not origins.is_open_class(cls)
         and not origins.belongs_to_process(cls)
         and str(cls.__module__).partition(".")[0] not in _IGNORED_PACKAGES

@@ -38,6 +38,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from unbroken.core.interpreter.instances import has_dict
 from unbroken.data.loader_graph import ids_below
 from unbroken.state import names, sharded, wrappers, zero3
 from unbroken.state.discovery import entries, origins
@@ -678,9 +679,7 @@ def _is_visited_later(value: Any) -> bool:
     """
     cls: Any = type(value)
     if kind_of(value) is Kind.OBJECT:
-        return not cls.__dictoffset__ or not (
-            origins.is_open_class(cls) or issubclass(cls, LRScheduler)
-        )
+        return not has_dict(cls) or not (origins.is_open_class(cls) or issubclass(cls, LRScheduler))
     return cls is FunctionType or (
         kind_of(value) in CONTAINERS and cls not in (*DICTS.values(), *SEQUENCES.values())
     )
