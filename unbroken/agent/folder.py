@@ -334,7 +334,12 @@ class RunFolder:
             )
         if self._repository is None:
             options = plan.options | ({"started_from": message.origin} if message.origin else {})
-            facts = RunFacts(run_id=plan.run_id, created=self.clock.utc(), options=options)
+            facts = RunFacts(
+                run_id=plan.run_id,
+                created=self.clock.utc(),
+                options=options,
+                recorded_program=message.recorded_program or msgspec.UNSET,
+            )
             self._repository = Repository.create(self._tier, facts)
             self._facts_raw = self._read_facts()
         elif choice.source == "fresh" and plan.options.get("started_from", {}) != message.origin:

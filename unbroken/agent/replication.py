@@ -135,6 +135,7 @@ class Copier:
         return {
             "to": self._folder.rules.copy_to,
             "is_wanted": self.is_wanted,
+            "is_refused": self._is_refused,
             "last_step": last,
             "copying": self._copying,
             "error": self._error,

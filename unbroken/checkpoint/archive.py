@@ -29,6 +29,7 @@ from unbroken.store import paths
 from unbroken.store.commits.lineages import unlogged
 from unbroken.store.commits.quantise import notes_after_loading
 from unbroken.store.copies.archived import only_archived, repository_with_step, verify_archive
+from unbroken.store.copies.launch_damage import verify_launch_record
 from unbroken.store.copies.missing_milestones import verify_milestones
 from unbroken.store.heads import locate
 from unbroken.store.logs.log import Log, key_of, replay_of
@@ -438,7 +439,7 @@ class Archive(Maintenance):
         for lineage in (self._repository.lineage, *others):
             run = Repository(self._tier, self.facts, Log.open(self._tier, lineage))
             report = verify_milestones(run.log, verify_archive(run, report))
-        return report
+        return verify_launch_record(self._tier, self.facts, report)
 
     def certify(
         self, against: str | os.PathLike[str] | None = None, against_lineage: str = MAIN_LINEAGE

@@ -476,13 +476,15 @@ class Keep(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 class RunFacts(Struct, frozen=True, kw_only=True):
     """Body of `run.json`: metadata fixed at creation.
 
-    `options` holds the trainer's units, seed, threads and sample order.
+    `options` holds the trainer's units, seed, threads and sample order. `recorded_program` names
+    the folder in `.launch` of the attached program that has created the run.
     """
 
     run_id: str
     created: str
     authority: str = "self"
     options: dict[str, Any] = msgspec.field(default_factory=dict)
+    recorded_program: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class StepRecord(Struct, frozen=True, kw_only=True, tag="step"):

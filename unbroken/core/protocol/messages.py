@@ -219,12 +219,14 @@ class Opened(Struct, frozen=True, kw_only=True, tag="opened"):
     The agent writes the generation entry, then echoes this. An empty root leaves it to the agent,
     which computes it when it writes the planned memory snapshot.
 
-    `origin` describes a new run's `start_from`, or is empty. It is fixed when the run is created.
+    `origin` describes a new run's `start_from`, or is empty. It is fixed when the run is created,
+    as is `recorded_program`: see `RunFacts`.
     """
 
     generation: int
     step: int
     loaded_root: str
+    recorded_program: str = ""
     differences: tuple[str, ...] = ()
     origin: dict[str, Any] = msgspec.field(default_factory=dict)
     entry: Generation | None = None

@@ -49,6 +49,14 @@ def lacks_launch_record() -> bool:
     return is_attached and record is not None and not record.process.directory
 
 
+def recorded_program(directory: str) -> str:
+    """Return the name of this attached program, if this run is going to hold its launch record."""
+    record, training = launch_record(), nearest_training()
+    if record is None or training is None or not record.process.is_attached or record.section:
+        return ""
+    return record.process.program if directory == training.directory else ""
+
+
 def oldest_harmless_step() -> int | None:
     """Return the oldest step from which a restart changes no file again, apart from text logs.
 

@@ -4,7 +4,9 @@ On slow storage, the wait is left to the exit of the process, so that the script
 training need not wait.
 
 A script that relies on our saves has no other copy of its result. If its last checkpoint cannot be
-written, the job waits as in any outage, and then exits with 5.
+written, the job waits as in any outage, and then exits with 5. So does any job whose last
+checkpoint does not reach `copy_to`, because the node's disk may go with the job. It waits for that
+at its exit.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from functools import partial
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import GaveUp, SaveFailed
 from unbroken.core.limits import COPY_WAIT_S, PERSIST_TIMEOUT_S, REMOVAL_WAIT_S
-from unbroken.core.log import print_refusal
+from unbroken.core.log import logger, print_refusal
 from unbroken.core.options.settings import early_option
 from unbroken.core.restarts.restart_policy import OUTAGE_S
 from unbroken.training.collectives.exchange import ExchangeFailed
@@ -30,14 +32,14 @@ from unbroken.training.session.replication import wait_for_copy, wait_for_remova
 from unbroken.training.settings import RunSettings
 from unbroken.worker.attach.trainings import may_train_plain
 
-_waits: dict[tuple[int, str], Callable[[], None]] = {}
+_waits: dict[tuple[int, str], Callable[[bool], None]] = {}
 """By process and run. A forked child inherits none."""
 
 
-def finish_last_write(run_key: str) -> None:
+def finish_last_write(run_key: str, *, is_exit: bool = False) -> None:
     """Call at the exit, and before this process opens the same run again."""
     if (wait := _waits.pop((os.getpid(), run_key), None)) is not None:
-        wait()
+        wait(is_exit)
 
 
 def exit_if_given_up(end: Callable[[], None]) -> None:
@@ -119,16 +121,22 @@ class Ending:
         link = self._connections.link
         if self._leaves_write_to_exit(timeout_s):
             self._checkpointer.journal.end()  # the agent then cancels an older write
-            self._connections.watchdog.stop()
-            _waits[os.getpid(), self._run_key] = partial(self._wait_at_exit, link.hand_off())
-            atexit.register(exit_if_given_up, partial(finish_last_write, self._run_key))
+            self._leave_to_exit(link)
             return
 
         self._require_stored(link, timeout_s)
         self._wait_for_checkpoint(timeout_s)
         self._checkpointer.protection.review(step, last=True)
-        self._wait_for_upkeep(link, timeout_s)
+        lack = self._wait_for_upkeep(link, timeout_s)
         self._checkpointer.journal.end()
+        if lack:
+            logger.warning(lack)
+            self._leave_to_exit(link)
+
+    def _leave_to_exit(self, link: AgentClient) -> None:
+        self._connections.watchdog.stop()
+        _waits[os.getpid(), self._run_key] = partial(self._wait_at_exit, link.hand_off())
+        atexit.register(exit_if_given_up, partial(finish_last_write, self._run_key, is_exit=True))
 
     def _require_stored(self, link: AgentClient, timeout_s: float) -> None:
         """Raise GaveUp on rank 0 if the script's result cannot be stored.
@@ -144,10 +152,8 @@ class Ending:
             link.wait_for_step(last.step, timeout_s, milestone=last.milestone)
         except SaveFailed:
             self._connections.watchdog.stop()
-            outage_s = early_option("launch", "outage_timeout_s")
-            wait_s = OUTAGE_S if outage_s is None else float(outage_s)
             try:
-                link.write_again(last.step, wait_s, milestone=last.milestone)
+                link.write_again(last.step, _outage_s(), milestone=last.milestone)
             except SaveFailed as error:
                 raise GaveUp(
                     f"the training has ended, but {error}. Older checkpoints are untouched. Repair "
@@ -170,19 +176,32 @@ class Ending:
         link = self._connections.link
         return link.lost is None and not link.knows_outcome(*pending)
 
-    def _wait_at_exit(self, link: AgentClient) -> None:
+    def _wait_at_exit(self, link: AgentClient, is_exit: bool) -> None:
+        """If the process opens the run again instead, its agent goes on copying."""
         with contextlib.closing(link):
             self._require_stored(link, PERSIST_TIMEOUT_S)
             link.settle(self._snapshots.pending, PERSIST_TIMEOUT_S, aloud=False)
-            self._wait_for_upkeep(link, PERSIST_TIMEOUT_S)
+            if not self._wait_for_upkeep(link, PERSIST_TIMEOUT_S) or not is_exit:
+                return
+            if lack := wait_for_copy(link, self._settings.clock, _outage_s(), through_outage=True):
+                raise GaveUp(
+                    f"the training has ended, but {lack}. The run folder has that checkpoint. "
+                    "Repair the cause, and run the same command again"
+                )
 
-    def _wait_for_upkeep(self, link: AgentClient, timeout_s: float) -> None:
+    def _wait_for_upkeep(self, link: AgentClient, timeout_s: float) -> str:
         """Wait briefly until old checkpoints are deleted and the last one is copied, except after a
-        stop request.
+        stop request. Returns why it is not copied, or "".
         """
         if not self._is_first_rank or self._checkpointer.is_stopping:
-            return
+            return ""
         clock = self._settings.clock
         wait_for_removal(link, clock, min(timeout_s, REMOVAL_WAIT_S))
-        if self._settings.config.copies_to:
-            wait_for_copy(link, clock, min(timeout_s, COPY_WAIT_S))
+        if not self._settings.config.copies_to:
+            return ""
+        return wait_for_copy(link, clock, min(timeout_s, COPY_WAIT_S))
+
+
+def _outage_s() -> float:
+    given_s = early_option("launch", "outage_timeout_s")
+    return OUTAGE_S if given_s is None else float(given_s)

@@ -30,37 +30,36 @@ def wait_for_removal(link: AgentClient, clock: Clock, timeout_s: float) -> None:
             clock.sleep(_REMOVAL_LOOK_S)
 
 
-def wait_for_copy(link: AgentClient, clock: Clock, timeout_s: float) -> None:
-    """Wait until the newest checkpoint is copied.
+def wait_for_copy(
+    link: AgentClient, clock: Clock, timeout_s: float, *, through_outage: bool = False
+) -> str:
+    """Wait until the newest checkpoint is copied, or until that has failed.
 
-    Delays and errors are logged, never raised, because training has succeeded.
+    Returns why it is not in the copy, or "". A lost agent cannot tell, and gives "" too.
     """
     began_s, is_told = clock.monotonic(), False
-    facts: dict[str, Any] = {}
-    with suppress(OSError, UnbrokenError):
+    try:
         while link.lost is None:
             facts = link.ask(Status(ends=True), StatusReply)[0].facts.get("copy", {})
+            is_retried = through_outage and facts.get("error") and not facts.get("is_refused")
             waited_s = clock.monotonic() - began_s
-            if not facts.get("is_wanted") or waited_s >= timeout_s:
-                break
+            if not (facts.get("is_wanted") or is_retried) or waited_s >= timeout_s:
+                return _lack(facts)
             if waited_s >= _QUIET_S and not is_told:
                 is_told = True
                 logger.warning(
-                    f"waiting up to {timeout_s:g} s for the last checkpoint to be in "
-                    f"{facts.get('to')}"
+                    f"waiting up to {timeout_s:g} s for the last checkpoint to be in {facts['to']}"
                 )
             clock.sleep(_LOOK_S)
-    if facts.get("is_wanted"):
-        logger.warning(
-            f"the last checkpoint is not in {facts.get('to')} yet; the agent continues to copy it "
-            "in the background"
-        )
-    elif facts.get("error"):
-        there = (
-            "none is"
-            if facts.get("last_step") is None
-            else f"the newest there is of step {facts['last_step']}"
-        )
-        logger.warning(
-            f"the last checkpoint is not in {facts.get('to')}, {there}: {facts['error']}"
-        )
+    except (OSError, UnbrokenError):
+        pass
+    return ""
+
+
+def _lack(facts: dict[str, Any]) -> str:
+    if not (facts.get("is_wanted") or facts.get("error")):
+        return ""
+    step = facts.get("last_step")
+    there = "none is" if step is None else f"the newest there is of step {step}"
+    cause = facts.get("error") or "it is still being copied"
+    return f"the last checkpoint is not in {facts['to']}, {there}: {cause}"

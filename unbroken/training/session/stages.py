@@ -40,6 +40,7 @@ from unbroken.training.launches.recorded_launch import (
     changed_inputs,
     lacks_launch_record,
     oldest_harmless_step,
+    recorded_program,
 )
 from unbroken.training.launches.relaunch import JobComparison
 from unbroken.training.progress import Counters
@@ -325,6 +326,7 @@ class Stages:
             loaded_root=root,
             differences=differences,
             origin=origin,
+            recorded_program=recorded_program(context.settings.directory),
         )
         context.connections.nodes.open_generation(context.connections.link, plan, opened)
         context.connections.watchdog.start(context.connections.link)

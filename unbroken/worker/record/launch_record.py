@@ -20,6 +20,7 @@ from unbroken.core.options.permissions import (
     EVERYTHING,
     Permission,
     Permissions,
+    allowing,
 )
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.worker.attached_link import Answer, Request
@@ -40,6 +41,13 @@ class Moment(NamedTuple):
 
     section: int
     step: int
+
+
+DAMAGED = (
+    "{damage}. Without that record, the set-up may draw other random numbers, choose other names, "
+    "or destroy the job's files. Copy .launch from a backup. To train on all the same, set "
+    "{allowing}"
+)
 
 
 @dataclass(kw_only=True)
@@ -196,6 +204,11 @@ class LaunchRecord:
         opened_here = [line.entry.directory for line in lines if isinstance(line.entry, Opened)]
         self._read_history(next(iter(opened_here), process.directory), lines)
         history = self.history
+        # This node's own copy serves the restarts of a launch.
+        needs_shared = not (opened_here or self.storage.is_paused)
+        is_allowed = Permission.LOST in process.allowed
+        if needs_shared and not is_allowed and (damage := self.storage.damage()):
+            raise Refused(DAMAGED.format(damage=damage, allowing=allowing(Permission.LOST)))
 
         self.has_outputs = process.is_attached and all(
             opened.has_outputs for opened in history.entries(Opened)

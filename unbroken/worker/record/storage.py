@@ -65,6 +65,7 @@ class Storage:
         self._descriptors: dict[str, int] = {}
         self._unwritten: list[Entry] = []
         self._shared_bytes = 0
+        self._seems_whole = True
         self._shared_contents: set[str] = set()
         self.is_sharing = False
         self._sharing = threading.Lock()
@@ -93,6 +94,8 @@ class Storage:
 
     def read_shared(self) -> list[Line]:
         """Raises UnbrokenError if the run's storage fails."""
+        from unbroken.store.copies.launch_damage import has_changed_line
+
         if self._tier is None:
             return []
         listed = self._tier.list(self._prefix)
@@ -101,12 +104,29 @@ class Storage:
         chosen = [
             path for number, path in enumerate(paths) if number < MAX_RANKS_READ or path == own
         ]
-        lines = [line for path in chosen for line in decoded(self._tier.read(path), Line)]
+        journals = [self._tier.read(path) for path in chosen]
+        lines = [line for journal in journals for line in decoded(journal, Line)]
+        has_opened = any(isinstance(line.entry, Opened) for line in lines)
+        self._seems_whole = has_opened and not any(map(has_changed_line, journals))
         contents = self._shared_path(0, f".{_CONTENTS}")
         if contents in listed and self._of_this_user(contents) == contents:  # a copy has none
             of_rank_0 = [line.entry for line in lines if line.rank == 0]
             self._shared_contents |= {one.version for one in of_rank_0 if isinstance(one, Input)}
         return lines
+
+    def damage(self) -> str:
+        """Describe what is wrong with the copy that `read_shared` has read, or return ""."""
+        if self._seems_whole or self._tier is None:
+            return ""
+        from unbroken.store.copies.launch_damage import launch_damage
+        from unbroken.store.repository import Repository
+
+        with contextlib.suppress(OSError, UnbrokenError):  # opening the run will report it
+            run = Repository.open(self._tier)
+            if f"{FOLDER}/{run.facts.recorded_program}" == self._prefix and run.log.state.commits:
+                for path, problem in launch_damage(self._tier, run.facts):
+                    return f"{self._directory}/{path}: {problem}"
+        return ""
 
     def content(self, version: str) -> bytes | None:
         """Return a recorded file, or None if this node cannot get it."""
@@ -242,6 +262,7 @@ class Storage:
 
         After a failure, the next call tries again.
         """
+        from unbroken.store.copies.launch_damage import sealed_line
         from unbroken.store.paths import RUN
 
         with (
@@ -260,7 +281,8 @@ class Storage:
             if lines:
                 self._tier.size(RUN)  # a folder that was removed or unmounted is not created again
                 self._share_contents(self._tier, lines)
-                self._tier.append(self._shared_path(self.rank, JOURNAL), encoded(lines))
+                sealed = (msgspec.Raw(sealed_line(msgspec.json.encode(line))) for line in lines)
+                self._tier.append(self._shared_path(self.rank, JOURNAL), encoded(sealed))
             self._shared_bytes += data.rfind(b"\n") + 1
 
     def _worth_sharing(self, lines: list[Line]) -> list[Line]:

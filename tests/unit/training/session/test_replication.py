@@ -13,18 +13,13 @@ from unbroken.training.session.replication import wait_for_copy
 @pytest.mark.parametrize(
     ("last", "words"), [(None, ", none is: off"), (7, ", the newest there is of step 7: off")]
 )
-def test_what_is_missing_is_told_with_what_is_there(
-    last: int | None, words: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_what_is_missing_is_told_with_what_is_there(last: int | None, words: str) -> None:
     facts = {
         "copy": {"to": "s3://bucket/run", "is_wanted": False, "last_step": last, "error": "off"}
     }
     agent = AgentEnd(
         lambda m: [StatusReply(phase="idle", facts=facts)] if isinstance(m, Status) else ()
     )
-    wait_for_copy(agent.link, SystemClock(), 10.0)
+    lack = wait_for_copy(agent.link, SystemClock(), 10.0)
     agent.close()
-    assert (
-        capsys.readouterr().err
-        == f"unbroken: the last checkpoint is not in s3://bucket/run{words}\n"
-    )
+    assert lack == f"the last checkpoint is not in s3://bucket/run{words}"
