@@ -289,6 +289,37 @@ def test_the_launchers_inside_the_commands_of_three_nodes_die_in_turn(tmp_path, 
     assert weights(jobs[0]) == reference and len(jobs[0].steps()) <= 12 + 2 * 2
 
 
+def test_a_replacement_for_the_endpoints_node_finds_the_leader_in_the_folder(tmp_path):
+    (tmp_path / "worker.sh").write_text("echo >> starts; until [ -e done ]; do sleep 0.2; done")
+    meeting = ["--nnodes=2:2", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{reserve_port()}"]
+
+    def node(name, is_host):
+        flags = ["--preload=", *meeting, f"--rdzv-conf=is_host={is_host}", "--local-addr=127.0.0.1"]
+        command = ["python", "-m", "unbroken", "run", "--attach", "run", *flags, "--no-python"]
+        return Job(tmp_path, [*command, "sh", "worker.sh"], name=name)
+
+    def has_starts(number):
+        return (path := tmp_path / "starts").exists() and len(path.read_text()) == number
+
+    jobs = [node("first", True), node("second", False)]
+    try:
+        jobs[1].wait_for(lambda: has_starts(2) and any(tmp_path.glob("run/.leaders/*")), "a lease")
+        lost = psutil.Process(jobs[0].process.pid)
+        for process in [lost, *lost.children(recursive=True)]:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        jobs[1].wait_for(lambda: "leads the job" in jobs[1].errors, "the second node leads")
+        jobs.append(node("replacement", False))
+        jobs[2].wait_for(lambda: has_starts(4), "the workers run again")
+        (tmp_path / "done").touch()
+        for job in jobs[1:]:
+            job.finish()
+    finally:
+        for job in jobs:
+            job.process.kill()
+            job.process.wait()
+
+
 def test_the_leader_comes_back_if_it_dies_before_a_run_is_open(tmp_path):
     (tmp_path / "worker.sh").write_text(
         "echo $PPID >> starts$RANK; until [ -e done ]; do sleep 0.2; done"

@@ -68,7 +68,7 @@ class Election:
             self._written = written + 1
             self._confirmed_s = now_s
             return
-        version, holder = _read(register)
+        version, holder = read_holder(register)
         if holder is not None and holder.id != self._own_id:
             self.leader = holder
             return
@@ -103,7 +103,7 @@ class Election:
         """
         if not (is_closed or has_resigned) and silent_s < self._timeouts.suspect_s:
             return
-        version, holder = (0, None) if register is None else _read(register)
+        version, holder = (0, None) if register is None else read_holder(register)
         if version != self._version:
             self._version = version
             self._changed_s = now_s
@@ -120,7 +120,8 @@ class Election:
                 self._confirmed_s = now_s
 
 
-def _read(register: Register) -> tuple[int, Leader | None]:
+def read_holder(register: Register) -> tuple[int, Leader | None]:
+    """Return a lease's version, and the leader that it names."""
     version, value = register.read()
     try:
         return version, msgspec.json.decode(value, type=Leader)

@@ -229,6 +229,9 @@ class Rendezvous(Meeting):
                     may_lead=may_lead,
                     has_resigned=role.job is not None and role.job.lacks_lease,
                 )
+                is_unanswered = role.is_closed or now_s - role.heard_s > self._timeouts.suspect_s
+                if self._last is None and self._lease is None and is_unanswered:
+                    election.leader = self._lease_finder.living_leader(now_s) or election.leader
         except (UnbrokenError, ImportError, *ERRORS) as error:
             if not self._has_warned:
                 logger.warning(
