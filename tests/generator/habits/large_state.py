@@ -2,7 +2,9 @@
 
 from tests.generator.catalogue import habit
 
-for name, num_records, weight in (("many_records", 2000, 6), ("very_many_records", 300_000, 1)):
+SIZES = {"many_records": (2000, 6), "very_many_records": (300_000, 1), "a_million": (10**6, 0.5)}
+
+for name, (num_records, weight) in SIZES.items():
     habit(
         "state",
         name,
@@ -16,6 +18,17 @@ for name, num_records, weight in (("many_records", 2000, 6), ("very_many_records
         batch = batch * (1 + 0.01 * records[1500]["seen"])
         """,
     )
+habit(
+    "state",
+    "table_of_100_mb",
+    1,
+    needs="own_loop",
+    build="table = np.zeros(12_500_000)",
+    batch="""
+    table[7_654_321 + step % 3] += 1
+    batch = batch * (1 + 0.01 * float(table[7_654_321]))
+    """,
+)
 habit(
     "state",
     "deep_counter",

@@ -27,6 +27,7 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSetup
 from unbroken.integrations.best_model import keep_best_option, restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
+from unbroken.integrations.gradients import PendingGradients, restore_gradients
 from unbroken.integrations.hooks import CallbackOptions, do_nothing, has_user_hooks, length_of
 from unbroken.integrations.leaving import is_leaving, save_and_exit
 from unbroken.integrations.library_changes import fits_libraries
@@ -239,6 +240,7 @@ class FittedLoop(Adapter):
         self._engine: Any = None
         self._scaler: Any = None
         self._num_updates = 0
+        self._gradients: PendingGradients | None = None
         self._scale = 1.0
 
     def install(self) -> None:
@@ -328,6 +330,8 @@ class FittedLoop(Adapter):
             state["validation_of"] = float(self._validation._last_val_dl_reload_epoch)
         if counts := self._restored_counts or self._validation_counts():
             state["validation_counts"] = counts
+        if self._gradients is not None and (gradients := self._gradients.state())["pending"]:
+            state["pending_gradients"] = gradients
         return state
 
     def _validation_counts(self) -> list[int]:
@@ -340,6 +344,9 @@ class FittedLoop(Adapter):
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         self._own.restore(saved["own"], self._without_dirpath)
+        # Another split cannot continue an accumulation.
+        if "pending_gradients" in saved and self.own_loop.split_change is None:
+            restore_gradients(self.trainer.optimizers, saved["pending_gradients"])
         self._restored_counts = list(saved.get("validation_counts", ()))
 
     @guarded
@@ -355,6 +362,8 @@ class FittedLoop(Adapter):
         self._num_updates = self._count_updates()
         if self._num_updates == earlier_updates:
             return
+        if self._gradients is not None:
+            self._gradients.end_step()
         self._scale = self._read_scale()
         has_overflowed = self._engine is not None and not self._engine.was_step_applied()
         self.end_step(skipped=self._scale < earlier_scale or has_overflowed)
@@ -417,6 +426,9 @@ class FittedLoop(Adapter):
             self._continue_run()
         self._engine = trainer.model if is_engine(trainer.model) else None
         self._scaler = getattr(trainer.precision_plugin, "scaler", None)
+        if len(trainer.optimizers) > 1:
+            self._gradients = PendingGradients(trainer.optimizers)
+            self.exit_stack.callback(self._gradients.close)
         self._num_updates = self._count_updates()
         self._scale = self._read_scale()
         if trainer.ckpt_path and not self.is_resumed:

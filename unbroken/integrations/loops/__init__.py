@@ -102,7 +102,6 @@ Saving and restoring:
 
     position                 the stored form, and the sequence of a resume
     saving, restoring        encode and decode the variables
-    gradients                gradients that exist between two steps
     cursors, passes          replay iterators, and the DataLoaders below them
     loader_methods           the loaders' own iterators, below the patch of `passes`
     iterator_factory         avoids a long replay, if the script keeps its data position itself

@@ -45,12 +45,12 @@ from unbroken.core.restarts.step_down import StepDown
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
+from unbroken.integrations.gradients import gradient_state, restore_gradients
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import StateDigests
 from unbroken.integrations.loops.features import LoopFeature
 from unbroken.integrations.loops.generator_loops import follow_generator, runs_in
-from unbroken.integrations.loops.gradients import gradient_state, restore_gradients
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.indirect_loops import (
     inner_sites,

@@ -6,13 +6,14 @@ and that optimizer's gradients are then still accumulating when a snapshot is ta
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
 from unbroken.state import sharded
+from unbroken.training.optimizer_hooks import after_each_step
 
 
 def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> dict[str, Any]:
@@ -46,6 +47,29 @@ def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any])
         parameter.grad = torch.zeros_like(parameter)
         if number in saved["pending"]:
             sharded.local(parameter.grad).copy_(saved["pending"][number])
+
+
+class PendingGradients:
+    """Follows which of several optimizers have stepped, for a stack that lets the script step."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
+        self._stepping: set[int] = set()
+        self._stepped: set[int] = set()
+        self._hook = after_each_step(self._note)
+
+    def _note(self, optimizer: Optimizer, *_: Any) -> None:
+        self._stepping.add(id(optimizer))
+
+    def end_step(self) -> None:
+        """Call after the last update of a step."""
+        self._stepped, self._stepping = self._stepping, set()
+
+    def state(self) -> dict[str, Any]:
+        return gradient_state(self._optimizers, self._stepped)
+
+    def close(self) -> None:
+        self._hook.remove()
 
 
 def _parameters(optimizers: Iterable[Optimizer]) -> Iterator[tuple[Optimizer, torch.Tensor]]:
