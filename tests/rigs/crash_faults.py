@@ -92,7 +92,7 @@ def _in_place() -> None:
         if os.path.lexists(final):
             raise FileExistsError(path)
         self._make_folder(os.path.dirname(final))
-        size = disk._write_new(final, parts)
+        size = disk._write_new(final, parts, 0o666)
         disk.sync_directory(os.path.dirname(final))
         return size
 

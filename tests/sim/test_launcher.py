@@ -183,11 +183,11 @@ def test_workers_that_do_not_end_are_killed_after_the_grace_or_a_second_interrup
     assert [worker.code for worker in job.workers] == [KILLED] * 2
 
 
-def test_a_worker_that_dies_of_sigterm_stops_the_job(tmp_path):
+def test_a_worker_that_dies_of_sigterm_stops_the_job_on_request(tmp_path):
     with simulated(
         tmp_path,
         lambda worker: until_signalled(worker) if worker.rank else ticks(),
-        "--nproc-per-node 2",
+        "--nproc-per-node 2 --rdzv-conf on_signal=stop",
     ) as job:
         job.workers[0].send(signal.SIGTERM)
         assert job.finish(2).exit_code == 128 + signal.SIGTERM

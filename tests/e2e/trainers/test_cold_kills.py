@@ -152,6 +152,6 @@ def test_I13_a_killed_command_ends_with_the_plain_weights_and_files(stack, tmp_p
     promised = promised_steps(job.run, pids.count(pids[0]))
     print(f"It has resumed from step {resumed} ({source}), and had to be in {promised}")
     assert resumed in promised, job.errors[-6000:]
-    assert "nanobind: leaked" not in job.errors
+    assert "nanobind" not in job.errors, "Triton reports leaks"
     assert f"weights-{RANKS - 1}.txt" in expected
     assert outputs(job.folder) == expected, job.errors[-6000:]

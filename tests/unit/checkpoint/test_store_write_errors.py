@@ -144,8 +144,8 @@ def test_I9_a_write_that_ends_anywhere_leaves_no_file_behind(
             else ""
         )
 
-    def measuring(path: str, parts: Any) -> int:
-        size = write_new(path, parts)
+    def measuring(path: str, parts: Any, mode: int) -> int:
+        size = write_new(path, parts, mode)
         sizes[kind_of(path)] = size
         return size
 
@@ -156,9 +156,9 @@ def test_I9_a_write_that_ends_anywhere_leaves_no_file_behind(
         part
     ]
 
-    def short(path: str, parts: Any) -> int:
+    def short(path: str, parts: Any, mode: int) -> int:
         if kind_of(path) != what:
-            return write_new(path, parts)
+            return write_new(path, parts, mode)
         raw = b"".join(bytes(one) for one in parts)
         with open(path, "xb") as file:
             file.write(raw[:room])
