@@ -1,4 +1,4 @@
-"""Ctrl-C at a terminal commits and stops the shell. A program's signal keeps exit code 0."""
+"""Ctrl-C at a terminal commits and stops the shell. A program's signal gives exit code 130."""
 
 import os
 import signal
@@ -42,10 +42,10 @@ def test_ctrl_c_commits_and_ends_the_shells_loop(tmp_path, runtime, command):
 
 
 @pytest.mark.deadline
-def test_a_programs_sigint_to_a_foreground_job_keeps_exit_code_0(tmp_path, runtime):
+def test_a_programs_sigint_to_a_foreground_job_gives_exit_code_130(tmp_path, runtime):
     line = f"{RUN} {SCRIPT} && touch uploaded"
     code, said = stop_at_step_5(tmp_path, line, lambda _, job: job.send_signal(signal.SIGINT))
-    assert code == 0 and (tmp_path / "uploaded").exists(), said
+    assert code == 128 + signal.SIGINT and not (tmp_path / "uploaded").exists(), said
     assert not (tmp_path / "model-1.txt").exists()
 
 
