@@ -98,7 +98,7 @@ def check_attached(folder, expression="0", start="train(0, results)", steps=4):
 
 def test_I34_a_suspicion_is_named_as_in_the_certificate(tmp_path):
     code, result = check_attached(tmp_path, expression="results.empty()")
-    assert (code, result.get("verdict"), result.get("resume")) == (0, "exact", "not verified"), (
+    assert (code, result.get("verdict"), result.get("resume")) == (1, "exact", "not verified"), (
         result
     )
     assert result["reasons"] == ["results could not be restored"]
@@ -109,7 +109,8 @@ def test_a_parent_that_awaits_the_result_of_its_ranks_is_ended(tmp_path, monkeyp
     monkeypatch.setattr("unbroken.training.check.PARENT_WAIT_S", 1)
     start = "torch.multiprocessing.spawn(train, (results,)); results.get()"
     code, result = check_attached(tmp_path, start=start, steps=steps)
-    assert (code, result.get("verdict")) == (0, "exact"), result
+    assert (code, result.get("verdict")) == (1, "exact"), result
+    assert result["reasons"] == ["results could not be restored"]
 
 
 def test_I33_an_error_of_the_restore_is_not_blamed_on_the_script(tmp_path):

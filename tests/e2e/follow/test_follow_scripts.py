@@ -4,7 +4,6 @@ same script in plain PyTorch.
 
 import itertools
 import random
-import re
 from collections import OrderedDict
 from types import SimpleNamespace
 
@@ -19,6 +18,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_in
 
 import unbroken
 from tests.scripts.plain_loops import Killed
+from unbroken.core.errors import Refused
 
 pytestmark = pytest.mark.long
 
@@ -356,21 +356,28 @@ class Hidden:
         return (next(self.count) % 13 for _ in range(SIZE))
 
 
-@pytest.mark.parametrize(
-    ("name", "make_loader"),
-    [
-        # Shares its generator with dropout.
-        ("Shuffled", lambda: DataLoader(Shuffled(lambda n: int(torch.randint(n, ()))), 2)),
-        ("Hidden", lambda: DataLoader(Augmented(), 2, sampler=Hidden())),
-    ],
-)
-def test_data_that_cannot_be_repeated_is_named_and_lowers_the_grade(
-    directory, name, make_loader, capfd
-):
-    interrupted(regression, directory, make_loader, kills=[(1, 5)])
-    assert re.search(f"WARNING: inexact resume: .*{name}.* did not repeat", capfd.readouterr().err)
+def test_a_stream_that_shares_its_generator_with_dropout_is_repeated(directory):
+    def make_loader():
+        return DataLoader(Shuffled(lambda n: int(torch.randint(n, ()))), 2)
+
+    expected = regression(follower(None), make_loader)
+    assert interrupted(regression, directory, make_loader, kills=[(1, 5)]) == expected
+
+
+def stops_until_allowed(directory, make_loader, kill_at, name, monkeypatch):
+    with pytest.raises(Refused, match=name):
+        interrupted(regression, directory, make_loader, kills=[kill_at])
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "lost,data")
+    regression(follower(directory), make_loader)
     certificate = unbroken.open(directory).certify()
     assert certificate.grade == "inexact" and name in str(certificate.differences)
+
+
+def test_a_sampler_that_cannot_be_repeated_stops_the_resume(directory, monkeypatch):
+    def make_loader():
+        return DataLoader(Augmented(), 2, sampler=Hidden())
+
+    stops_until_allowed(directory, make_loader, (1, 5), "Hidden", monkeypatch)
 
 
 class CachedDraws(Augmented):
@@ -383,8 +390,8 @@ class CachedDraws(Augmented):
         return self.cache[index][:4]
 
 
-def test_a_cache_that_returns_other_entries_an_epoch_later_lowers_the_grade(directory, capfd):
-    interrupted(regression, directory, lambda: DataLoader(CachedDraws(), 2), kills=[(0, 4)])
-    assert "WARNING: inexact resume: CachedDraws.cache" in capfd.readouterr().err
-    certificate = unbroken.open(directory).certify()
-    assert certificate.grade == "inexact" and "CachedDraws.cache" in str(certificate.differences)
+def test_a_cache_that_returns_other_entries_an_epoch_later_stops_the_resume(directory, monkeypatch):
+    def make_loader():
+        return DataLoader(CachedDraws(), 2)
+
+    stops_until_allowed(directory, make_loader, (0, 4), "CachedDraws.cache", monkeypatch)

@@ -44,7 +44,7 @@ def test_the_ranks_resume_after_a_kill_and_commit_their_step_at_a_stop(tmp_path,
     first, *links = sorted(tmp_path.glob("outputs/*/run"))
     end_agent(first)
     assert "Resumed from step 3 " in done.stderr and "asked to stop" in done.stderr, done.stderr
-    assert (done.returncode, done.stdout) == (0, ""), done.stderr
+    assert (done.returncode, done.stdout) == (143, ""), done.stderr
     assert [link.resolve() for link in links] == [first.resolve()]
     certificate = unbroken.open(first).certify()
     assert certificate.certified and certificate.generations == 2 and certificate.final_step >= 5

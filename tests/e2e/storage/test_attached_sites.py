@@ -185,7 +185,7 @@ def test_what_0_5_0_has_archived_and_stopped_goes_on_at_either_site(tmp_path, ur
     job = launch(east, command, programs=release, **options)
     job.wait_for(lambda: len([one for one in steps_in(job.run) if one.archived_in]) > 1, "archived")
     os.kill(job.process.pid, signal.SIGTERM)
-    job.finish(143)
+    job.finish()
     end_agent(job.run)
     (east / "slow-a").unlink()
     assert not tier_at(url).list(".owner") and unbroken.open(job.run).verify().num_archived > 1

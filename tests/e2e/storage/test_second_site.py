@@ -49,7 +49,9 @@ def test_I13_failover_to_three_ranks_and_back_is_exact(tmp_path: Path) -> None:
     train(west, 9, 3, UNBROKEN_COPY_TO=str(copy))
 
     # The old site restarts, and must not take the copy back.
-    train(east, 6, UNBROKEN_COPY_TO=str(copy))
+    with pytest.raises(AssertionError, match=r"(?s)exited with 5.*no longer accepts checkpoints"):
+        train(east, 6, UNBROKEN_COPY_TO=str(copy))
+    end_agent(east)
     assert [unbroken.open(site).steps()[-1].step for site in (east, copy)] == [6, 9]
     command("replicate", east, copy, code=4)
     command("replicate", copy, east, code=4)

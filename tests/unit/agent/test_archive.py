@@ -5,6 +5,7 @@ import errno
 import itertools
 import os
 import shutil
+import signal
 from functools import partial
 
 import pytest
@@ -14,7 +15,7 @@ from torch import nn
 import unbroken
 from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
-from tests.rigs.tiny_run import end_agent, flip
+from tests.rigs.tiny_run import agent_pid, end_agent, flip, kill
 from tests.rigs.waiting import wait_until
 from unbroken.agent.write_gate import StorageFailed
 from unbroken.core.errors import NoCheckpoint, Refused, SaveFailed, UnbrokenError
@@ -136,6 +137,24 @@ def test_a_milestone_is_saved_although_the_agent_has_just_gone(tmp_path):
     finally:
         arm("step.applied", None)
     assert [one.step for one in unbroken.open(training.run).steps() if one.milestone] == [2, 4]
+
+
+@pytest.mark.long
+def test_a_milestone_that_dies_with_its_agent_is_trained_again(tmp_path):
+    training, agents = Training(tmp_path, "exact"), []
+
+    def lose_agent(step):
+        if step == 1:
+            agents.append(agent_pid(training.run))
+            os.kill(agents[0], signal.SIGSTOP)
+        elif step == 2:
+            kill(agents[0], signal.SIGKILL)
+        return True
+
+    with pytest.warns(unbroken.SaveWarning), pytest.raises(unbroken.StepLost, match="of step 3"):
+        training.train(6, lose_agent, milestone_every=3)
+    training.train(6, bool, milestone_every=3)
+    assert [one.step for one in unbroken.open(training.run).steps() if one.milestone] == [3, 6]
 
 
 def test_without_the_option_every_milestone_stays(tmp_path):

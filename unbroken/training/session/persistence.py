@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable
 
 from unbroken.agent.client import AgentClient
-from unbroken.core.errors import SaveFailed, SaveWarning, UnbrokenError
+from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.journal.events import SNAPSHOT_SKIPPED
 from unbroken.core.ports import position
 from unbroken.core.protocol.unprotected import STORAGE
@@ -124,7 +124,11 @@ class Persistence:
         """Start a new agent and generation.
 
         If that fails, continue training without saving for now.
+
+        Raises:
+            StepLost: An earlier step's milestone has gone with the old agent.
         """
+        has_lost_agent = self._link.lost is not None
         try:
             plan = self._open_next().plan
         except (UnbrokenError, OSError) as error:
@@ -137,6 +141,13 @@ class Persistence:
                 self._counters.step, f"no agent could be started: {error}", STORAGE
             )
             return
+        milestone_step = self._snapshots.milestone_step
+        if has_lost_agent and plan.step < milestone_step < self._counters.step:
+            self._snapshots.stop_expecting()
+            raise StepLost(
+                f"the node agent has gone before it had stored the milestone of step "
+                f"{milestone_step}. A restart from step {plan.step} takes it again"
+            )
         self._journal.continue_in(plan)
         self._snapshots.move(self._link, plan.generation)
         position[1] = plan.generation

@@ -76,6 +76,7 @@ class Snapshotter:
         saved_step: The step of the newest snapshot that is to be persisted, or -1.
         pending: The newest snapshot whose checkpoint is still expected.
         error: Why the last `take` failed, or "" if it succeeded or only found no free slot.
+        milestone_step: The step of the newest milestone that was taken.
         fingerprints: The step and the fingerprints of the newest snapshot at a boundary.
     """
 
@@ -85,6 +86,7 @@ class Snapshotter:
         self.frozen_checks = FrozenChecks()
         self.saved_step = -1
         self.pending: Pending | None = None
+        self.milestone_step = -1
         self.error = ""
         self.fingerprints: tuple[int, dict[Piece, bytes]] = (-1, {})
         self._clock = clock
@@ -285,6 +287,8 @@ class Snapshotter:
         """Note that the agent has a snapshot of this step, and will persist it."""
         self.saved_step = step
         self.pending = Pending(step, milestone)
+        if milestone:
+            self.milestone_step = step
 
     def stop_expecting(self) -> None:
         """Note that no outcome will come, so that nothing waits for one."""
