@@ -30,7 +30,7 @@ def script(folder: Path, name: str) -> str:
     path = folder / f"{name}.py"
     path.write_text(
         "import sys\nfrom pathlib import Path\nfrom tests.rigs.other_loops import "
-        f"{name}\n{name}(Path(sys.argv[1]))\n"
+        f"{name}\nif __name__ == '__main__':\n    {name}(Path(sys.argv[1]))\n"
     )
     return str(path)
 

@@ -178,6 +178,8 @@ def from_swanlab(folder: Path) -> dict[str, list[tuple[int, float]]]:
     files = sorted((folder / "run" / "swanlog").glob("run-*/*.swanlab"))
     assert len({path.name for path in files}) == 1, "one run"
     for path in files:
+        if not path.stat().st_size:  # its process was killed before the first record
+            continue
         reader = DataStoreReader()
         reader.open(path)
         for data in reader:

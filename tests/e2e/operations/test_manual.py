@@ -155,7 +155,7 @@ class Terminal:
         job.process.send_signal(signal.SIGINT)
         job.wait_for(lambda: "SIGINT" in job.errors, "the signal is passed on")
         job.release()
-        job.finish()
+        job.finish(130)
         Gate(self._folder).close()
         self._last_step = int(re.findall(r"committed step (\d+)", job.errors)[-1])
         return job
