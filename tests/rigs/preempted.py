@@ -34,6 +34,7 @@ if os.environ["OWN_HANDLER"] == "before":
     signal.signal(signal.SIGTERM, lambda number, frame: mark("heard"))
 dwell("import")
 import torch, unbroken
+torch.multiprocessing.set_start_method("fork")
 class Points(torch.utils.data.Dataset):
     def __len__(self):
         return 64
@@ -98,6 +99,10 @@ class Strike:
     lose: str = "1000 steps"
     flags: tuple[str, ...] = ()
 
+    @property
+    def spares_launcher(self) -> bool:
+        return self.to in ("one", "groups")
+
     def __str__(self) -> str:
         words = [
             self.stage or f"{self.after_s:.2f}s",
@@ -120,6 +125,8 @@ def environment(strike: Strike, total: int) -> dict[str, str]:
         "TOTAL": total,
         "LOADERS": strike.loaders,
     }
+    if strike.spares_launcher:  # by default, such workers are restarted
+        given["UNBROKEN_ON_SIGNAL"] = "stop"
     return {name: str(value) for name, value in given.items()} | SHORT_TMPDIR | {
         "OWN_HANDLER": strike.own_handler, "LOSE": strike.lose, "OMP_NUM_THREADS": "1"
     }  # fmt: skip

@@ -4,6 +4,7 @@
 checkout's interpreter. So it imports nothing from `tests`.
 """
 
+import atexit
 import contextlib
 import fcntl
 import gc
@@ -149,5 +150,6 @@ if __name__ == "__main__":
     for finalizer in list(weakref.finalize._registry):
         finalizer.atexit = False  # torch unregisters its operators, in each fork
     gc.freeze()
+    atexit.register(gc.unfreeze)  # or Triton reports its objects as leaks
     gc.enable()
     run(**serve(socket.socket(fileno=int(sys.argv[1]))))

@@ -5,7 +5,6 @@ and makes nothing anew.
 from __future__ import annotations
 
 import contextlib
-import re
 import shutil
 import warnings
 from collections.abc import Callable
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import unbroken
 from tests.rigs.tiny_run import agent_pid, commits, loss_of, open_run
 from tests.rigs.waiting import kill, wait_until
 from unbroken.agent.client import SaveWarning
@@ -52,7 +52,7 @@ def kill_agent(directory: Path) -> None:
 @pytest.mark.real("gone")
 @pytest.mark.parametrize("then", ["gone", "empty", "another run"])
 def test_I10_a_folder_that_is_gone_is_not_filled_anew_by_another_agent(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], then: str
+    tmp_path: Path, then: str
 ) -> None:
     directory, other = tmp_path / "run", tmp_path / "other"
     if then == "another run":
@@ -67,18 +67,8 @@ def test_I10_a_folder_that_is_gone_is_not_filled_anew_by_another_agent(
         if then == "another run":
             shutil.copytree(other, directory)
 
-    told = train(directory, 6, strike, at=3)
-    refusals = [
-        text
-        for text in told
-        if "the run folder has been removed or replaced: training continues unsaved" in text
-    ]
-    assert refusals and len(set(refusals)) == 1, "one text, which Python prints once"
-    reported = (
-        r"checkpoints that were not saved: steps (4, )?5, 6 \(first: SaveFailed: the run folder "
-        r"has been removed"
-    )
-    assert re.search(reported, capsys.readouterr().err)
+    with pytest.raises(unbroken.GaveUp, match=r"not saved: .*folder has been removed or replaced"):
+        train(directory, 6, strike, at=3)
     assert agent_pid(directory) is None, "none was started"
     if then == "gone":
         assert not directory.exists()

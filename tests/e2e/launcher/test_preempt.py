@@ -33,7 +33,8 @@ def check(struck: Struck, strike: Strike) -> None:
     is_early = (strike.stage in BEFORE_RUN and strike.own_handler != "before") or (
         strike.stage == "warm-up" and not strike.own_handler
     )
-    assert struck.code == 128 + signal.Signals[strike.sig], text
+    is_accepted = strike.spares_launcher and not is_early
+    assert struck.code == (0 if is_accepted else 128 + signal.Signals[strike.sig]), text
     if is_early:
         assert struck.committed == struck.applied == 0
         return
@@ -96,16 +97,11 @@ def test_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path) ->
     check_resume(struck, strike)
 
 
-def test_all_workers_end_at_once_by_a_signal_to_their_groups(tmp_path: Path) -> None:
-    """The launcher sees the last one end when it sees the first: that is a stop request, too, and
-    nothing is started again.
-    """
-    with launched(
-        tmp_path, "os.kill(os.getpid(), signal.SIGTERM)\ntime.sleep(60)", "--nproc-per-node", "1"
-    ) as job:
-        assert job.wait() == 128 + signal.SIGTERM, job.stderr
-        assert len(job.marks("start")) == 1
-        assert "restart" not in job.stderr
+def test_a_signal_that_only_the_worker_gets_restarts_it(tmp_path: Path) -> None:
+    script = "if ATTEMPT == 0:\n    os.kill(os.getpid(), signal.SIGTERM)\n    time.sleep(60)"
+    with launched(tmp_path, script, "--nproc-per-node", "1") as job:
+        assert job.wait() == 0, job.stderr
+        assert len(job.marks("start")) == 2
 
 
 STAGES = ["import", "construct", "warm-up", "evaluation", "data", "save", "last"]

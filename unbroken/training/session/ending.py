@@ -53,6 +53,13 @@ def exit_if_given_up(end: Callable[[], None]) -> None:
         os._exit(error.exit_code)
 
 
+def _not_stored(why: str) -> GaveUp:
+    return GaveUp(
+        f"the training has ended, but {why}. Older checkpoints are untouched. Repair the cause, "
+        "and run the same command again"
+    )
+
+
 class Ending:
     """What follows the last boundary. The other ranks may not be closing."""
 
@@ -139,15 +146,20 @@ class Ending:
         atexit.register(exit_if_given_up, partial(finish_last_write, self._run_key, is_exit=True))
 
     def _require_stored(self, link: AgentClient, timeout_s: float) -> None:
-        """Raise GaveUp on rank 0 if the script's result cannot be stored.
+        """Raise GaveUp if the script's result cannot be stored.
 
         A job that is asked to stop does not wait for an outage, and its exit code is not 0 anyway.
         """
-        last = self._snapshots.pending
-        if last is None or not self._is_first_rank or self._checkpointer.is_stopping:
+        checkpointer, last = self._checkpointer, self._snapshots.pending
+        if checkpointer.is_stopping:
             return
-        if link.has_committed(*last) or may_train_plain(self._settings.directory):
+        problem = checkpointer.protection.problem if checkpointer.num_unsaved else None
+        is_awaited = self._is_first_rank and last is not None and not link.has_committed(*last)
+        if not (problem or is_awaited) or may_train_plain(self._settings.directory):
             return
+        if problem is not None:
+            raise _not_stored(f"its last step is not saved: {problem.reason}")
+        assert last is not None
         try:
             link.wait_for_step(last.step, timeout_s, milestone=last.milestone)
         except SaveFailed:
@@ -155,10 +167,7 @@ class Ending:
             try:
                 link.write_again(last.step, _outage_s(), milestone=last.milestone)
             except SaveFailed as error:
-                raise GaveUp(
-                    f"the training has ended, but {error}. Older checkpoints are untouched. Repair "
-                    "the cause, and run the same command again"
-                ) from error
+                raise _not_stored(str(error)) from error
 
     def _wait_for_checkpoint(self, timeout_s: float) -> None:
         self._connections.link.settle(self._snapshots.pending, timeout_s, aloud=self._is_first_rank)

@@ -34,30 +34,33 @@ class Protection:
 
     Args:
         base_step: The step that this generation began with.
+
+    Attributes:
+        problem: Why the newest steps cannot be saved, or None.
     """
 
     def __init__(self, settings: RunSettings, connections: Connections, base_step: int) -> None:
         self._settings = settings
         self._connections = connections
         self._base_step = base_step
-        self._problem: Unprotected | None = None
+        self.problem: Unprotected | None = None
         self._newest_failure: Failed | None = next(reversed(connections.link.failures), None)
         self._unconfirmed: tuple[Failed, int] | None = None
         """A failure that the agent has reported, and the step at which this rank heard of it."""
 
     def reject(self, step: int, reason: str, remedy: str) -> None:
         """Report that the state of `step` cannot be saved."""
-        link, is_new = self._connections.link, self._problem is None
+        link, is_new = self._connections.link, self.problem is None
         since = self._base_step if link.committed is None else link.committed.step
-        self._problem = Unprotected(
+        self.problem = Unprotected(
             since=since, step=step, reason=reason[:MAX_REASON_CHARS].rstrip("."), remedy=remedy
         )
         if is_new or self._connections.exchange.rank == 0:
-            logger.warning(f"WARNING: {self._problem}")
+            logger.warning(f"WARNING: {self.problem}")
         if link.lost is None:
             # The log has it, and the next snapshot tries a new agent.
             with contextlib.suppress(AgentLost):
-                link.send(Note(name=UNPROTECTED.name, at={}, facts=asdict(self._problem)))
+                link.send(Note(name=UNPROTECTED.name, at={}, facts=asdict(self.problem)))
 
     def review(self, step: int, *, last: bool) -> None:
         """Take in the agent's news at the boundary of `step`."""
@@ -65,18 +68,18 @@ class Protection:
             self._review_failures(step, last=last)
         committed = self._connections.link.committed
         if (
-            self._problem is not None
+            self.problem is not None
             and committed is not None
-            and committed.step >= self._problem.step
+            and committed.step >= self.problem.step
         ):
-            self._problem = None
+            self.problem = None
             if self._connections.exchange.rank == 0:
                 logger.info(f"protected again: step {committed.step} is committed")
 
     def stop_if_asked(self) -> None:
         """Raise GaveUp if the run is not protected and must not continue so."""
-        if self._problem is not None and self._settings.config.if_unprotected == "stop":
-            raise GaveUp(str(self._problem))
+        if self.problem is not None and self._settings.config.if_unprotected == "stop":
+            raise GaveUp(str(self.problem))
 
     def _review_failures(self, step: int, *, last: bool) -> None:
         link = self._connections.link
