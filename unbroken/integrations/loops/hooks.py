@@ -110,6 +110,13 @@ def leaving(line: int, number: int, condition: Any) -> bool:
     return is_true
 
 
+def cause(line: int, column: int, value: Any) -> Any:
+    """Return `value`, which is one of `Site.causes`, and tell the run if it is true."""
+    if _run is not None and _hooks_are_active() and value:
+        _run.raised_flag(sys._getframe(1), (line, column))
+    return value
+
+
 def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
     """Return `function(iterable)`, where `function` is whatever the script's name `iter` refers to.
 

@@ -6,6 +6,7 @@ levels, and each epoch creates a new inner one.
 
 from __future__ import annotations
 
+import ast
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from types import FrameType
@@ -44,6 +45,8 @@ class Level:
             code before the loop assigns them or the enclosing loop's `top` restores them.
         generator: The generator that a `for` statement reads, if that generator's loops are the
             next levels. See `generator_loops`.
+        raised: For each flag that one of `Site.causes` has raised, that cause if it is a pause, and
+            else None.
         has_inner: Whether another training loop may run inside this one.
     """
 
@@ -60,6 +63,7 @@ class Level:
     remade: dict[int, Any] = field(default_factory=dict)
     assigned: set[str] = field(default_factory=set)
     generator: Any = None
+    raised: dict[str, ast.expr | None] = field(default_factory=dict)
     has_inner: bool = False
 
     @property
@@ -106,14 +110,23 @@ class Stack:
     def __init__(self, levels: list[Level], innermost: Names) -> None:
         frame = levels[-1].frame
         self._frames = [(frame, innermost)]
+        self._levels = levels
         while frame is not levels[0].frame and frame.f_back is not None:
             frame = frame.f_back
             if (names := frames.live_in(frame)) is not None:
                 self._frames.insert(0, (frame, names))
 
     def read(self) -> list[dict[str, Any]]:
-        """Return each frame's live variables, from the outermost frame."""
-        return [frames.read(frame, names) for frame, names in self._frames]
+        """Return each frame's live variables, from the outermost frame.
+
+        A flag that a pause has raised reads as False, or a restart would leave the loop at once.
+        """
+        found = {frame: frames.read(frame, names) for frame, names in self._frames}
+        for level in self._levels:
+            for flag, cause in level.raised.items():
+                if cause is not None and flag in found.get(level.frame, ()):
+                    found[level.frame][flag] = False
+        return list(found.values())
 
     def cursors(self) -> Iterator[tuple[FrameType, str, Cursor]]:
         """Yield the frame, the name and the value of each live variable that holds a cursor."""

@@ -11,6 +11,8 @@ debuggers show the original source. These are all the changes:
 
     if condition: break     ->    if hooks.leaving(line, number, condition): break
 
+    done = a or b           ->    done = hooks.cause(a's place, a) or hooks.cause(b's place, b)
+
     it = iter(loader)       ->    it = hooks.iterator(iter, loader)
 
     loss = value            ->    loss = value; hooks.assigned_loss(loss)
@@ -75,6 +77,9 @@ class _Rewriter(ast.NodeTransformer):
             for line, site in source.sites.items()
             for number, one in enumerate(site.exits)
         }
+        self._causes = {
+            _span(one.condition) for site in source.sites.values() for one in site.causes.values()
+        }
         self._assignments_of_loss = {
             _span(statement)
             for site in source.sites.values()
@@ -96,6 +101,8 @@ class _Rewriter(ast.NodeTransformer):
         """Hook a loop's exit condition, or a statement that shows the step's loss."""
         if isinstance(node, ast.expr) and _span(node) in self._exits:
             return _hook_call("leaving", node, *self._exits[_span(node)], node)
+        if isinstance(node, ast.expr) and _span(node) in self._causes:
+            return _hook_call("cause", node, node.lineno, node.col_offset, node)
         if isinstance(node, ast.stmt) and _span(node) in self._assignments_of_loss:
             return [super().visit(node), _loss_hook("loss", node)]
         if isinstance(node, ast.Expr) and _span(node) in self._other_losses:

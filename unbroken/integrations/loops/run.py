@@ -515,6 +515,16 @@ class LoopRun(Adapter):
         has_trained = self._count_updates() > self._levels[-1].updates_before
         return has_trained and self.own_loop.completed in PROGRESS.cuts
 
+    @guarded
+    def raised_flag(self, frame: FrameType, place: tuple[int, int]) -> None:
+        """Note why a flag that leaves a loop is true. The training's end overrides a pause."""
+        for level in self._levels:
+            if level.frame is frame and (cause := level.site.causes.get(place)):
+                if is_pause(level.site, cause.condition):
+                    level.raised.setdefault(cause.flag, cause.condition)
+                else:
+                    level.raised[cause.flag] = None
+
     @metered
     def tested_exit(self, number: int, *, is_true: bool) -> None:
         """Record a pause, if the innermost loop is being left because of a clock, file or signal.
@@ -526,9 +536,10 @@ class LoopRun(Adapter):
         tested = level.site.exits[number]
         if is_true != tested.leaves_if or self._is_paused:
             return
-        if not self.own_loop.safeguard.call(lambda: is_pause(level.site, tested.condition)):
+        condition = level.raised.get(tested.flag) or tested.condition
+        if not self.own_loop.safeguard.call(lambda: is_pause(level.site, condition)):
             return
-        self._paused_by = f"`{ast.unparse(tested.condition)}` in the loop at {level.site.place}"
+        self._paused_by = f"`{ast.unparse(condition)}` in the loop at {level.site.place}"
         self._updates_at_pause = self._count_updates()
         if (
             tested.is_at_end

@@ -103,6 +103,21 @@ class ExitCondition(NamedTuple):
     leaves_if: bool
     is_at_end: bool
 
+    @property
+    def flag(self) -> str:
+        """The variable whose truth leaves the loop, as in `while not done`, or ""."""
+        match self.condition, self.leaves_if:
+            case (ast.Name(name), True) | (ast.UnaryOp(ast.Not(), ast.Name(name)), False):
+                return name
+        return ""
+
+
+class Cause(NamedTuple):
+    """One of several conditions that raise the flag of an `ExitCondition`."""
+
+    flag: str
+    condition: ast.expr
+
 
 @dataclass(eq=False)
 class Site:
@@ -188,6 +203,36 @@ class Site:
                 for test in _operands(statement.test, ast.Or)
             ]
         return [one for one in found if not isinstance(one.condition, ast.Constant)]
+
+    @functools.cached_property
+    def causes(self) -> dict[tuple[int, int], Cause]:
+        """What raises the flags that stand for several conditions, by line and column.
+
+        In `done = step == last or is_late()`, only the operand that was true tells the end from a
+        pause.
+        """
+        found = {}
+        for flag in {one.flag for one in self.exits} - {""}:
+            conditions = [
+                operand
+                for statement in self._assignments_of(flag)
+                for test in self._raising_tests(statement)
+                for operand in _operands(test, ast.Or)
+                if not isinstance(operand, ast.Constant) and getattr(operand, "id", "") != flag
+            ]
+            if len(conditions) > 1:
+                found |= {(one.lineno, one.col_offset): Cause(flag, one) for one in conditions}
+        return found
+
+    def _raising_tests(self, assignment: ast.stmt) -> list[ast.expr]:
+        """Return the assigned value, or for `flag = True` the condition of the `if` around it."""
+        match assignment:
+            case ast.Assign([ast.Name()], ast.Constant(True)):
+                branches = (one for one in _statements(self.node) if isinstance(one, ast.If))
+                return [one.test for one in branches if assignment in one.body]
+            case ast.Assign([ast.Name()], value) | ast.AugAssign(ast.Name(), ast.BitOr(), value):
+                return [value]
+        return []
 
     @functools.cached_property
     def assignments_of_loss(self) -> list[ast.stmt]:

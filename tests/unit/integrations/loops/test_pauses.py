@@ -58,6 +58,33 @@ LOOPS = {
         """,
         5,
     ),
+    "in one flag with the last step": (
+        """
+        step, done = 0, False
+        while not done:
+            train(step)
+            done = step == 14 or (folder / "stop").exists()
+            step += 1
+        """,
+        7,
+    ),
+    "in a flag that two conditions raise": (
+        """
+        done = False
+        for epoch in range(99):
+            for index in range(5):
+                train(5 * epoch + index)
+                if 5 * epoch + index == 14:
+                    done = True
+                if (folder / "stop").exists():
+                    done = True
+                if done:
+                    break
+            if done:
+                break
+        """,
+        7,
+    ),
     "in the middle of a step": (
         """
         def main():
@@ -151,6 +178,12 @@ def test_a_signal_is_not_restored(tmp_path, capsys, own_handler, case):
     handler, _, function = handler.partition("handle = ")
     text = REQUESTING.format(handler=handler, handle=function or "handle", condition=condition)
     assert_continues_after_pause(Script(tmp_path, text), capsys)
+
+
+def test_a_signal_that_shares_a_flag_with_the_last_step_pauses(tmp_path, capsys, own_handler):
+    handler, _ = REQUESTS["all-reduced global"]
+    text = REQUESTING.format(handler=handler, handle="handle", condition="step == 14 or flag")
+    assert_continues_after_pause(Script(tmp_path, text.replace("range(15)", "range(99)")), capsys)
 
 
 def test_a_cached_answer_about_a_stop_file_is_not_restored(tmp_path, capsys):
