@@ -327,7 +327,8 @@ class AttachedCommand:
     def _keep(self) -> None:
         if not self._keeper.has_full_backup:
             idle = [number for number in self._runs.notes() if number not in self._live]
-            self._keeper.back_up(self._files_of(idle), self._open_files())
+            is_strict = Permission.OVERWRITTEN not in self._allowed
+            self._keeper.back_up(self._files_of(idle), self._open_files(), is_strict=is_strict)
 
     def _opened(self, pid: int, request: messages.RunOpened) -> Answer:
         keeper = self._keeper

@@ -7,7 +7,8 @@ and resumed from step 36, nothing would ever write that checkpoint. So, while a 
                and saves again. That lasts at most `MAX_HOLD_S`.
     finished   A stop waits for the save, within the grace period.
     named      The run folder has a note of the save. If a restart resumes after the save's step all
-               the same, it warns that the files may be incomplete.
+               the same, it warns that the files may be incomplete. A file that was open is
+               renamed, so that nothing takes it for a checkpoint.
 
 A *save* is any of these, begun during the steps:
 
@@ -63,6 +64,10 @@ INTERRUPTED = (
     "WARNING: {what} may be incomplete. The job was still writing it in the background when it "
     "ended, and resumes after step {step}, which began that work. Check it before you use it"
 )
+HALF_WRITTEN = (
+    "WARNING: {what} was half written when the job ended, and is now {what}.incomplete. The job "
+    "resumes after step {step}, which began that save"
+)
 ABANDONED = (
     "WARNING: {what} is still being written in the background, and the grace period is nearly "
     "over, so it may stay incomplete. To wait longer, raise UNBROKEN_GRACE_S"
@@ -77,6 +82,9 @@ ROUTINE_GAP = 2
 MAX_SAVES = 256
 LOOK_S = 0.05
 NOTES = "background"
+INCOMPLETE = ".incomplete"
+OPEN, RENAMED = "-open", "-renamed"
+"""The endings of the note of a file that is being written, before and after its renaming."""
 
 _CHECKPOINT_MODULE = re.compile(r"checkpoint|ckpt|\.async_plugin$")
 _SAVING_FUNCTION = re.compile(r"(?i)save|upload|checkpoint|ckpt")
@@ -109,6 +117,7 @@ class Save:
         what: Its files, or the line that has started it, for a message.
         is_routine: Nearly every step starts such work, so it puts no snapshot off.
         expires_s: When a thread that is still alive turns out to be a service.
+        is_open_file: `what` is certainly incomplete while this runs.
         boundary: The first one that it has outlived.
         note: Its file in the run folder, or "".
     """
@@ -117,6 +126,7 @@ class Save:
     is_running: Callable[[], bool]
     is_routine: bool
     expires_s: float = float("inf")
+    is_open_file: bool = False
     boundary: Boundary | None = None
     note: str = ""
 
@@ -252,10 +262,15 @@ class BackgroundSaves:
     def file_opened(self, path: str, is_open: Callable[[], bool]) -> None:
         """Follow a checkpoint file that a thread other than the main one has begun to write."""
         if self._is_watching:
-            self._add([path], is_open)
+            self._add([path], is_open, is_open_file=True)
 
     def _add(
-        self, paths: list[str], is_running: Callable[[], bool], expires_s: float = float("inf")
+        self,
+        paths: list[str],
+        is_running: Callable[[], bool],
+        expires_s: float = float("inf"),
+        *,
+        is_open_file: bool = False,
     ) -> None:
         line, step = script_line(own_stack()), self._record.completed()
         # Several shards of one save begin in the same step.
@@ -267,7 +282,8 @@ class BackgroundSaves:
             self.running()
         if len(self._saves) < MAX_SAVES:
             what = paths[0] if paths else f"the output of {line or 'a thread'}"
-            self._saves.add(Save(what, is_running, line in self._routine_lines, expires_s))
+            is_routine = line in self._routine_lines
+            self._saves.add(Save(what, is_running, is_routine, expires_s, is_open_file))
 
     # At a boundary and at a stop
 
@@ -307,10 +323,11 @@ class BackgroundSaves:
     def _write_note(self, save: Save, boundary: Boundary) -> None:
         record = self._record
         numbers = (record.section, *boundary, record.storage.rank, next(self._numbers))
-        save.note = os.path.join(self._notes, "-".join(str(int(one)) for one in numbers))
+        name = "-".join(str(int(one)) for one in numbers) + (OPEN if save.is_open_file else "")
+        save.note = os.path.join(self._notes_in(), name)
         with contextlib.suppress(OSError):  # the job's own save meets the same outage
             with contextlib.suppress(FileExistsError):
-                os.mkdir(self._notes)
+                os.mkdir(self._notes_in())
             Path(save.note).write_bytes(os.fsencode(save.what))
         if not self._has_exit_handler:
             self._has_exit_handler = True
@@ -336,26 +353,42 @@ class BackgroundSaves:
 
     # After a restart
 
+    def rename_incomplete(self, directory: str) -> None:
+        """Take the final names from the files that an earlier start has left open.
+
+        Call before the set-up, which may look for its newest checkpoint.
+        """
+        for note in glob.glob(f"{glob.escape(self._notes_in(directory))}/*{OPEN}"):
+            with contextlib.suppress(OSError):  # another rank was first
+                path = os.fsdecode(Path(note).read_bytes())
+                os.rename(path, path + INCOMPLETE)
+                os.rename(note, note.removesuffix(OPEN) + RENAMED)
+
     def warn_of_interrupted(self, resumed: Boundary) -> None:
         """Name the saves that an earlier start has not finished, and this one will not repeat.
 
         Call on one rank, before any rank trains.
         """
-        steps: dict[str, int] = {}
-        for note in glob.glob(f"{glob.escape(self._notes)}/{self._record.section}-*"):
+        texts: dict[str, str] = {}
+        for note in glob.glob(f"{glob.escape(self._notes_in())}/{self._record.section}-*"):
             with contextlib.suppress(OSError, ValueError):
-                _, step, is_late, *_ = map(int, os.path.basename(note).split("-"))
-                if Boundary(step, bool(is_late)) <= resumed:
-                    steps[os.fsdecode(Path(note).read_bytes())] = step
+                step, is_late = map(int, os.path.basename(note).split("-")[1:3])
+                what, is_renamed = os.fsdecode(Path(note).read_bytes()), note.endswith(RENAMED)
+                if Boundary(step, bool(is_late)) > resumed:
+                    if is_renamed:
+                        remove(what + INCOMPLETE)
+                elif is_renamed:
+                    texts[what] = HALF_WRITTEN.format(what=what, step=step)
+                else:
+                    texts.setdefault(what, INTERRUPTED.format(what=what, step=step))
             remove(note)
-        for what, step in sorted(steps.items()):
+        for what, text in sorted(texts.items()):
             # The files in a folder say nothing new, and a sharded save has thousands.
-            if steps.keys().isdisjoint(parents(what)):
-                logger.warning(INTERRUPTED.format(what=what, step=step))
+            if texts.keys().isdisjoint(parents(what)):
+                logger.warning(text)
 
-    @property
-    def _notes(self) -> str:
-        return os.path.join(os.path.dirname(self._record.storage.kept_folder()), NOTES)
+    def _notes_in(self, directory: str = "") -> str:
+        return os.path.join(os.path.dirname(self._record.storage.kept_folder(directory)), NOTES)
 
 
 def _code_of(function: Any) -> CodeType | None:

@@ -77,8 +77,8 @@ from unbroken.worker.record.inputs import sampled_digest
 MAX_NAMED = 20
 
 NOT_KEPT = (
-    "WARNING: {files} cannot be kept while the set-up runs again, because the file system is full "
-    "or has no hard links"
+    "{files} cannot be kept while the set-up runs again, because the file system is full or has no "
+    "hard links. Free some space. If the script leaves existing files alone, set {allowing}"
 )
 LOST = (
     "the repeated set-up has removed or overwritten {files}, which could not be kept. Make the "
@@ -133,7 +133,7 @@ class FileKeeper:
         """True between `back_up` and `settle`."""
         return self._backup is not None and self._is_full
 
-    def back_up(self, files: KnownFiles, in_use: Collection[str]) -> None:
+    def back_up(self, files: KnownFiles, in_use: Collection[str], *, is_strict: bool) -> None:
         """Make the full backup. Call before a set-up is repeated, unless `has_full_backup`.
 
         If a repeated set-up fails, its backup also serves the next one, because it is the older.
@@ -142,6 +142,9 @@ class FileKeeper:
             files: The job's files, from its launch records.
             in_use: Files that are left out, because a process of the job still writes them, such as
                 the log of a shell script that waits for the training.
+
+        Raises:
+            Refused: With `is_strict`, if a result cannot be kept.
         """
         # End any partial backup of `_put_in_place`, so that the newest versions are backed up.
         self.settle(Comparison(is_repeat=False, open_files=in_use))
@@ -162,8 +165,10 @@ class FileKeeper:
             if path not in files.logs and any(map(files.is_from_steps, (path, *parents(path))))
         ]
         failed = backup.add(map(_with_digest, _described(backup, found, files)), only_linked)
-        if results := [kept.path for kept in failed if kept.is_result]:
-            self._say(NOT_KEPT.format(files=_first_and_count(results)))
+        if is_strict and (results := [kept.path for kept in failed if kept.is_result]):
+            self.settle(Comparison(is_repeat=False, open_files=in_use))
+            advice = allowing(Permission.OVERWRITTEN)
+            raise Refused(NOT_KEPT.format(files=_first_and_count(results), allowing=advice))
         if not files.is_complete:
             self._say(f"WARNING: only {MAX_FILES:,} files are kept while the set-up runs again")
 

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.options.permissions import Permission
 from unbroken.core.ports import SystemClock, unix_time
@@ -376,6 +377,9 @@ class JobFiles:
             number, directory: The training that the script is expected to begin, and its run
                 folder.
             keeps: This node's launcher makes the backup.
+
+        Raises:
+            Refused: The backup cannot be made.
         """
         record = self.record
         storage = record.storage
@@ -385,7 +389,11 @@ class JobFiles:
                 Displaced(os.path.join(storage.kept_folder(directory), self._lost_name)).put_back()
             name = f"unfinished-{record.process.private.name}-{storage.rank}"
             self.unfinished.undo(os.path.join(storage.kept_folder(directory), name))
+            if keeps:
+                self.background.rename_incomplete(directory)
         answer = record.process.ask(Repeating(number, record.process.private.name, keeps))
+        if answer.refusal:
+            raise Refused(answer.refusal)
         self.show_versions(answer.versions)
 
     def show_versions(self, versions: dict[str, str]) -> None:

@@ -220,7 +220,11 @@ class VersionStore:
             elif self._is_lasting:  # a link would keep a deleted file's space
                 continue
             elif not _reflink(kept.path, kept.copy) and not link(kept.path, kept.copy):
-                failed.append(kept)
+                if kept.size <= left[True] and copy(kept.path, kept.copy):
+                    left[True] -= kept.size
+                    self._describe_as_copied(kept)
+                else:
+                    failed.append(kept)
         return failed
 
     def _describe_as_copied(self, kept: Kept) -> None:

@@ -149,6 +149,27 @@ def test_an_interrupted_save_is_named_once_unless_it_is_repeated(
     assert not warnings_of_restart(job, resumed, capsys)
 
 
+@pytest.mark.parametrize("name", SAVES)
+def test_a_file_that_was_left_open_loses_its_final_name(job, gate, name, capsys):
+    """The others may only have been reading it, as an upload does."""
+    with job.start():
+        train_and_start(job, lambda: SAVES[name](gate))
+    Path(PATH).write_bytes(b"half")
+    warnings_of_restart(job, 4, capsys)
+    was_open = name in ("an open checkpoint", "torch.save")
+    assert os.path.exists(PATH) != was_open
+    assert Path(PATH + ".incomplete" * was_open).read_bytes() == b"half"
+
+
+def test_a_half_written_file_is_gone_if_its_save_is_repeated(job, gate, capsys):
+    with job.start():
+        train_and_start(job, lambda: SAVES["an open checkpoint"](gate))
+    with job.start():
+        assert not os.path.exists(PATH), "the script would resume from it"
+        job.train(1)
+    assert not list(Path().glob(f"{PATH}*"))
+
+
 @pytest.mark.parametrize("name", OTHERS)
 def test_other_work_is_left_alone(job, gate, name, capsys):
     with job.start():

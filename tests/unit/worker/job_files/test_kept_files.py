@@ -162,12 +162,24 @@ def test_without_hard_links_small_files_are_copied(job, monkeypatch):
     assert files() == after_steps(4)
 
 
-def test_without_hard_links_the_loss_of_a_large_file_is_no_success(job, large, monkeypatch):
+def test_without_hard_links_large_files_are_copied(job, large, monkeypatch):
     monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
     clears_and_trains(job, 0, 3)
-    with pytest.raises(Refused, match=r"out/model-1 and 2 more.*leave an existing file alone"):
-        clears_and_trains(job, 2, 4)
+    clears_and_trains(job, 2, 4)
+    assert files() == after_steps(4)
 
+
+def test_a_restart_whose_backup_cannot_be_made_stops_before_the_set_up(job, large, monkeypatch):
+    monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
+    monkeypatch.setattr(versions, "spare_bytes", lambda _: 0)
+    clears_and_trains(job, 0, 3)
+    before = files()
+    for _ in range(2):
+        with pytest.raises(Refused, match=r"cannot be kept.*overwritten"):
+            clears_and_trains(job, 2, 4)
+    assert files() == before
+
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "overwritten")
     with job.start(launch="second"):
         job.train(2)
         assert list(job.steps(4)) == [3, 4]

@@ -28,7 +28,7 @@ def test_I27_the_next_launch_finishes_the_work_of_a_killed_one(tmp_path):
 
     def restart():
         keeper = FileKeeper(str(tmp_path / "kept"), set(), lambda text: None)
-        keeper.back_up(files, ())
+        keeper.back_up(files, (), is_strict=True)
         (out / "1").write_bytes(b"")
         shutil.rmtree(out)
         out.mkdir()

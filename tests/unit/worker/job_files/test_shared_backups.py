@@ -23,7 +23,7 @@ def backed_up(log):
     files = KnownFiles()
     files.add([Appended(str(log), 1, 0, 0)])
     keeper = FileKeeper(str(log.parent / "kept"), set(), lambda text: None)
-    keeper.back_up(files, ())
+    keeper.back_up(files, (), is_strict=True)
     return keeper
 
 
