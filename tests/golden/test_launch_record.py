@@ -1,6 +1,7 @@
 """The stored form of a launch record.
 
-`python -m tests.golden.test_launch_record` wrote launch_record.json.
+`python -m tests.golden.test_launch_record` wrote launch_record_sealed.json, which has checksums.
+Version 0.6.0 and earlier wrote records such as launch_record.json.
 """
 
 import json
@@ -11,13 +12,15 @@ from datetime import datetime
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 
 from tests.rigs.recorded import RecordedJob
+from unbroken.store.copies.launch_damage import has_changed_line
 from unbroken.worker.record.entries import Before, Closed, FileState, Line, Output, Placed, Removed
 from unbroken.worker.record.storage import decoded
 
-GOLDEN = Path(__file__).with_name("launch_record.json")
+GOLDEN = Path(__file__).with_name("launch_record_sealed.json")
 
 
 def set_up():
@@ -29,6 +32,7 @@ def set_up():
         random.random(),
         np.random.default_rng().random(),
         torch.initial_seed(),
+        os.path.basename(tempfile.mkdtemp(dir=os.getcwd())),
     ]
 
 
@@ -40,25 +44,43 @@ def write():
         with job.start():
             seen = set_up()
             job.train()
+            for _ in job.steps(1):
+                Path(seen[-1], "best.pt").write_text("best")
+                job.record.call(job.files.temporary.keep)
         files = {
-            str(path): path.read_text().replace(folder, "FOLDER")
+            str(path).replace(folder, "FOLDER"): path.read_text().replace(folder, "FOLDER")
             for path in Path("run").rglob("*")
             if path.is_file()
         }
     GOLDEN.write_text(json.dumps({"seen": seen, "files": files}, indent=1) + "\n")
 
 
-def test_a_stored_record_gives_the_same_folder_settings_and_draws(tmp_path, monkeypatch):
+@pytest.mark.parametrize("name", ["launch_record.json", GOLDEN.name])
+def test_a_stored_record_gives_the_same_folder_settings_and_draws(tmp_path, monkeypatch, name):
     """Other draws would give each existing run of an unseeded script another split of its data."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(globals(), "__name__", "__main__")
-    golden = json.loads(GOLDEN.read_text())
-    for name, text in golden["files"].items():
-        Path(name).parent.mkdir(parents=True, exist_ok=True)
-        Path(name).write_text(text.replace("FOLDER", str(tmp_path)))
+    golden = json.loads(GOLDEN.with_name(name).read_text())
+    for path, text in golden["files"].items():
+        stored = Path(path.replace("FOLDER", str(tmp_path)))
+        stored.parent.mkdir(parents=True, exist_ok=True)
+        stored.write_text(text.replace("FOLDER", str(tmp_path)))
     os.mkdir(golden["seen"][0])
     with RecordedJob(tmp_path).start(round_="restart"):
-        assert set_up() == golden["seen"]
+        assert set_up()[: len(golden["seen"])] == golden["seen"]
+        if name == GOLDEN.name:
+            assert Path(golden["seen"][-1], "best.pt").read_text() == "best"
+
+
+def test_the_stored_checksums_are_accepted_and_notice_a_change():
+    (journal,) = (
+        text.encode()
+        for path, text in json.loads(GOLDEN.read_text())["files"].items()
+        if path.endswith("000000.jsonl")
+    )
+    sealed = b"".join(line for line in journal.splitlines(keepends=True) if b"FOLDER" not in line)
+    assert b'"crc:' in sealed and not has_changed_line(sealed)
+    assert has_changed_line(sealed.replace(b'",0,', b'",1,', 1))
 
 
 def test_the_entries_that_came_after_the_first_release_are_read():
