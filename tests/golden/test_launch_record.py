@@ -7,6 +7,7 @@ Version 0.6.0 and earlier wrote records such as launch_record.json.
 import json
 import os
 import random
+import re
 import tempfile
 from datetime import datetime
 from pathlib import Path
@@ -52,6 +53,7 @@ def write():
             for path in Path("run").rglob("*")
             if path.is_file()
         }
+    files = {path: re.sub(r',"packages":\[.*?\]', "", text) for path, text in files.items()}
     GOLDEN.write_text(json.dumps({"seen": seen, "files": files}, indent=1) + "\n")
 
 
@@ -68,8 +70,8 @@ def test_a_stored_record_gives_the_same_folder_settings_and_draws(tmp_path, monk
     os.mkdir(golden["seen"][0])
     with RecordedJob(tmp_path).start(round_="restart"):
         assert set_up()[: len(golden["seen"])] == golden["seen"]
-        if name == GOLDEN.name:
-            assert Path(golden["seen"][-1], "best.pt").read_text() == "best"
+    if name == GOLDEN.name:
+        assert Path(golden["seen"][-1], "best.pt").read_text() == "best"
 
 
 def test_the_stored_checksums_are_accepted_and_notice_a_change():
