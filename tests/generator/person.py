@@ -184,7 +184,7 @@ class PersonTrial(Trial):
         if name == "seeds":
             return ["the argument|seed"]
         named_by = self._program.values["named_by"].format(name=name, upper=name.upper())
-        return [re.escape(named_by)] if name else []
+        return [rf"{re.escape(named_by)}|\b{name}="] if name else []
 
     def _turn_on_debugging(self, aside):
         """Return the launch's further variables."""

@@ -212,6 +212,7 @@ class LoopState:
             self.findings.share(self._session)
 
     def before_boundary(self, *, last: bool) -> None:
+        """With `last`, no step is repeated after this snapshot, which would show a missed write."""
         if self._held is not None:
             trial = self._config.trial
             self._held.is_thorough = last or trial is not None

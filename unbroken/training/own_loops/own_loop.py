@@ -507,7 +507,7 @@ class OwnLoop:
         if self.joins.is_inside and not self._all_go_on(goes_on=True):
             return
         self._catch_up()
-        self.state.before_boundary(last=last)
+        self.state.before_boundary(last=last or self.reports.flags.stop)
         # The last boundary reads the state for its checks, and then for its checkpoint.
         with unchanging() if last else nullcontext():
             self.checks.before_commit(last=last)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.rigs.scripts_in_process import Script
 from unbroken.state.discovery import deep_watch, graph
+from unbroken.training.own_loops.held import script_tensors
 
 LOOP = """
 for epoch in range(3):
@@ -76,6 +77,11 @@ KINDS = {
         "rows[index][0].random()",
         "sum(row[0].getstate()[1][-1] for row in rows[::100]) / 1000",
     ),
+    "a few cells of a large array": (
+        "table = np.zeros(5_000_000)",
+        "table[1_234_567] += epoch > 0",
+        "float(table[1_234_567])",
+    ),
     "a cycle": (
         "rows = [{'seen': 0} for _ in range(2000)]; [row.update(a=row, b=rows) for row in rows]",
         "rows[index]['a']['seen'] += 1",
@@ -110,6 +116,31 @@ def check_resume(script):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_change_in_a_long_container_is_restored(tmp_path, kind):
     check_resume(script_of(tmp_path, kind))
+
+
+def test_an_array_that_is_too_large_for_each_snapshot_is_hashed_early(tmp_path, monkeypatch):
+    monkeypatch.setattr(script_tensors, "ARRAY_BYTES", 0)
+    setup, write, read = KINDS["a few cells of a large array"]
+    check_resume(Script(tmp_path, setup + LOOP.format(write=write[:-9] + "1", read=read)))
+
+
+def test_a_stop_finds_a_write_that_the_samples_have_missed(tmp_path):
+    text = """
+        import signal
+        table = torch.zeros(10_000_000)
+        for step in range(15):
+            table.data[1_234_567] += step == 6
+            update(torch.randn(4, 8) + table[1_234_567])
+            if step == 7 and (folder / "wanted").exists():
+                signal.raise_signal(signal.SIGTERM)
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    (tmp_path / "wanted").touch()
+    with pytest.raises(SystemExit):
+        script.attached()
+    (tmp_path / "wanted").unlink()
+    assert script.attached() == expected
 
 
 @pytest.mark.matrix(quick=3)

@@ -4,7 +4,7 @@ There are three kinds of evidence:
 
 - A sample of the values is compared at every check. A small tensor is compared whole.
 - PyTorch's version counter shows an in-place operation, and the tensor is then hashed. A write
-  through `.data` or NumPy does not move the counter.
+  through `.data` or NumPy does not move the counter, so the caller has arrays hashed.
 - An *audit* hashes all tensors, and so finds the writes that the other two have missed. Audits are
   spaced so that they take at most `AUDIT_SHARE` of the time.
 """
@@ -12,7 +12,7 @@ There are three kinds of evidence:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
 import torch
@@ -92,10 +92,13 @@ class TensorChangeDetector:
                     written.add(path)
         return written
 
-    def find_changed(self, watched: TensorsByPath, *, is_audit: bool = False) -> set[str]:
+    def find_changed(
+        self, watched: TensorsByPath, hashed: Set[str] = frozenset(), *, is_audit: bool = False
+    ) -> set[str]:
         """Return the paths in `watched` that are not remembered, or whose tensors have changed.
 
-        Waits for the device. With `is_audit`, hashes all tensors that seem unchanged.
+        Waits for the device. Of the tensors that seem unchanged, it hashes those in `hashed`, and
+        with `is_audit` all.
         """
         baselines = self._baselines
         changed = {
@@ -109,7 +112,7 @@ class TensorChangeDetector:
         }
         began_s = self._clock.monotonic()
         written = self.find_written(same_form)
-        to_hash = (same_form.keys() if is_audit else written) - changed
+        to_hash = (same_form.keys() if is_audit else written | hashed) - changed
         changed |= {
             path for path in to_hash if hashes_of(same_form[path]) != baselines[path].hashes
         }

@@ -12,10 +12,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
+from itertools import accumulate
 
 import torch
 
 from unbroken.core.ports import Clock
+from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import Variables
 from unbroken.training.own_loops.held.changes import (
     BatchedCheck,
@@ -26,6 +28,9 @@ from unbroken.training.own_loops.held.changes import (
 )
 from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.record import top_object_of
+
+ARRAY_BYTES = 256 << 20
+"""Each snapshot hashes this much of the arrays that seem constant, the smallest first."""
 
 
 class ScriptTensors:
@@ -55,6 +60,7 @@ class ScriptTensors:
         self._reshardable = reshardable
         self._detector = TensorChangeDetector(initial, clock)
         self._constants_check = BatchedCheck({})
+        self._num_scans = 0
         self._paths_by_object: dict[str, list[str]] = defaultdict(list)
         for path in initial:
             # A constant in a variable may be anything, such as the noise for sample images. So a
@@ -98,7 +104,8 @@ class ScriptTensors:
         )
         skipped = batched if can_skip_batched else set()
         suspects = graph.readable_tensors(graph.tensors.keys() - self.written - skipped)
-        self._add_written(self._detector.find_changed(suspects, is_audit=is_audit))
+        arrays = self._arrays_to_hash(graph, suspects)
+        self._add_written(self._detector.find_changed(suspects, arrays, is_audit=is_audit))
         if not can_skip_batched:
             # Arrays, shards and quantized tensors are not their own local tensor. They are looked
             # up and compared one by one each time.
@@ -108,6 +115,23 @@ class ScriptTensors:
                 if local[0] is graph.tensors[path] and path not in self.written
             }
             self._constants_check = BatchedCheck(plain_constants)
+
+    def _arrays_to_hash(self, graph: HeldGraph, suspects: TensorsByPath) -> set[str]:
+        """An array has no version counter, and a sample misses a write to a few of its cells.
+
+        Most scripts begin to write early, so scans 1, 2, 4, 8 and so on hash the large ones too.
+        """
+        self._num_scans += 1
+        sizes = {
+            path: local[0].nbytes
+            for path, local in suspects.items()
+            if kind_of(graph.tensors[path]) is Kind.ARRAY
+        }
+        if self._num_scans.bit_count() == 1:
+            return set(sizes)
+        paths = sorted(sizes, key=sizes.__getitem__)
+        totals = accumulate(map(sizes.__getitem__, paths))
+        return {path for path, total in zip(paths, totals, strict=True) if total <= ARRAY_BYTES}
 
     def constant_digests(self, graph: HeldGraph) -> dict[str, str]:
         """Return a digest of each top object whose tensors are all still constants."""
