@@ -69,6 +69,12 @@ def test_I27_I28_seeded_programs_are_unharmed(runner, seed):
 
 
 @pytest.mark.long
+def test_I27_a_log_that_tee_writes_in_the_background_survives_a_requeue(runner):
+    habits = complete(["epochs", "python", "background", "function", "requeue", "tee"])
+    assert_unharmed(runner.check(Program(habits, 0)))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [9500, 9501, 9502, 9505])
 def test_I29_a_person_never_gets_another_model_unwarned(runner, seed):
     assert_unharmed(runner.check(Program.from_seed(seed, ["person"])))

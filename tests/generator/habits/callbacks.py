@@ -91,7 +91,7 @@ habit(
     needs="lightning",
     imports="import lightning\nimport numpy as np",
     top="""
-    class Labels(lightning.Callback):
+    class LabelNames(lightning.Callback):
         def __init__(self):
             self.names = np.array(["low", "high"], dtype=object)
 
@@ -104,7 +104,7 @@ habit(
         def on_load_checkpoint(self, trainer, module, checkpoint):
             self.names = checkpoint["names"]
     """,
-    callbacks="callbacks.append(Labels())",
+    callbacks="callbacks.append(LabelNames())",
 )
 habit(
     "state",

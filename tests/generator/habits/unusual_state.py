@@ -95,6 +95,7 @@ habit(
     6,
     "mace",
     needs="own_loop",
+    excludes="moving_average",
     # After a few calls, TorchScript would change to a graph that may round differently.
     top="torch._C._set_graph_executor_optimize(False)",
     model="""
@@ -106,6 +107,7 @@ habit(
     "state",
     "library_layer_keeps_offsets",
     6,
+    excludes="scripted_layer checkpoint_holds_objects",
     top="""
     class Shift(torch.nn.Module):
         __module__ = "transformers.models.example"

@@ -17,7 +17,7 @@ from unbroken.cluster.attached import second_launch
 from unbroken.cluster.attached.events import Ending
 from unbroken.cluster.attached.state import NOT_REOPENED
 from unbroken.core.errors import Refused
-from unbroken.core.host.os import descendants, is_alive
+from unbroken.core.host.os import descendants, in_groups, is_alive
 from unbroken.core.host.runtime import runtime_directory
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import Attachment
@@ -90,6 +90,8 @@ class AttachedCommand:
         self._launch_lock = second_launch.LaunchLock(attachment.directory)
         self._mutex = threading.Lock()
         self._restarted: list[int] = []
+        self._groups: set[int] = set()
+        """The programs' process groups. After `(train.py | tee) &`, tee is no descendant."""
         self._is_waiting = False
         self._keeping = OptionalPart(
             "the keeping of the job's files", is_own=lambda error: not isinstance(error, Refused)
@@ -123,6 +125,8 @@ class AttachedCommand:
         with self._mutex:
             while self._restarted:
                 self._numbering.restart(self._restarted.pop(0))
+            with contextlib.suppress(ProcessLookupError):
+                self._groups |= {os.getpgid(request.placeholder)} - {os.getpgrp()}
             try:
                 if isinstance(request, messages.AboutTraining):
                     return self._answer_about_training(pid, request)
@@ -451,7 +455,7 @@ class AttachedCommand:
     def _open_files(self, *pids: int, alone: bool = False) -> set[str]:
         """Return what the command's processes, or these `alone`, are writing."""
         if not alone:
-            pids += tuple(descendants(os.getpid()))
+            pids += (*descendants(os.getpid()), *in_groups(self._groups))
         runs = [os.path.realpath(self._runs.directory_of(one)) for one in self._runs.notes()]
         ours = tuple(folder + os.sep for folder in (*self._skipped, runtime_directory(), *runs))
         return {

@@ -6,11 +6,10 @@ is not waited for.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Collection
 
-from unbroken.core.host.os import descendants, is_alive, processes_with
+from unbroken.core.host.os import descendants, in_groups, processes_with
 
 SET_UP_S = 300.0
 """How long a background program may take to load a trainer. If the script has trained already, it
@@ -64,8 +63,4 @@ class Background:
         for pid, fd in processes_with(self._mark):
             os.close(fd)
             found.add(pid)
-        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-            with contextlib.suppress(OSError):
-                if os.getpgid(pid) == group and is_alive(pid):
-                    found.add(pid)
-        return found
+        return found | in_groups({group})
