@@ -413,7 +413,7 @@ class AttachedCommand:
         path = request.path
         has_run = bool(self._runs.notes())
         if request.is_removal and has_run:
-            self._keeper.before_removal(path)
+            self._keeper.before_removal(path, self._launched_s)
             return
         if request.is_unseen and has_run:
             self._keeper.set_aside(path)

@@ -292,8 +292,15 @@ class FileKeeper:
         if self._backup is not None and path in self._backup.files:
             self._backup.files[path] = replace(self._backup.files[path], is_input=True)
 
-    def before_removal(self, path: str) -> None:
-        """Copy a large training output that later code has read, and is about to remove."""
+    def before_removal(self, path: str, launched_s: float) -> None:
+        """Secure a file that the job's Python code is about to remove.
+
+        A large training output is copied. What was written since `launched_s` is put back after a
+        repeated set-up, whoever wrote it, because the first set-up had no such file to remove.
+        """
+        if self._backup is not None and (newer := self._backup.files.get(path)):
+            is_own = newer.is_own or newer.mtime_ns >= launched_s * 1e9
+            self._backup.files[path] = replace(newer, is_own=is_own)
         for kept in self._training_versions():
             is_wanted = kept.path == path and kept.is_at(path) and not kept.is_whole
             if is_wanted and self._has_room_for(kept) and make_private(os.path.dirname(kept.copy)):

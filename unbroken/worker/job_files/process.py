@@ -332,13 +332,14 @@ class JobFiles:
         self.record.process.ask(Updating(os.path.realpath(path)))
 
     def announce_removal(self, path: str) -> None:
-        """Let the launcher keep a file that the code after a training has read and now removes.
+        """Tell the launcher of a file that a repeated set-up removes, or code that has read it.
 
-        If a later training fails, that code runs again, and needs the file.
+        If a later training fails, the code after this one runs again, and needs the file.
         """
         record = self.record
         is_after_training = bool(record.section) and record.is_set_up()
-        if is_after_training and os.path.basename(path) in self.undo.reads:
+        is_repeated = not record.section and bool(self.outputs.earlier)
+        if is_repeated or (is_after_training and os.path.basename(path) in self.undo.reads):
             record.process.ask(Overwriting(os.path.realpath(path), False, is_removal=True))
 
     def put_back_early(self, path: str) -> None:

@@ -155,6 +155,19 @@ def test_a_full_disk_does_not_prevent_the_restart(job, monkeypatch):
     assert files() == after_steps(4)
 
 
+def test_a_childs_file_that_the_repeated_set_up_removes_is_put_back(job):
+    for first, last in ((0, 3), (3, 4)):
+        with job.start():
+            os.makedirs("out", exist_ok=True)
+            for old in Path("out").glob("*"):
+                os.remove(old)
+            Path("out/config.json").write_text("{}")
+            job.train(first)
+            for step in job.steps(last):
+                natively(job, append, "out/echo.txt", step)
+    assert Path("out/echo.txt").read_text().split() == ["1", "2", "3", "4"]
+
+
 def test_without_hard_links_small_files_are_copied(job, monkeypatch):
     monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
     clears_and_trains(job, 0, 3)
