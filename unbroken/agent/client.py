@@ -353,13 +353,16 @@ class AgentClient:
     def write_again(self, step: int, timeout_s: float, *, milestone: bool) -> None:
         """Like `wait_for_step`, but a write that has met an outage is tried again meanwhile."""
         last = (step, milestone)
-        if self.lost is None and any(
-            (one.step, one.milestone) == last and one.is_outage for one in self.failures
-        ):
+        if self.lost is None and self.has_met_outage(*last):
             self.failures = [one for one in self.failures if (one.step, one.milestone) != last]
             with contextlib.suppress(AgentLost):
                 self.send(Note(name=WRITE_AGAIN, at={}))
         self.wait_for_step(step, timeout_s, milestone=milestone)
+
+    def has_met_outage(self, step: int, milestone: bool) -> bool:
+        """Return True if this snapshot's write has failed for a reason that may pass."""
+        last = (step, milestone)
+        return any((one.step, one.milestone) == last and one.is_outage for one in self.failures)
 
     def retake(self, step: int) -> None:
         """Do not report a failure of this step's snapshot, because a new snapshot replaces it."""

@@ -23,6 +23,7 @@ from unbroken.checkpoint.export import Export, export
 from unbroken.checkpoint.maintenance import Maintenance
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint
 from unbroken.core.journal.records import MAIN_LINEAGE, CommitEntry, Loss, RunFacts, StoredPiece
+from unbroken.core.last_writes import await_last_writes
 from unbroken.core.options.values import as_choice, as_int
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.store import paths
@@ -103,6 +104,7 @@ def open(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Archive:
         ForeignFolder: It contains files but no run.
         NewerFormat: It was written by a newer version.
     """
+    await_last_writes()
     return open_lineage(*locate(named(url), check_lineage(lineage)))
 
 

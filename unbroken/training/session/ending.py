@@ -1,7 +1,7 @@
 """End a run: save its last step, and wait until that is durable.
 
-On slow storage, the wait is left to the exit of the process, so that the script's code after the
-training need not wait.
+On slow storage or in an outage, the wait is left to the exit of the process, so that the script's
+code after the training need not wait, unless it opens a run.
 
 A script that relies on our saves has no other copy of its result. If its last checkpoint cannot be
 written, the job waits as in any outage, and then exits with 5. So does any job whose last
@@ -20,6 +20,7 @@ from functools import partial
 
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import GaveUp, SaveFailed
+from unbroken.core.last_writes import AWAITED
 from unbroken.core.limits import COPY_WAIT_S, PERSIST_TIMEOUT_S, REMOVAL_WAIT_S
 from unbroken.core.log import logger, print_refusal
 from unbroken.core.options.settings import early_option
@@ -38,6 +39,7 @@ _waits: dict[tuple[int, str], Callable[[bool], None]] = {}
 
 def finish_last_write(run_key: str, *, is_exit: bool = False) -> None:
     """Call at the exit, and before this process opens the same run again."""
+    AWAITED.pop((os.getpid(), run_key), None)
     if (wait := _waits.pop((os.getpid(), run_key), None)) is not None:
         wait(is_exit)
 
@@ -142,7 +144,9 @@ class Ending:
 
     def _leave_to_exit(self, link: AgentClient) -> None:
         self._connections.watchdog.stop()
-        _waits[os.getpid(), self._run_key] = partial(self._wait_at_exit, link.hand_off())
+        link, key = link.hand_off(), (os.getpid(), self._run_key)
+        _waits[key] = partial(self._wait_at_exit, link)
+        AWAITED[key] = partial(self._wait_until_stored, link)
         atexit.register(exit_if_given_up, partial(finish_last_write, self._run_key, is_exit=True))
 
     def _require_stored(self, link: AgentClient, timeout_s: float) -> None:
@@ -174,7 +178,7 @@ class Ending:
 
     def _leaves_write_to_exit(self, timeout_s: float) -> bool:
         """Return True if the last snapshot is still being written when the script's patience is
-        over.
+        over, or has met an outage and must be written again.
         """
         pending = self._snapshots.pending
         patience_s = self._checkpointer.patience_s(timeout_s)
@@ -183,13 +187,17 @@ class Ending:
         if self._persistence.is_durable(patience_s):
             return False
         link = self._connections.link
-        return link.lost is None and not link.knows_outcome(*pending)
+        is_retried = link.has_met_outage(*pending) and not may_train_plain(self._settings.directory)
+        return link.lost is None and (is_retried or not link.knows_outcome(*pending))
+
+    def _wait_until_stored(self, link: AgentClient) -> None:
+        self._require_stored(link, PERSIST_TIMEOUT_S)
+        link.settle(self._snapshots.pending, PERSIST_TIMEOUT_S, aloud=False)
 
     def _wait_at_exit(self, link: AgentClient, is_exit: bool) -> None:
         """If the process opens the run again instead, its agent goes on copying."""
         with contextlib.closing(link):
-            self._require_stored(link, PERSIST_TIMEOUT_S)
-            link.settle(self._snapshots.pending, PERSIST_TIMEOUT_S, aloud=False)
+            self._wait_until_stored(link)
             if not self._wait_for_upkeep(link, PERSIST_TIMEOUT_S) or not is_exit:
                 return
             if lack := wait_for_copy(link, self._settings.clock, _outage_s(), through_outage=True):

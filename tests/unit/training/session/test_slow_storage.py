@@ -14,6 +14,7 @@ from msgspec.structs import replace
 import unbroken
 from unbroken.agent import persist, write_gate
 from unbroken.agent.write_gate import WriteGate
+from unbroken.checkpoint.archive import open_lineage
 from unbroken.core.readable import wear
 from unbroken.planner.tuning import Observed, paced_interval_s
 from unbroken.training.session import ending
@@ -76,7 +77,7 @@ class Job:
         return self.stored()
 
     def stored(self):
-        return sorted(one.step for one in unbroken.open(self.folder).steps())
+        return sorted(one.step for one in open_lineage(self.folder).steps())
 
 
 def _taking(outcome, seconds):
@@ -163,6 +164,14 @@ def test_the_script_continues_during_the_last_write_and_its_exit_waits(tmp_path,
     job.train(4)
     assert job.stored() == [0]
     assert job.exit() == [0, 4]
+
+
+def test_a_script_that_opens_its_run_after_the_training_gets_the_last_step(tmp_path, monkeypatch):
+    job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[4])
+    job.train(4)
+    threading.Timer(0.2, job.held.clear).start()
+    assert unbroken.open(job.folder).steps()[-1].step == 4
+    job.exit()
 
 
 def test_no_checkpoint_is_queued_behind_an_unmeasured_write(tmp_path, monkeypatch):
