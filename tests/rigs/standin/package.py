@@ -112,3 +112,5 @@ def load() -> None:
     torch.utils.rename_privateuse1_backend("standin")
     torch._register_device_module("standin", Module("standin"))
     dist.Backend.register_backend("standin_gloo", Collectives, devices=["standin"])
+    # The stand-in's allocator has no cache, and torch's own function asserts that it has.
+    torch.accelerator.empty_cache = lambda: None

@@ -83,7 +83,7 @@ def follow_generator(
         iterable, start = cast(Any, iterable).__reduce__()[1]
     generator = _inside_progress_bar(iterable)
     if not _is_unstarted_training_generator(generator) or any(
-        is_pause(site, one.condition) for one in (*site.exits, *site.causes.values())
+        is_pause(site, condition) for condition in site.leaving_conditions
     ):
         return None
     level.generator = generator

@@ -65,7 +65,7 @@ def stop_variables(site: Site) -> set[str]:
     """
     found = set()
     todo: deque[tuple[ast.AST, Source, Scope, int]] = deque(
-        (one.condition, site.source, site.scope, 0) for one in (*site.exits, *site.causes.values())
+        (condition, site.source, site.scope, 0) for condition in site.leaving_conditions
     )
     seen: set[ast.AST] = set()
     while todo:

@@ -211,7 +211,7 @@ class Site:
         In `done = step == last or is_late()`, only the operand that was true tells the end from a
         pause.
         """
-        found = {}
+        found: dict[tuple[int, int], Cause] = {}
         for flag in {one.flag for one in self.exits} - {""}:
             conditions = [
                 operand
@@ -223,6 +223,13 @@ class Site:
             if len(conditions) > 1:
                 found |= {(one.lineno, one.col_offset): Cause(flag, one) for one in conditions}
         return found
+
+    @property
+    def leaving_conditions(self) -> list[ast.expr]:
+        """The conditions of `exits` and of `causes`."""
+        return [one.condition for one in self.exits] + [
+            one.condition for one in self.causes.values()
+        ]
 
     def _raising_tests(self, assignment: ast.stmt) -> list[ast.expr]:
         """Return the assigned value, or for `flag = True` the condition of the `if` around it."""
