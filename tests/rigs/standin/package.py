@@ -112,5 +112,5 @@ def load() -> None:
     torch.utils.rename_privateuse1_backend("standin")
     torch._register_device_module("standin", Module("standin"))
     dist.Backend.register_backend("standin_gloo", Collectives, devices=["standin"])
-    # The stand-in's allocator has no cache, and torch's own function asserts that it has.
-    torch.accelerator.empty_cache = lambda: None
+    # The stand-in's allocator has no cache, and torch asserts that it has one in empty_cache.
+    torch._C._accelerator_isAllocatorInitialized = lambda: False
