@@ -128,6 +128,7 @@ def _links(command: Command, scratch: str, say: Callable[[str], None]) -> Worker
         os.path.join(scratch, "launch"), state, keeps_survivors=_keeps_survivors(command, say)
     )
     links.launch.replaces_signalled = command.replaces_signalled
+    links.launch.replaces_only_worker = command.leaves_on_signal
     _report_to_supervisor(command, links)
     return links
 

@@ -394,6 +394,7 @@ class Conditions(Struct, kw_only=True):
         stop_cause: Why it has stopped the job by itself, for the journal's `stopped` event.
         replaces_signalled: A signal to some workers alone restarts the workers, and does not end
             the job.
+        replaces_only_worker: That holds for a job of one worker too, as with `on_signal=leave`.
         lacks_memory: The job has run out of host memory, so snapshots are staged on disk.
         lost_mounts: The mount points that have disappeared. The job is known to need
             `needed_mount`, if that is set.
@@ -421,6 +422,7 @@ class Conditions(Struct, kw_only=True):
     stop_signal: str = ""
     stop_cause: str = ""
     replaces_signalled: bool = False
+    replaces_only_worker: bool = False
     lacks_memory: bool = False
     lost_mounts: tuple[str, ...] = ()
     needed_mount: str = ""

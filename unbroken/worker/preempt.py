@@ -155,7 +155,9 @@ class StopRequest:
             return Signalled(self.name, is_direct=not self._is_orphan)
         if launch.is_stopping or launch.restart:
             return Signalled(launch.stop_signal or self.name)
-        return Signalled(self.name, is_direct=True, is_replaced=launch.replaces_signalled)
+        is_alone = environment("WORLD_SIZE", "1") == "1"  # whoever ends it means the job
+        is_replaced = launch.replaces_only_worker if is_alone else launch.replaces_signalled
+        return Signalled(self.name, is_direct=True, is_replaced=is_replaced)
 
     def agree(self, ranks: Sequence[Signalled]) -> None:
         """Learn why the job stops, from `signalled` of all ranks.

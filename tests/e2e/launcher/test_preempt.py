@@ -97,11 +97,19 @@ def test_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path) ->
     check_resume(struck, strike)
 
 
-def test_a_signal_that_only_the_worker_gets_restarts_it(tmp_path: Path) -> None:
-    script = "if ATTEMPT == 0:\n    os.kill(os.getpid(), signal.SIGTERM)\n    time.sleep(60)"
-    with launched(tmp_path, script, "--nproc-per-node", "1") as job:
-        assert job.wait() == 0, job.stderr
-        assert len(job.marks("start")) == 2
+@pytest.mark.parametrize(
+    ("ranks", "env", "code", "starts"),
+    [(1, {}, 143, 1), (1, {"UNBROKEN_ON_SIGNAL": "leave"}, 0, 2), (2, {}, 0, 2)],
+)
+def test_a_signalled_worker_is_restarted_unless_it_is_the_only_one(
+    tmp_path, ranks, env, code, starts
+):
+    script = (
+        "if ATTEMPT == RANK == 0:\n    os.kill(os.getpid(), signal.SIGTERM)\n    time.sleep(60)"
+    )
+    with launched(tmp_path, script, "--nproc-per-node", str(ranks), env=env) as job:
+        assert job.wait() == code, job.stderr
+        assert [mark["rank"] for mark in job.marks("start")].count(0) == starts
 
 
 STAGES = ["import", "construct", "warm-up", "evaluation", "data", "save", "last"]

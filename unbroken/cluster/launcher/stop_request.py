@@ -88,7 +88,9 @@ class StopRequest:
         stop the whole job.
         """
         # Only a signal that this launcher has got too is meant for the job.
-        if self._pool.links.launch.replaces_signalled:
+        is_alone = self._pool.assignment.world_size == 1 and not self._pool.setup.is_command
+        launch = self._pool.links.launch
+        if launch.replaces_only_worker if is_alone else launch.replaces_signalled:
             self.obey()
             return
         failed = set(self._pool.failures.values())
