@@ -19,7 +19,7 @@ from unbroken.core.options.intervals import Interval
 from unbroken.core.ports import SystemClock
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.own_loops import safeguard
-from unbroken.training.session import session
+from unbroken.training.session import ending, session
 from unbroken.training.snapshots.checkpoint_schedule import CheckpointSchedule
 from unbroken.training.snapshots.snapshotter import Snapshotter
 from unbroken.web.concerns import concerns_of
@@ -89,7 +89,8 @@ def train(folder, at_step_3=lambda: None, **options):
 def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(
     tmp_path, monkeypatch, caplog, target
 ):
-    monkeypatch.setattr(safeguard, "may_train_plain", lambda _: True)  # as in an attached job
+    for module in (safeguard, ending):  # as in an attached job
+        monkeypatch.setattr(module, "may_train_plain", lambda _: True)
     assert train(tmp_path / "run", lambda: inject(monkeypatch, target, bug)) == train(None)
     assert (
         caplog.text.count("after an unexpected error") == 1

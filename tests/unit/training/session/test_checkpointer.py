@@ -428,7 +428,10 @@ def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(
     lost = make_rig()
     lost.step()
     lost.agent.hang_up()
-    with pytest.warns(SaveWarning, match="no snapshot at step 1"):
+    with (
+        pytest.warns(SaveWarning, match="no snapshot at step 1"),
+        pytest.raises(GaveUp, match="its last step is not saved"),
+    ):
         lost.close()
 
 
