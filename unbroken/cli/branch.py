@@ -18,10 +18,14 @@ from unbroken.cli.output import (
 from unbroken.cli.progress import showing_progress
 from unbroken.core.errors import Fenced, NoCheckpoint
 from unbroken.core.journal.records import MAIN_LINEAGE
+from unbroken.core.ports import SystemClock
 from unbroken.core.readable.amounts import size
 
 if TYPE_CHECKING:
     from unbroken.checkpoint.branch import Branch
+
+_AGENT_EXIT_S = 5.0
+"""The agent of a launch that was refused outlives it for a moment."""
 
 _USAGE = (
     "give STEP and NAME to create a branch, or --remove NAME to remove one; --dry-run requires "
@@ -142,8 +146,12 @@ def _step_and_name(
     from unbroken.store.heads import Heads, free_name, read_heads
     from unbroken.store.logs.lease import holder
 
-    if (writer := holder(folder, lineage)) is not None:
-        raise Fenced(f"process {writer.pid} is writing {root}: stop the job, and try again")
+    clock = SystemClock()
+    deadline_s = clock.monotonic() + _AGENT_EXIT_S
+    while (writer := holder(folder, lineage)) is not None:
+        if clock.monotonic() > deadline_s:
+            raise Fenced(f"process {writer.pid} is writing {root}: stop the job, and try again")
+        clock.sleep(0.1)
     if step is None:
         steps = open_lineage(folder, lineage).steps()
         if not steps:

@@ -131,7 +131,9 @@ class Terminal:
             job = self._interrupt(command)
         else:
             command = re.sub(r"checkpoint-\d+", f"checkpoint-{self._last_step}", command)
-            job = self.start(["bash", "-c", command]).finish()
+            job = self.start(["bash", "-c", command]).finish(
+                4 if "unbroken: ERROR" in str(shown) else 0
+            )
         return (job.output + job.errors).replace(str(self._folder), "/data")
 
     def _kill(self, command: str) -> Job:
