@@ -62,6 +62,11 @@ def read_secret(directory: str, name: str, clock: Clock) -> bytes:
     )
 
 
+def remove_secret(directory: str, name: str) -> None:
+    """Delete a secret from the run folder. Raises as a tier does."""
+    tier_at(directory, retry_s=0).delete(name)
+
+
 def _write_file(directory: str, lineage: str, secret: bytes) -> Path:
     for stale in Path(directory).glob(f".secret-{lineage}@*"):
         stale.unlink(missing_ok=True)

@@ -110,7 +110,7 @@ class HttpServer:
         self.new_answer = new_answer
         self._tls = tls_context(is_server=True)
         self.host = "127.0.0.1" if is_loopback(host) else host
-        self._listener = listen(self.host, 0)
+        self._listener = listen(self.host if is_loopback(self.host) else "", 0)
         self._listener.listen(1024)
         self.port: int = self._listener.getsockname()[1]
         self._lock = threading.Lock()

@@ -23,6 +23,7 @@ from unbroken.cluster.leader.mailbox import VERSION, FollowerMailbox
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import LeaderRole, poll_interval_s, serve
 from unbroken.cluster.leader.rules import Rules
+from unbroken.cluster.leader.signatures import Signer
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.ports import SystemClock
 from unbroken.core.restarts.failures import Failure
@@ -36,6 +37,14 @@ CONFIG = {
     "node_timeout_s": "30",
 }
 ERROR = "DistBackendError: NCCL communicator was aborted".ljust(300, ".")
+
+
+def signer_of(launcher: str) -> Signer:
+    """Return a signer that has the job's secret already, because there is no run folder."""
+    signer = Signer(launcher, is_required=True)
+    signer.name = ".secret-launchers-01234567@0123456789abcdef"
+    signer._secrets[signer.name] = bytes(32)
+    return signer
 
 
 class Node:
@@ -88,6 +97,7 @@ class LeadingNode(Node):
 
     def __init__(self, node: NodeState, rules: Rules) -> None:
         self.node, self.started, self.clock = node, JobState(), SystemClock()
+        self.signer = signer_of(node.id)
         self.store = serve("127.0.0.1", 0, rules.timeouts)
         self.endpoint = Endpoint(
             host="127.0.0.1",
@@ -150,12 +160,13 @@ class CountingStore:
             wait_for_workers=False,
             timeout=timedelta(seconds=TIMEOUT_S),
         )
-        self._meter, self.append = meter, self._store.append
+        self._meter, self.append, self.port = meter, self._store.append, port
         self._store.wait([VERSION])
 
-    def add(self, key: str, amount: int) -> int:
-        self._meter.count(8, is_sent=True)
-        return self._store.add(key, amount)
+    def compare_set(self, key: str, expected: str, desired: str) -> bytes:
+        value = self._store.compare_set(key, expected, desired)
+        self._meter.count(len(value), is_sent=True)
+        return value
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         values = self._store.multi_get(keys)
@@ -227,7 +238,7 @@ class Followers:
 
     def _poll(self, node: Node) -> None:
         if node not in self._mailboxes:
-            self._mailboxes[node] = Mailbox(self._store, node.node.id)
+            self._mailboxes[node] = Mailbox(self._store, signer_of(node.node.id), node.node.id)
         mailbox = self._mailboxes[node]
         job = mailbox.job()
         if job is not None and job is not self.jobs.get(node):

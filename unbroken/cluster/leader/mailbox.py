@@ -4,6 +4,8 @@ A follower writes its state when that changes, and otherwise only a short heartb
 version of the job's state. In a large job it does not get the list of members, which would cost n²
 bytes per round, but only its own entry and the sizes of the nodes. A few *deputies* do get the
 list, and only they can succeed the leader.
+
+Values are signed (see `signatures`). One that a stranger has replaced or deleted is written again.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from unbroken.cluster.leader.job_state import JobState, Member, NodeState
+from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeState
+from unbroken.cluster.leader.signatures import Signer
 from unbroken.core.codec.digest import digest
 from unbroken.core.protocol.many_keys import get_many, has_all, set_many
 
@@ -34,24 +37,32 @@ _SIZES = "unbroken/sizes"
 _MEMBERS = "unbroken/members"
 _SEATS = "unbroken/seats"
 _BEATS = "unbroken/beats"
+_CLAIM = "unbroken/claim"
 
 _decode_state = msgspec.json.Decoder(NodeState).decode
 
 
-def announce(store: Any, job: JobState, previous: JobState | None = None) -> None:
-    """Publish the job's state. `previous` is the one that this leader announced last."""
-    # The store sets the keys in order, and may answer followers in between. So the sizes, which
-    # name their round, come first, and the job comes last: a follower that finds the same round in
-    # both has read that round's seat and members.
-    values: dict[str, bytes] = {}
-    if len(job.members) <= MAX_LISTED_NODES:
-        values = {_JOB: msgspec.json.encode(job), _SIZES: b""}
-    else:
-        if previous is None or previous.round != job.round:
-            values = _seating(job)
-        values[_JOB] = msgspec.json.encode(replace(job, members=()))
-    set_many(store, values)
-    store.add(VERSION, 1)
+class _Mailbox:
+    """A connection to a store, through which only signed values pass."""
+
+    def __init__(self, store: Any, signer: Signer) -> None:
+        self._store = store
+        self._signer = signer
+        self._port = store.port
+
+    def _read_now(self, key: str) -> bytes:
+        """Return a raw value in one round trip. `get` takes two, and waits for a missing key."""
+        return bytes(self._store.compare_set(key, "", ""))
+
+    def _set(self, values: dict[str, bytes]) -> dict[str, bytes]:
+        signed = {
+            key: self._signer.sign(f"{self._port}/{key}", value) for key, value in values.items()
+        }
+        set_many(self._store, signed)
+        return signed
+
+    def _verify(self, key: str, value: bytes) -> bytes | None:
+        return self._signer.verify(f"{self._port}/{key}", value, adopt=key == _JOB)
 
 
 def _seating(job: JobState) -> dict[str, bytes]:
@@ -69,25 +80,53 @@ def _seating(job: JobState) -> dict[str, bytes]:
     return values
 
 
-class LeaderMailbox:
-    """Reads the followers' states. Anything else that was written to the store is ignored."""
+class LeaderMailbox(_Mailbox):
+    """The end of the launcher that hosts the store."""
 
-    def __init__(self, store: Any) -> None:
-        self._store = store
+    def __init__(self, store: Any, signer: Signer) -> None:
+        super().__init__(store, signer)
         self._ids = b""
         self._beats: dict[str, bytes | None] = {}
         self._states: dict[str, tuple[bytes, NodeState]] = {}  # each with its digest
+        self._job: JobState | None = None
+        self._written = "", b""  # the secret's name, and the job as the store should have it
+
+    def announce(self, job: JobState) -> None:
+        """Publish the job's state, unless the store has it."""
+        name = self._signer.name
+        previous = self._job if self._written == (name, self._read_now(_JOB)) else None
+        if job == previous:
+            return
+        # The store sets the keys in order, and may answer followers in between. So the sizes,
+        # which name their round, come first, and the job comes last: a follower that finds the
+        # same round in both has read that round's seat and members.
+        values: dict[str, bytes] = {}
+        if len(job.members) <= MAX_LISTED_NODES:
+            values = {_JOB: msgspec.json.encode(job), _SIZES: b""}
+        else:
+            if previous is None or previous.round != job.round:
+                values = _seating(job)
+            values[_JOB] = msgspec.json.encode(replace(job, members=()))
+        self._job, self._written = job, (name, self._set(values)[_JOB])
+        self._store.set(VERSION, _digest(self._written[1]))
+
+    def claimant(self, run_id: str) -> Leader | None:
+        """Return the launcher that has told this one that it leads the job, if any."""
+        key = f"{_CLAIM}/{run_id}"
+        with contextlib.suppress(msgspec.MsgspecError):
+            return msgspec.json.decode(self._verify(key, self._read_now(key)) or b"", type=Leader)
+        return None
 
     def changed_states(self) -> list[NodeState]:
-        """Return the states that have changed since the last call, if only in their `beat`."""
+        """Return the followers' states that have changed, if only in their `beat`."""
         self._discover()
         states: list[NodeState] = []
         outdated: list[str] = []
         for name, raw in zip(self._beats, self._get(_BEATS, list(self._beats)), strict=True):
-            if raw == self._beats[name]:
+            if raw == self._beats[name] or not (payload := self._verify(f"{_BEATS}/{name}", raw)):
                 continue
             self._beats[name] = raw
-            beat, _, version = raw.partition(b" ")
+            beat, _, version = payload.partition(b" ")
             known = self._states.get(name)
             if known is not None and known[0] == version and beat.isdigit() and len(beat) < 20:
                 states.append(replace(known[1], beat=int(beat)))
@@ -95,14 +134,16 @@ class LeaderMailbox:
                 outdated.append(name)
         for name, raw in zip(outdated, self._get(IDS, outdated), strict=True):
             with contextlib.suppress(*ERRORS):
-                states.append(state := _decode_state(raw))
-                # The state may be newer than the heartbeat.
-                self._states[name] = _digest(raw), state
+                payload = self._verify(f"{IDS}/{name}", raw) or b""
+                if (state := _decode_state(payload)).id == name:
+                    states.append(state)
+                    # The state may be newer than the heartbeat.
+                    self._states[name] = _digest(payload), state
         return states
 
     def _discover(self) -> None:
         """Find new followers. Reading a key that does not exist would block."""
-        ids = self._store.get(IDS)
+        ids = self._read_now(IDS)
         if ids == self._ids:
             return
         self._ids = ids
@@ -111,74 +152,87 @@ class LeaderMailbox:
             for name in dict.fromkeys(ids.decode(errors="replace").split())
             if name not in self._beats
         ]
-        if not has_all(
-            self._store, [f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]
-        ):
-            names = [name for name in names if self._store.check([f"{IDS}/{name}"])]
-            # An older version writes no heartbeats, and must still be told that it does not fit.
-            for name in names:
-                self._store.append(f"{_BEATS}/{name}", "")
+        if not self._has_keys(names):
+            names = [name for name in names if self._has_keys([name])]
         self._beats |= dict.fromkeys(names)
 
+    def _has_keys(self, names: list[str]) -> bool:
+        keys = [f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]
+        return has_all(self._store, keys)
+
     def _get(self, folder: str, names: list[str]) -> list[bytes]:
-        return get_many(self._store, [f"{folder}/{name}" for name in names])
+        keys = [f"{folder}/{name}" for name in names]
+        try:
+            return get_many(self._store, keys)
+        except RuntimeError:  # a key was deleted
+            return [self._read_now(key) for key in keys]
 
 
-class FollowerMailbox:
-    """One launcher's end of a connection to the store."""
+class FollowerMailbox(_Mailbox):
+    """The end of the launcher with the id `launcher`, at another launcher's store."""
 
-    def __init__(self, store: Any, launcher: str) -> None:
-        self._store = store
+    def __init__(self, store: Any, signer: Signer, launcher: str) -> None:
+        super().__init__(store, signer)
         self._id = launcher
         self._seat = f"{_SEATS}/{launcher}"
-        self._version = 0
+        self._version = b""
         self._job: JobState | None = None
         self._members: tuple[bytes, tuple[Member, ...]] = b"", ()  # with their round
         self._digest = b""
+        self._signed_with = ""
         self.sent: NodeState | None = None
-        for key in (self._seat, _SIZES):
-            store.append(key, "")
 
     def job(self) -> JobState | None:
         """Return the job's state.
 
-        While a new one is being written, that is the previous one, or None.
+        While a new one is being written, or is forged, that is the previous one, or None.
         """
-        version = self._store.add(VERSION, 0)  # `get` would take two round trips
+        version = self._read_now(VERSION)
         if version != self._version and (job := self._read()) is not None:
             self._job = job
-            self._version = version
+            # Until the leader's secret has been fetched, the same value must be read again.
+            self._version = b"" if self._signer.wanted else version
         return self._job
 
     def send(self, state: NodeState) -> None:
         """Write this launcher's state, if it has changed."""
-        if state == self.sent:
+        sent = self.sent if self._signed_with == self._signer.name else None
+        if state == sent:
             return
+        self._signed_with = self._signer.name
         values = {}
-        if self.sent is None or replace(self.sent, beat=state.beat) != state:
+        if sent is None or replace(sent, beat=state.beat) != state:
             values[f"{IDS}/{self._id}"] = raw = msgspec.json.encode(state)
             self._digest = _digest(raw)
         values[f"{_BEATS}/{self._id}"] = b"%d %s" % (state.beat, self._digest)
-        self._store.multi_set(list(values), list(values.values()))
+        self._set(values)
         if self.sent is None:
             self._store.append(IDS, f" {self._id} ")
         self.sent = state
 
+    def claim(self, run_id: str, leader: Leader) -> None:
+        """Tell the host of the store that `leader` leads the job."""
+        self._set({f"{_CLAIM}/{run_id}": msgspec.json.encode(leader)})
+
     def _read(self, *, as_deputy: bool = False) -> JobState | None:
-        raw, sizes, seat, *listed = self._store.multi_get(
-            [_JOB, _SIZES, self._seat, *[_MEMBERS] * as_deputy]
-        )
+        keys = [_JOB, _SIZES, self._seat, *[_MEMBERS] * as_deputy]
+        for key in keys:  # a missing one would block
+            self._store.append(key, "")
+        raw, sizes, seat, *listed = map(self._verify, keys, self._store.multi_get(keys))
+        if raw is None or None in listed:
+            return None
         job = msgspec.json.decode(raw, type=JobState)
-        if job.members or not sizes:
+        if job.members or sizes == b"":
             return job
-        of_round, _, sizes = sizes.partition(b" ")
+        of_round, _, sizes = (sizes or b"").partition(b" ")
         if of_round != _round_of(job):
             return None
         if as_deputy:
-            self._members = _round_of(job), msgspec.json.decode(listed[0], type=tuple[Member, ...])
+            members = msgspec.json.decode(listed[0] or b"", type=tuple[Member, ...])
+            self._members = _round_of(job), members
         elif self._members[0] != _round_of(job):
             runs = msgspec.json.decode(sizes, type=list[tuple[int, int]])
-            of_round, _, seat = seat.partition(b" ")
+            of_round, _, seat = (seat or b"").partition(b" ")
             own = (
                 msgspec.json.decode(seat, type=tuple[int, Member])
                 if of_round == _round_of(job)

@@ -79,7 +79,7 @@ class Meeting(ABC):
         """Start a store at which workers can meet."""
         if not self.endpoint.has_ranks:
             return _NO_STORE
-        return serve(self.endpoint.host, 0, self.endpoint.rules.timeouts)
+        return serve(self.node.address or self.endpoint.host, 0, self.endpoint.rules.timeouts)
 
     def choose_interface(self, job: JobState) -> None:
         """Give Gloo an interface that the other nodes can reach, unless the user has chosen one."""

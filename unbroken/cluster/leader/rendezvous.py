@@ -15,14 +15,15 @@ from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader
 from unbroken.cluster.leader.lease_finder import LeaseFinder
-from unbroken.cluster.leader.mailbox import ERRORS, announce
+from unbroken.cluster.leader.mailbox import ERRORS, LeaderMailbox
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.roles import FollowerRole, LeaderRole, Role, serve
 from unbroken.cluster.leader.rules import BEAT_S
+from unbroken.cluster.leader.signatures import Signer
 from unbroken.cluster.leader.silent_nodes import known_job, missed_leader, should_hold_lease
-from unbroken.core.errors import UnbrokenError, describe
-from unbroken.core.host.hosts import listen, own_addresses
+from unbroken.core.errors import Refused, UnbrokenError, describe
+from unbroken.core.host.hosts import is_loopback, listen, own_addresses
 from unbroken.core.host.os import hostname
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock
@@ -50,12 +51,15 @@ class Rendezvous(Meeting):
             self._candidate,
             self._timeouts,
         )
+        self._attached = attached
+        self.signer = Signer(self.node.id, is_required=bool(attached))
+        self._refusal: JobState | None = None
         self._role: Role = FollowerRole(self, self._election.leader)
         self._beacons = Beacons(self.node.id, self._timeouts)
         self._last: JobState | None = None
         self._last_s = clock.monotonic()
         self._lease_finder = LeaseFinder(endpoint, attached)
-        self._has_warned = False
+        self._has_warned = self._lacks_secret = False
         self._store: Any = None
         self._news = threading.Event()
         self._elector = StoreThread(self._keep_electing, name="election")
@@ -75,7 +79,7 @@ class Rendezvous(Meeting):
         """
         endpoint = self.endpoint
         # Never accepts: the leader only waits for its connection to be reset.
-        self._alive = listen(endpoint.host, 0)
+        self._alive = listen(endpoint.host if is_loopback(endpoint.host) else "", 0)
         self.publish(alive_port=self._alive.getsockname()[1])
         # DNS learns a pod's name only after the pod has started.
         has_own_name = endpoint.host.startswith(f"{hostname()}.")
@@ -101,7 +105,9 @@ class Rendezvous(Meeting):
         job, heard_s = (role.job, role.heard_s) if role.job else (self._last, self._last_s)
         if _has_ended(role.job) or (role.job and isinstance(role, LeaderRole)):
             return role.job
-        if job is None or role.is_closed:
+        if job is None:
+            return self._refusal
+        if role.is_closed:
             return None
         return known_job(
             job,
@@ -140,14 +146,16 @@ class Rendezvous(Meeting):
             if thread.is_alive():
                 thread.join(2 * self._timeouts.suspect_s)
         self._role.stop()
+        is_over = self._election.is_leader and _has_ended(role.job)
+        self.signer.remove_files(is_job_over=is_over)
 
     def _candidate(self) -> Leader:
-        if self._store is None:
-            self._store = serve(self.endpoint.host, 0, self._timeouts)
         if not self.node.address:
             self.publish(
                 address=self.endpoint.host if own_addresses(self.endpoint.host) else hostname()
             )
+        if self._store is None:
+            self._store = serve(self.node.address, 0, self._timeouts)
         return Leader(
             id=self.node.id, host=self.node.address, port=self._store.port, job=self.node.id
         )
@@ -174,11 +182,15 @@ class Rendezvous(Meeting):
                 resigned=resigned,
             )
         else:
+            if not (leader.id or self._attached):
+                # A new leader at the endpoint knows no run folder, and so cannot sign.
+                self.signer = Signer(self.node.id)
             role = FollowerRole(self, leader)
             if leader == old.leader and isinstance(old, FollowerRole) and old.thread.is_alive():
                 role.heard_s = old.heard_s
             if self._store is not None:
-                announce(self._store, JobState(phase="moved", leader=leader))
+                mailbox = LeaderMailbox(self._store, self.signer)
+                mailbox.announce(JobState(phase="moved", leader=leader))
         self._role = role
         role.thread.start()
         self.notify()
@@ -189,12 +201,33 @@ class Rendezvous(Meeting):
     def _keep_electing(self) -> None:
         while self.node.status != "left" and not _has_ended(self._role.job):
             self._news.clear()
+            self._share_secret()
             self._elect(self._role, self.clock.monotonic())
             self._news.wait(BEAT_S)
         self._look_for([])
         if self._lease is not None and self._election.is_leader and _has_ended(self._role.job):
             with contextlib.suppress(UnbrokenError, *ERRORS):
                 self._lease.clear()
+
+    def _share_secret(self) -> None:
+        """Read the secret that another launcher signs with, or as the first leader, make one."""
+        signer, job = self.signer, self._role.job or self._last
+        if not (folder := self._attached or (job.run if job else "")):
+            return
+        try:
+            if self._election.is_leader and not signer.name:
+                signer.create(folder)
+            elif signer.wanted:
+                signer.fetch(folder, self.clock)
+        except (UnbrokenError, ImportError, *ERRORS) as error:
+            if job is None and isinstance(error, Refused):
+                self._refusal = JobState(
+                    phase="ended", exit_code=error.exit_code, reason=str(error)
+                )
+                self.notify()
+            elif not signer.name and self._attached and not self._lacks_secret:
+                self._lacks_secret = True
+                logger.warning(f"nodes cannot join until {folder} works: {describe(error)}")
 
     def _look_for(self, missed: list[str]) -> None:
         """Without the storage, a silent launcher shows no sign of life."""

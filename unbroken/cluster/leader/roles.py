@@ -3,7 +3,7 @@
 Each runs in a thread, so a dead host cannot block a launcher.
 
 Followers write their `NodeState` to the leader's store and read the `JobState` (see `mailbox`).
-Like torchrun's, the store is not authenticated. It holds no secret and no command.
+The store holds no secret and no command.
 """
 
 from __future__ import annotations
@@ -20,23 +20,16 @@ from concurrent.futures import Future, wait
 from datetime import timedelta
 from typing import Any, Protocol
 
-import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState
-from unbroken.cluster.leader.mailbox import (
-    ERRORS,
-    IDS,
-    VERSION,
-    FollowerMailbox,
-    LeaderMailbox,
-    announce,
-)
+from unbroken.cluster.leader.mailbox import ERRORS, IDS, FollowerMailbox, LeaderMailbox
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import BEAT_S, Rules
+from unbroken.cluster.leader.signatures import Signer
 from unbroken.compat.torchrun import distributed
-from unbroken.core.host.hosts import Timeouts, is_loopback, listen
+from unbroken.core.host.hosts import Timeouts, is_loopback, listen, listening_address
 from unbroken.core.host.os import raise_open_files_limit, wait_any
 from unbroken.core.ports import Clock
 from unbroken.worker.restarting import StoreThread
@@ -49,7 +42,6 @@ ROUND_TRIP_S = 0.01
 """Within a data centre, with room to spare."""
 
 _RESETS = (errno.ECONNRESET, errno.ECONNABORTED)
-_CLAIM = "unbroken/claim"
 
 
 class Launcher(Protocol):
@@ -58,6 +50,7 @@ class Launcher(Protocol):
     endpoint: Endpoint
     clock: Clock
     node: NodeState
+    signer: Signer
 
     def publish(self, **changes: Any) -> None:
         """Change fields of `node`."""
@@ -137,12 +130,11 @@ class LeaderRole(Role):
         resigned: Leader | None = None,
     ) -> None:
         super().__init__(launcher, leader)
-        self._store = store
         self._membership = membership
         self._may_start = may_start
         self._cut_off = cut_off
         self._resigned = resigned
-        self._mailbox = LeaderMailbox(store)
+        self._mailbox = LeaderMailbox(store, launcher.signer)
 
     def _run(self) -> None:
         launcher, membership = self._launcher, self._membership
@@ -162,8 +154,7 @@ class LeaderRole(Role):
                         cut_off=self._cut_off(),
                     )
                     self.missed = membership.missed
-                    if (job := replace(job, leader=self.leader)) != self.job:
-                        announce(self._store, job, self.job)
+                    self._mailbox.announce(job := replace(job, leader=self.leader))
                     self._heard(job)
                     self._pause()
             if launcher.node.is_leaving:  # let the others read that this was planned
@@ -184,7 +175,7 @@ class LeaderRole(Role):
         A pod's address vanishes with it, so no refused connection would tell them.
         """
         if not self._is_stopped and self._membership.job.phase != "ended":
-            announce(self._store, JobState(phase="moved", leader=self.leader))
+            self._mailbox.announce(JobState(phase="moved", leader=self.leader))
             self._launcher.clock.sleep(2 * self._poll_s)
 
     def _is_needed(self) -> bool:
@@ -193,25 +184,26 @@ class LeaderRole(Role):
         )
         return not self._is_stopped and (self._launcher.node.status != "left" or has_readers)
 
-    def _claim_key(self) -> str:
-        return f"{_CLAIM}/{self._launcher.node.config['--rdzv-id']}"
+    @property
+    def _run_id(self) -> str:
+        return self._launcher.node.config["--rdzv-id"]
 
     def _claim(self, host: str, port: int) -> None:
         """Tell a launcher that has resigned, or that comes back at the endpoint, who leads."""
-        endpoint = self._launcher.endpoint
+        launcher = self._launcher
         while not self._is_stopped:
             with contextlib.suppress(*ERRORS):
-                _connect(host, port, endpoint.rules.timeouts)[0].set(
-                    self._claim_key(), msgspec.json.encode(self.leader)
-                )
+                store, _ = _connect(host, port, launcher.endpoint.rules.timeouts)
+                mailbox = FollowerMailbox(store, launcher.signer, launcher.node.id)
+                mailbox.claim(self._run_id, self.leader)
             self._launcher.clock.sleep(2 * BEAT_S)
 
     def _is_superseded(self) -> bool:
         job = self._membership.job
         is_new = not self.leader.term and job.round < 0
-        if not (is_new or job.lacks_lease) or not self._store.check([self._claim_key()]):
+        claimant = self._mailbox.claimant(self._run_id) if is_new or job.lacks_lease else None
+        if claimant is None:
             return False
-        claimant = msgspec.json.decode(self._store.get(self._claim_key()), type=Leader)
         if not is_new and (claimant.job != self.leader.job or claimant.term <= self.leader.term):
             return False
         self.leader = claimant
@@ -240,9 +232,13 @@ class FollowerRole(Role):
         )
         if not launcher.node.address:
             launcher.publish(address=launcher.endpoint.host if is_loopback(address) else address)
-        mailbox = FollowerMailbox(store, launcher.node.id)
+        mailbox = FollowerMailbox(store, launcher.signer, launcher.node.id)
         while not self._is_stopped and (mailbox.sent is None or mailbox.sent.status != "left"):
-            if (job := mailbox.job()) is None:
+            job = mailbox.job()
+            if launcher.signer.wanted:
+                launcher.notify()
+            if job is None:
+                self.error = "the leader there has not signed with a secret from the run folder"
                 self._pause()
                 continue
             if job.phase == "moved" and job.leader != self.leader:
@@ -316,13 +312,17 @@ def poll_interval_s(rules: Rules) -> float:
 
 
 def serve(host: str, port: int, timeouts: Timeouts) -> Any:
-    """Start a store that listens as `listen` does. Raises OSError if the port is taken."""
+    """Start a store at `host`, which is how the job's other nodes know this one.
+
+    Raises OSError if the port is taken.
+    """
     store_type = distributed().TCPStore
     from unbroken.compat.pytorch import ADOPTED_SOCKET_OPTIONS
 
     raise_open_files_limit()
-    listener, timeout = listen(host, port), timedelta(seconds=timeouts.node_s)
-    host, port = host if is_loopback(host) else "127.0.0.1", listener.getsockname()[1]
+    address, timeout = listening_address(host), timedelta(seconds=timeouts.node_s)
+    listener = listen(address, port)
+    host, port = address or "127.0.0.1", listener.getsockname()[1]
     adopted = {"master_listen_fd": listener.detach()} | ADOPTED_SOCKET_OPTIONS
     store: Any = store_type(
         host, port, is_master=True, wait_for_workers=False, timeout=timeout, **adopted
@@ -360,7 +360,7 @@ def _connect(host: str, port: int, timeouts: Timeouts) -> tuple[Any, str]:
             if wait_any([probe.fileno()], 0):
                 raise ConnectionResetError("the connection was closed")
     store = opening.result()
-    if not store.check([VERSION]):
+    if not store.check([IDS]):
         raise ConnectionError("the store there does not belong to `unbroken run`")
     store.set_timeout(timedelta(seconds=timeouts.node_s))
     return store, address

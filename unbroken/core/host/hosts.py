@@ -141,14 +141,25 @@ def own_node_name() -> str:
     return environment(NODE_NAME_VARIABLE) or environment("SLURMD_NODENAME") or hostname()
 
 
-def listen(host: str, port: int) -> socket.socket:
-    """Listen on `host` if it is a loopback address, and otherwise on all interfaces.
+def listening_address(host: str) -> str:
+    """Return the address that other nodes reach as `host`, or "" if this node cannot tell.
+
+    It cannot if the name is a load balancer's, is not in DNS yet, or is mapped to loopback here, as
+    Debian does with a host's own name.
+    """
+    if is_loopback(host):
+        return host
+    return next((one for one in own_addresses(host) if not is_loopback(one)), "")
+
+
+def listen(address: str, port: int) -> socket.socket:
+    """Listen at a `listening_address`, or on all interfaces for "".
 
     Raises OSError if the port is taken.
     """
-    if is_loopback(host):
+    if address:
         return socket.create_server(
-            (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+            (address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET
         )
     both = socket.has_dualstack_ipv6()
     return socket.create_server(

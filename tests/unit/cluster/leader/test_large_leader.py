@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from msgspec.structs import replace
-from torch.distributed import HashStore
 
 from tests.rigs.memory_tier import MemoryTier
 from tests.rigs.virtual_job import STOPPED
@@ -14,9 +13,10 @@ from unbroken.cluster.flags.command import UsageError, parse
 from unbroken.cluster.leader import mailbox
 from unbroken.cluster.leader.election import Election
 from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeState
-from unbroken.cluster.leader.mailbox import FollowerMailbox, LeaderMailbox, announce
 from unbroken.cluster.leader.membership import Membership
+from unbroken.cluster.leader.roles import serve
 from unbroken.cluster.leader.rules import Rules
+from unbroken.cluster.leader.signatures import Signer
 from unbroken.core.host import hosts
 from unbroken.core.restarts.restart_policy import Options
 from unbroken.store.logs.register import TierRegister
@@ -28,15 +28,26 @@ MEMBERS = tuple(
 
 @pytest.fixture
 def store():
-    made = HashStore()
-    made.append(mailbox.IDS, "")
-    return made
+    return serve("127.0.0.1", 0, hosts.Timeouts())
+
+
+def leader_at(store):
+    return mailbox.LeaderMailbox(store, Signer("leader"))
+
+
+def follower_at(store, name):
+    return mailbox.FollowerMailbox(store, Signer(name), name)
+
+
+def with_methods(store, **replaced):
+    names = ("port", "set", "check", "compare_set", "multi_get", "multi_set")
+    return SimpleNamespace(**{name: getattr(store, name) for name in names} | replaced)
 
 
 def test_most_launchers_of_a_large_job_learn_only_their_own_ranks(store):
     job = JobState(round=0, phase="running", members=MEMBERS)
-    announce(store, job)
-    seen = [FollowerMailbox(store, member.id).job() for member in MEMBERS]
+    leader_at(store).announce(job)
+    seen = [follower_at(store, member.id).job() for member in MEMBERS]
     assert [index for index, one in enumerate(seen) if not one.is_abridged] == list(
         range(1, 320, 10)
     ) and seen[1] == job
@@ -50,7 +61,7 @@ def test_most_launchers_of_a_large_job_learn_only_their_own_ranks(store):
 
 
 def test_a_launcher_follows_its_seat_through_rounds_and_into_a_small_job(store):
-    launcher, previous = FollowerMailbox(store, "n319"), None
+    launcher, leader = follower_at(store, "n319"), leader_at(store)
     rounds = [
         (MEMBERS, 319),
         ((MEMBERS[-1], *MEMBERS[1:-1]), 0),
@@ -61,8 +72,8 @@ def test_a_launcher_follows_its_seat_through_rounds_and_into_a_small_job(store):
     for number, (members, index) in enumerate(rounds):
         for phase in ("running", "stopping"):
             job = JobState(round=number, phase=phase, members=members)
-            announce(store, job, previous)
-            previous, seen = job, launcher.job()
+            leader.announce(job)
+            seen = launcher.job()
             assert (seen.phase, seen.index_of("n319"), len(seen.members)) == (
                 phase,
                 index,
@@ -78,37 +89,40 @@ def test_a_launcher_never_mixes_two_rounds_while_the_second_is_written(store, be
     jobs = [
         JobState(round=number, members=members) for number, members in enumerate((before, after))
     ]
-    announce(store, jobs[0])
+    slow_store = with_methods(store)
+    leader = leader_at(slow_store)
+    leader.announce(jobs[0])
 
     def set_in_turn(keys, values):
         for number, (key, value) in enumerate(zip(keys, values, strict=True)):
             store.set(key, value)
             # n1 is a deputy.
             for name in ("n0", "n1") if number < 5 or number > len(keys) - 5 else ():
-                if (seen := FollowerMailbox(store, name).job()) is not None:
+                if (seen := follower_at(store, name).job()) is not None:
                     assert (seen.index_of(name), seen.world_size) == (
                         jobs[seen.round].index_of(name),
                         jobs[seen.round].world_size,
                     )
 
-    announce(SimpleNamespace(multi_set=set_in_turn, add=store.add), jobs[1], jobs[0])
-    assert FollowerMailbox(store, "n0").job().round == 1
+    slow_store.multi_set = set_in_turn
+    leader.announce(jobs[1])
+    assert follower_at(store, "n0").job().round == 1
 
 
 def test_a_heartbeat_does_not_carry_the_state(store):
     leader, follower, state = (
-        LeaderMailbox(store),
-        FollowerMailbox(store, "a"),
+        leader_at(store),
+        follower_at(store, "a"),
         NodeState(id="a", host="a", workers=8, beat=1),
     )
     for change in ({}, {"beat": 2}, {"beat": 3, "round": 0}, {"beat": 4}):
         follower.send(state := replace(state, **change))
         assert leader.changed_states() == [state] and leader.changed_states() == []
-    assert msgspec.json.decode(store.get(f"{mailbox.IDS}/a"))["beat"] == 3
+    assert b'"beat":3' in store.get(f"{mailbox.IDS}/a")
 
 
 def test_a_state_that_changes_back_while_the_leader_reads_it_is_read_again(store):
-    follower, state = FollowerMailbox(store, "a"), NodeState(id="a", host="a", workers=8)
+    follower, state = follower_at(store, "a"), NodeState(id="a", host="a", workers=8)
     follower.send(state)
 
     def get_too_late(keys):
@@ -119,20 +133,10 @@ def test_a_state_that_changes_back_while_the_leader_reads_it_is_read_again(store
         follower.send(state)
         return values
 
-    leader = LeaderMailbox(
-        SimpleNamespace(get=store.get, check=store.check, multi_get=get_too_late)
-    )
+    leader = leader_at(with_methods(store, multi_get=get_too_late))
     assert leader.changed_states()[0].stays
     follower.send(replace(state, beat=1))
     assert not leader.changed_states()[0].stays
-
-
-def test_a_launcher_without_heartbeats_is_read_and_garbage_is_not(store):
-    old = NodeState(id="old", host="a", workers=8)
-    store.set(f"{mailbox.IDS}/old", msgspec.json.encode(old))
-    store.set(f"{mailbox.IDS}/garbage", "{")
-    store.append(mailbox.IDS, " absent garbage old ")
-    assert LeaderMailbox(store).changed_states() == [old]
 
 
 def test_only_a_launcher_that_knows_the_members_takes_over():
