@@ -112,6 +112,7 @@ habit(
     30,
     "rl4co",
     needs="lightning",
+    excludes="ranks",  # DDP refuses the unused parameters
     callbacks="""
     class Challenge(lightning.Callback):
         def setup(self, trainer, module, stage):

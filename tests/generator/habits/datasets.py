@@ -106,7 +106,13 @@ for suffix, (weight, options) in WORKERS.items():
             **parts,
         )
 
-habit("setup", "workers_of_a_fork_server", 60, needs="picklable_in_worker function")
+habit(
+    "setup",
+    "workers_of_a_fork_server",
+    60,
+    needs="picklable_in_worker function",
+    excludes="console_script",
+)
 habit(
     "loader",
     "pipe_in_persistent_worker",

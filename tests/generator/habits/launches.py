@@ -289,7 +289,7 @@ habit(
     "solo-learn",
     tags="spawned ranks",
     needs="python own_loop",
-    excludes="person",
+    excludes="person dealer empty_first_step",
     values={"ranks": 2},
     layout=FUNCTIONS,
     imports="import logging.config",

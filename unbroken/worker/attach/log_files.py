@@ -2,8 +2,8 @@
 TensorBoard's events.
 
 A restart keeps what the earlier starts have logged, and leaves out the values that are there
-already. A repeated step has the same values. A log is identified without the time in its path,
-because a restart may reach its folder through a link with a later one.
+already. A log is identified without the time in its path, because a restart may reach its folder
+through a link with a later one.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import csv
 import functools
 import io
 import os
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -23,6 +23,7 @@ from unbroken.core.launch.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
+from unbroken.worker.attach.logged_values import LoggedValues
 from unbroken.worker.attach.remembered import choice, only_choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.job_files.current import job_files, put_back_log, show_output
@@ -32,10 +33,13 @@ from unbroken.worker.standby.parking import parking
 _logs = OptionalPart("the continuation of log files")
 
 _LOGGED = "_unbroken_logged"
-"""The attribute of a writer that has the keys of what earlier starts have logged."""
+"""The attribute of a writer that has its `LoggedValues`."""
 
 _IS_STALE = "_unbroken_is_stale"
 """A hot standby has read the writer's file, and the job has gone on logging since."""
+
+_WITHOUT_STEP = None
+"""The series of the summaries that may have had no step, which their file stores as 0."""
 
 
 def patch_csv_logger(module: ModuleType) -> None:
@@ -91,7 +95,8 @@ def _patch_csv_writer(writer_class: Any) -> None:
         if getattr(writer, _IS_STALE, False):
             _logs.call(lambda: _read_csv(writer))
         logged = getattr(writer, _LOGGED, None)
-        if not (logged and _logs.call(lambda: _row_key({**metrics_dict, "step": step}) in logged)):
+        row = {**metrics_dict, "step": step}
+        if not (logged and _logs.call(lambda: logged.is_repeat(*_row_entry(row)))):
             log_metrics(writer, metrics_dict, step)
             # A kill would lose the rows in memory, and their steps are not repeated.
             if logged is not None:
@@ -111,7 +116,7 @@ def _continue_csv(writer: Any) -> bool:
     if (made := choice("csv", without_time(path))) is None:
         return False
     made.keep(True)
-    setattr(writer, _LOGGED, set())
+    setattr(writer, _LOGGED, LoggedValues())
     put_back_log(path)
     return made.earlier is not None and _read_csv(writer)
 
@@ -131,15 +136,20 @@ def _read_csv(writer: Any) -> bool:
     if whole != content and not is_standby:
         files.pipe_file(path, whole)
     rows = csv.DictReader(io.StringIO(whole.decode(), newline=""))
-    filled = ({name: value for name, value in row.items() if value != ""} for row in rows)
-    setattr(writer, _LOGGED, set(map(_row_key, filled)))
+    setattr(writer, _LOGGED, logged := LoggedValues())
+    for row in rows:
+        logged.add(*_row_entry({name: value for name, value in row.items() if value != ""}))
     show_output(path)
     writer.metrics_keys = list(rows.fieldnames or ())
     return True
 
 
-def _row_key(row: Mapping[str, Any]) -> tuple[str, frozenset[str]]:
-    return str(row.get("step")), frozenset(row)
+def _row_entry(row: Mapping[str, Any]) -> tuple[Hashable, int, Hashable]:
+    """Return a row's columns, its step, and its values as the file has them."""
+    values = {name: one.item() if hasattr(one, "item") else one for name, one in row.items()}
+    step = values.pop("step", None)
+    texts = frozenset((name, str(value)) for name, value in values.items())
+    return frozenset(values), -1 if step is None else int(float(step)), texts
 
 
 def patch_tensorboard(module: ModuleType) -> None:
@@ -169,8 +179,9 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
         # In a training, an equal value may be that of a new step.
         files = job_files()
         is_repeated = files is not None and files.phase in REPEATED_CODE
-        return is_repeated and digest(summary.SerializeToString()) in logged
-    return all((value.tag, int(step)) in logged for value in summary.value)
+        return is_repeated and logged.has(_WITHOUT_STEP, 0, digest(summary.SerializeToString()))
+    repeats = [logged.is_repeat(one.tag, int(step), one.simple_value) for one in summary.value]
+    return all(repeats)
 
 
 def _remember_rank(writer: Any) -> None:
@@ -188,27 +199,27 @@ def _is_from_another_rank(path: Path) -> bool:
     return owner is not None and owner.earlier not in (None, own_rank())
 
 
-def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int] | str]:
-    """Return the tags and steps that earlier starts have logged, and a digest of each summary that
-    may have had no step.
+def _earlier_events(folder: str, event_class: Any) -> LoggedValues:
+    """Return what earlier starts have logged in a folder.
 
     The folder may also hold the files of other jobs, and of other ranks that log the same tags.
     """
+    logged = LoggedValues()
     if (made := choice("events", without_time(folder), own_rank())) is None:
-        return set()
-    paths = [path for path in Path(folder).glob("*tfevents*") if path.is_file()]
+        return logged
+    paths = [path for path in sorted(Path(folder).glob("*tfevents*")) if path.is_file()]
     if made.earlier is None:
         made.keep([path.name for path in paths if _has_summaries(path, event_class)])
-        return set()
+        return logged
     ours = [
         path for path in paths if not (path.name in made.earlier or _is_from_another_rank(path))
     ]
-    logged: set[tuple[str, int] | str] = set()
     for data, _ in (record for path in ours for record in tf_records(str(path), None)):
         event = event_class.FromString(data)
-        logged.update((value.tag, event.step) for value in event.summary.value)
         if event.step == 0 and event.summary.value:
-            logged.add(digest(event.summary.SerializeToString()))
+            logged.add(_WITHOUT_STEP, 0, digest(event.summary.SerializeToString()))
+        for value in event.summary.value:
+            logged.add(value.tag, event.step, value.simple_value)
     return logged
 
 

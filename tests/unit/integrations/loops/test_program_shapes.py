@@ -138,7 +138,9 @@ def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time
     first = tmp_path / "ppo__1798585407"
     first.mkdir()
     (tmp_path / "ppo__1798585422").symlink_to(first)
-    event = SimpleNamespace(step=3, summary=SimpleNamespace(value=[SimpleNamespace(tag="loss")]))
+    event = SimpleNamespace(
+        step=3, summary=SimpleNamespace(value=[SimpleNamespace(tag="loss", simple_value=0.0)])
+    )
     monkeypatch.setattr(log_files, "tf_records", lambda *_: [(event, 0)])
     folders = iter(sorted(tmp_path.glob("ppo__*")))
     found = []
@@ -156,7 +158,7 @@ def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time
     script = Script(tmp_path, "open_log()\nfor step in range(8):\n    update(torch.randn(4, 8))")
     script.attached(fail_after=5)
     script.attached()
-    assert found == [set(), {("loss", 3)}]
+    assert [logged.has("loss", 3, 0.0) for logged in found] == [False, True]
 
 
 EXECUTOR = """
