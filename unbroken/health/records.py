@@ -17,6 +17,7 @@ Verdict = Literal["healthy", "suspect", "failing"]
 VERDICTS: tuple[Verdict, ...] = ("healthy", "suspect", "failing")
 MIB = 1 << 20
 MAX_MESSAGE_CHARS = 300
+MAX_DEVICES = 10_000
 
 _FLAGS = {"yes": 1, "active": 1, "true": 1, "no": 0, "not active": 0, "false": 0}
 _NUMBER_WITH_UNIT = re.compile(
@@ -172,6 +173,16 @@ class Sample(msgspec.Struct):
     covers: set[str] = set()
 
 
+class TooManyDevices(ValueError):
+    """A report is about more than `MAX_DEVICES` devices."""
+
+    @classmethod
+    def check(cls, num_devices: int) -> None:
+        """Raise if there are too many. Call before they are parsed."""
+        if num_devices > MAX_DEVICES:
+            raise cls(f"the limit is {MAX_DEVICES:,} devices. Give it one file for each node.")
+
+
 def merge(samples: Iterable[Sample], *, prefer_later: bool = False) -> Sample:
     """Join several sources' views of one node, without changing them.
 
@@ -200,6 +211,7 @@ def merge(samples: Iterable[Sample], *, prefer_later: bool = False) -> Sample:
             for identity in _identities(device):
                 known.setdefault(identity, []).append(device)
         merged.devices += added
+        TooManyDevices.check(len(merged.devices))
         merged.events += sample.events
         merged.unavailable |= sample.unavailable
         merged.covers |= sample.covers

@@ -399,6 +399,14 @@ class _Book:
         times_s = np.maximum.accumulate(
             np.append(self.now_s, np.asarray(attempt.ends_s) + attempt.offset_s)
         )
+        ended_s = attempt.moment(CLOSED, "end")
+        # A frozen worker may finish its step after the alarm. That wait belongs to the incident.
+        if steps.size and (alarm_s := attempt.moment(HANG, "alarm")) is not None:
+            late = int(np.searchsorted(times_s, alarm_s, side="right"))
+            if 1 < late < len(times_s):
+                usual_s = float(np.median(np.diff(times_s[:late])))
+                times_s[late:] = min(times_s[late - 1] + usual_s, alarm_s)
+                ended_s = None
         whole = np.diff(times_s)
         stalls = np.minimum(_by_step(attempt.stalls_s, steps), whole)
         evaluations = np.minimum(_by_step(attempt.evaluations_s, steps), whole - stalls)
@@ -436,7 +444,7 @@ class _Book:
         self.now_s = float(times_s[-1])
         self._until(self.now_s + attempt.stalls_s.get(attempt.last_step + 1, 0.0), "snapshot")
         self._until(self.now_s + (attempt.number(CLOSED, "evaluation_s") or 0.0), "evaluation")
-        self._until(attempt.moment(CLOSED, "end"), "snapshot")
+        self._until(ended_s, "snapshot")
         self._discarded += zip(
             steps[is_discarded].tolist(),
             parts["recomputed"][is_discarded].tolist(),

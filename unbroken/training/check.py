@@ -41,7 +41,7 @@ from unbroken.training.check_files import Contents, different_files, read_conten
 from unbroken.training.check_noise import beyond_noise
 from unbroken.training.own_loops.held.trial import first_held_difference
 from unbroken.training.session.trial_course import have_ranks_exited
-from unbroken.worker.job_files.check import ChangedFiles
+from unbroken.worker.job_files.check import ChangedFiles, watching_command
 
 DEFAULT_STEPS = 8
 MAX_NAMED = 8
@@ -153,7 +153,7 @@ def check(
         try:
             return trials.run()
         finally:
-            ChangedFiles(whole.files).put_back(keeps_caches=trials.num_resumes > 0)
+            ChangedFiles(whole.files).put_back(keeps_caches=trials.num_resumes > 0, say=say)
 
 
 class _Trials:
@@ -276,7 +276,7 @@ class _Trials:
 
     def _contents(self) -> Contents:
         changes = ChangedFiles(self._whole.files).changes() if self._whole.files else {}
-        return read_contents(path for path, change in changes.items() if change.is_output)
+        return read_contents(path for path, change in changes.items() if change.is_compared)
 
 
 def _certified_resume(trial: Trial) -> Resume | None:
@@ -307,7 +307,10 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
     a finished training.
     """
     environment = os.environ | _NO_TRACKERS | {TRIAL: msgspec.json.encode(trial).decode()}
-    with tempfile.TemporaryFile("w+", errors="replace") as errors:
+    with (
+        tempfile.TemporaryFile("w+", errors="replace") as errors,
+        watching_command(trial) as starter,
+    ):
         launch = [
             sys.executable,
             "-m",
@@ -318,13 +321,14 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
             "0",
             *command,
         ]
-        process = subprocess.Popen(
+        process = starter.submit(
+            subprocess.Popen,
             launch,
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=errors,
-        )
+        ).result()
         clock = SystemClock()
         ranks_seen_s = clock.monotonic()
         is_left_waiting = False

@@ -237,3 +237,14 @@ def test_a_file_of_millions_of_lines_is_refused(tmp_path):
     (tmp_path / "saved").write_text("a\n" * 2_000_000)
     with pytest.raises(ValueError, match="the limit is 1,000,000 lines"):
         read_saved(str(tmp_path / "saved"))
+
+
+@pytest.mark.parametrize(
+    ("header", "row"),
+    [("index, temperature.gpu\n", "{}, 40\n"), ("", 'DCGM_FI_DEV_GPU_TEMP{{gpu="{}"}} 40\n')],
+)
+def test_a_report_of_too_many_devices_is_refused(monkeypatch, header, row):
+    monkeypatch.setattr("unbroken.health.records.MAX_DEVICES", 8)
+    assert len(parse(header + "".join(map(row.format, range(8)))).devices) == 8
+    with pytest.raises(ValueError, match=r"^the limit is 8 devices"):
+        parse(header + "".join(map(row.format, range(9))))

@@ -251,3 +251,18 @@ def test_a_stop_that_finds_no_worker_counts_until_the_run_trains_again(run: Time
     run.start(100, after_s=600)  # under torchrun, which leaves the board as it is
     run.train(3)
     assert status_a_day_later() == ("dead", "its processes ended without closing the run")
+
+
+def test_a_hang_has_the_time_of_a_step_that_ends_after_its_alarm(tmp_path):
+    run = TimedRun(tmp_path)
+    run.start()
+    run.train(10)
+    alarm_s = run.monotonic() + 30
+    run.train(1, step_s=31)
+    run.event("hang", {"alarm": alarm_s}, rank=0)
+    run.start(11, after_s=2)
+    run.train(9)
+    ledger = read_ledger(run.repository)
+    (hang,) = ledger.incidents
+    assert (hang.kind, hang.lost_s["detection"], ledger.lost_s["stragglers"]) == ("hang", 28, 0)
+    assert ledger.wall_s == run.now_s

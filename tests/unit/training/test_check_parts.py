@@ -1,7 +1,8 @@
 """How `unbroken check` gets to an epoch's end, and compares and puts back a program's files."""
 
-import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,7 +13,7 @@ from tests.rigs.scripts_in_process import Script
 from unbroken.core.launch.trial import PROGRESS, Trial
 from unbroken.training.check_files import different_files, read_contents
 from unbroken.training.session.trial_course import TrialCourse
-from unbroken.worker.job_files.check import ChangedFiles, _Watcher
+from unbroken.worker.job_files.check import ChangedFiles, watching_command
 
 
 @pytest.mark.parametrize(
@@ -46,7 +47,7 @@ def test_a_cleared_folder_comes_back_and_only_caches_and_others_files_stay(tmp_p
         files.before_change(str(out / name), destroys=True, is_output=name != "cache")
         (out / name).write_text("new")
     (out / "other").write_text("theirs")
-    files.put_back(keeps_caches=True)
+    files.put_back(keeps_caches=True, say=print)
     found = {path.name: path.read_text() for path in out.iterdir()}
     assert found == {"best": "earlier", "latest": "earlier", "cache": "new", "other": "theirs"}
 
@@ -60,26 +61,75 @@ def test_only_the_trials_rows_leave_a_table_that_another_job_appends_to(tmp_path
             if is_own:
                 files.appended(str(table), file.tell(), row)
             file.write(row)
-    files.put_back(keeps_caches=True)
+    files.put_back(keeps_caches=True, say=print)
     assert table.read_text() == "epoch,loss\n0,1.0\n7,0.2\n"
 
 
+def files_below(folder):
+    return {str(path): path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+
+def run_as_trial(tmp_path, command):
+    (tmp_path / "list").mkdir()
+    trial = Trial(
+        directory=str(tmp_path / "trials/1"), kill_step=4, last_step=8, files=str(tmp_path / "list")
+    )
+    with watching_command(trial) as starter:
+        starter.submit(subprocess.run, ["bash", "-ec", command], check=True).result()
+    said = []
+    ChangedFiles(trial.files).put_back(keeps_caches=True, say=said.append)
+    return said
+
+
+@pytest.fixture
+def work(tmp_path, monkeypatch):
+    (tmp_path / "work/out/deep").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "work")
+    for name in ("last.pt", "out/best.pt", "out/deep/rows.csv"):
+        Path(name).write_text(f"{name}\n")
+    return tmp_path / "work"
+
+
+NATIVE = "import sqlite3; sqlite3.connect('empty.db').execute('create table rows (one)')"
+
+
 @pytest.mark.parametrize(
-    "command", ["cp last.pt out/best.pt", "cp best.pt 'out'", "rm out/best.pt"]
+    "command",
+    [
+        "cp last.pt out/best.pt",
+        "rm -r out; mkdir -p out/new; echo x > out/new/log",
+        "mv out old; mkdir out; ln -s ../old out/latest",
+        "echo row >> out/deep/rows.csv; echo row >> out/deep/rows.csv",
+        "echo row >> last.pt; cp out/best.pt last.pt",
+        "printf new | dd of=last.pt conv=notrunc; cp out/best.pt last.pt",
+        "sed -i s/out/in/ out/deep/rows.csv; cd out; find . -name '*.pt' -delete",
+        "ln -f last.pt out/best.pt; echo x > /dev/null",
+        f'{sys.executable} -S -c "{NATIVE}"',
+    ],
 )
-def test_a_file_that_a_command_of_the_script_replaces_comes_back(tmp_path, monkeypatch, command):
-    monkeypatch.chdir(tmp_path)
-    for folder in ("list", "out"):
-        os.mkdir(folder)
-    for name in ("last.pt", "best.pt", "out/best.pt"):
-        Path(name).write_text(name)
-    inode = os.stat("last.pt").st_ino
-    trial = Trial(directory="trials/1", kill_step=4, last_step=8, files="list")
-    _Watcher(trial, lambda: True).audit("os.system", (command.encode(),))
-    Path("out/best.pt").write_text("what the command has left")
-    ChangedFiles("list").put_back(keeps_caches=True)
-    assert Path("out/best.pt").read_text() == "out/best.pt"
-    assert os.stat("last.pt").st_ino == inode
+def test_the_files_are_as_before_after_a_shell_or_native_code(tmp_path, work, command):
+    Path("empty.db").touch()
+    before = files_below(work)
+    run_as_trial(tmp_path, command)
+    assert files_below(work) == before
+
+
+def test_rows_that_nobody_has_counted_are_kept_aside(tmp_path, work):
+    (said,) = run_as_trial(tmp_path, "echo row >> out/deep/rows.csv")
+    assert Path(said.rpartition(" ")[2]).read_text() == "row\n"
+
+
+def test_a_file_that_another_job_has_open_is_not_cut(tmp_path, work):
+    with open("last.pt", "a"):
+        (said,) = run_as_trial(tmp_path, "echo row >> last.pt")
+    assert "another process" in said and Path("last.pt").read_text() == "last.pt\nrow\n"
+
+
+def test_a_command_fails_before_it_destroys_what_cannot_be_kept(tmp_path, work, monkeypatch):
+    monkeypatch.setattr("unbroken.worker.job_files.versions.keep_copy", lambda kept: False)
+    with pytest.raises(subprocess.CalledProcessError):
+        run_as_trial(tmp_path, "rm last.pt")
+    assert Path("last.pt").exists()
 
 
 def test_long_epochs_are_cut_and_the_trial_ends_in_time(tmp_path, monkeypatch):

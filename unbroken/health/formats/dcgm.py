@@ -7,7 +7,7 @@ from __future__ import annotations
 import math
 import re
 
-from unbroken.health.records import MIB, Device, Sample, pci_address
+from unbroken.health.records import MIB, Device, Sample, TooManyDevices, pci_address
 from unbroken.health.xids import xid_event
 
 SOURCE = "DCGM"
@@ -77,6 +77,7 @@ def parse(text: str) -> Sample:
             gpus.setdefault((labels.get("hostname", ""), index), []).append(
                 (field, labels, float(series[3]))
             )
+            TooManyDevices.check(len(gpus))
     sample = Sample()
     has_many_hosts = len({host for host, _ in gpus}) > 1
     for (host, index), metrics in gpus.items():

@@ -28,7 +28,15 @@ from unbroken.health.formats import (
 )
 from unbroken.health.formats.text import read_text
 from unbroken.health.predictor import Predictor
-from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample, fold, merge
+from unbroken.health.records import (
+    MAX_MESSAGE_CHARS,
+    MIB,
+    Event,
+    Sample,
+    TooManyDevices,
+    fold,
+    merge,
+)
 
 MAX_FILE_BYTES = 64 * MIB
 MAX_LINES = 1_000_000
@@ -201,6 +209,8 @@ def parse(text: str) -> Sample:
 def _parse_part(form: Format, text: str) -> Sample:
     try:
         sample = form.parse(text)
+    except TooManyDevices:
+        raise
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise ValueError(
             f"truncated or invalid {form.name} output: {error}. Save the complete output again."

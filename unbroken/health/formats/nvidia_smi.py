@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from xml.etree import ElementTree
 
 from unbroken.health.formats.text import table_rows
-from unbroken.health.records import Device, Event, Sample, device_lost, pci_address
+from unbroken.health.records import Device, Event, Sample, TooManyDevices, device_lost, pci_address
 
 SOURCE = "nvidia-smi"
 GPU_LINE = r"^ *GPU [0-9A-Fa-f]+:[0-9A-Fa-f:.]+ *$"
@@ -214,6 +214,7 @@ def _leaves(element: ElementTree.Element, prefix: str = "") -> Iterator[tuple[st
 
 
 def _sample(gpus: list[dict[str, str]]) -> Sample:
+    TooManyDevices.check(len(gpus))
     sample = Sample()
     for index, fields in enumerate(gpus):
         device = _device(index, fields)

@@ -4,10 +4,11 @@
 must not cost the user the `out/best.pt` of a real training.
 
 The program writes where it always does. Before it empties, replaces or removes an earlier file, a
-copy is kept. So it is of each file that the program names in a command, such as `cp a.pt best.pt`.
+copy is kept. Python's audit events announce its changes, and `system_calls.py` all others.
 
-An earlier file that it appends to may be another job's too, so only the program's own rows are
-taken out again. One that it changes in place stays as it is.
+An earlier file that the program appends to or updates may be another job's too. Rows that Python
+has counted are taken out again. Otherwise the file goes back to its earlier content, and the newer
+bytes are kept aside.
 """
 
 from __future__ import annotations
@@ -18,23 +19,26 @@ import fcntl
 import filecmp
 import hashlib
 import os
-import re
 import shutil
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 
 from unbroken.core.launch.trial import PROGRESS, Trial
-from unbroken.worker.job_files.classify import Kind, is_of_kind
-from unbroken.worker.job_files.versions import SMALL_BYTES, VersionStore, put_back
+from unbroken.store.paths import RUN
+from unbroken.worker.job_files.classify import Kind, is_of_kind, is_recordable
+from unbroken.worker.job_files.known_files import open_for_writing
+from unbroken.worker.job_files.system_calls import holding_changes
+from unbroken.worker.job_files.versions import STREAM_BYTES, VersionStore, put_back, spare_bytes
 from unbroken.worker.record.storage import decoded
-
-_WORD = re.compile(r"""[^\s"'=;&|<>()\0]+""")
+from unbroken.worker.standby import tracer
 
 
 class Change(msgspec.Struct):
@@ -43,11 +47,21 @@ class Change(msgspec.Struct):
     Attributes:
         existed: It was there before the first trial.
         is_output: A training or a restart's set-up has written it, so it is no cache.
+        is_compared: It is an output of the program's Python code, which a resume must repeat.
     """
 
     path: bytes
     existed: bool
     is_output: bool = False
+    is_compared: bool = False
+
+
+class _Update(msgspec.Struct):
+    """An earlier file that a trial has opened for writing without emptying it."""
+
+    path: bytes
+    size: int
+    mtime_ns: int
 
 
 class _Rows(msgspec.Struct, array_like=True):
@@ -65,16 +79,18 @@ class ChangedFiles:
         self._folder = Path(folder)
         self._store = VersionStore(folder)
 
-    def before_change(self, path: str, *, destroys: bool, is_output: bool) -> None:
+    def before_change(
+        self, path: str, *, destroys: bool, is_output: bool, is_python: bool = True
+    ) -> None:
         """List a path that is about to change.
 
         Args:
             path: The file or folder.
             destroys: Its content is about to be lost, so a copy is kept first.
             is_output: See `Change`.
+            is_python: The program's Python code makes the change.
         """
-        with open(self._folder / "lock", "ab") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with self._locked():
             change = self._read(path)
             if change is None:
                 above = filter(None, (self._read(str(parent)) for parent in Path(path).parents))
@@ -83,8 +99,26 @@ class ChangedFiles:
                     return
                 change = Change(os.fsencode(path), existed)
             change.is_output |= is_output
+            change.is_compared |= is_output and is_python
             self._entry(path, "new").write_bytes(msgspec.msgpack.encode(change))
             self._entry(path, "new").replace(self._entry(path, "change"))
+
+    def before_update(self, path: str, *, appends: bool) -> None:
+        """Note the state of an earlier file that is opened for writing, but is not emptied.
+
+        One that is too large to copy is probably a data set, which NumPy maps with `r+`.
+        """
+        with self._locked():
+            entry = self._entry(path, "update")
+            if self._read(path) is not None or not os.path.isfile(path):
+                return
+            status = os.stat(path)
+            is_small = status.st_size <= min(STREAM_BYTES, spare_bytes(str(self._folder)))
+            if is_small and not appends:
+                self._keep(path)
+            if not entry.exists():
+                update = _Update(os.fsencode(path), status.st_size, status.st_mtime_ns)
+                entry.write_bytes(msgspec.msgpack.encode(update))
 
     def appended(self, path: str, offset: int, text: bytes) -> None:
         """Note that a trial has added text to a file, at this offset."""
@@ -99,7 +133,7 @@ class ChangedFiles:
         found = (msgspec.msgpack.decode(entry, type=Change) for entry in entries)
         return dict(sorted(((os.fsdecode(one.path), one) for one in found), reverse=True))
 
-    def put_back(self, *, keeps_caches: bool) -> None:
+    def put_back(self, *, keeps_caches: bool, say: Callable[[str], None]) -> None:
         """Undo the changes and remove the list. A new folder stays if it has unlisted files.
 
         With `keeps_caches`, the new files that only the first set-up has written stay too.
@@ -118,13 +152,53 @@ class ChangedFiles:
         for entry in self._folder.glob("*.rows"):
             if writes := list(decoded(entry.read_bytes(), _Rows)):
                 _take_out(writes)
+        if updates := list(self._folder.glob("*.update")):
+            in_use = open_for_writing(psutil.pids())
+            for entry in updates:
+                update = msgspec.msgpack.decode(entry.read_bytes(), type=_Update)
+                if message := self._undo_update(update, in_use):
+                    say(message)
         shutil.rmtree(self._folder)
+
+    def _undo_update(self, update: _Update, in_use: set[str]) -> str:
+        """Give a file its earlier content. Returns what the user must know, or ""."""
+        path = os.fsdecode(update.path)
+        if self._entry(path, "rows").exists() or not os.path.isfile(path):
+            return ""
+        kept, status = self._store.entry(path), os.stat(path)
+        if (status.st_size, status.st_mtime_ns) == (update.size, update.mtime_ns):
+            return ""
+        is_restored = os.path.exists(kept.copy) and _has_same_bytes(path, kept.copy)
+        if is_restored and status.st_size == update.size:
+            return ""
+        if path in in_use:
+            return f"WARNING: {path} stays changed, because another process has it open"
+        if not os.path.exists(kept.copy) and status.st_size <= update.size:
+            return f"WARNING: {path} was changed in place, and was too large to copy"
+        aside = self._folder.with_suffix(".newer") / self._entry(path, Path(path).name[-200:]).name
+        aside.parent.mkdir(0o700, exist_ok=True)
+        has_copy = os.path.exists(kept.copy) and not is_restored
+        with open(path, "rb") as file, open(aside, "wb") as newer:
+            file.seek(0 if has_copy else update.size)
+            shutil.copyfileobj(file, newer)
+        if has_copy:
+            put_back(kept)
+        os.truncate(path, update.size)
+        os.utime(path, ns=(status.st_atime_ns, update.mtime_ns))
+        return f"put back {path}. In case another job has written to it too, see {aside}"
+
+    @contextlib.contextmanager
+    def _locked(self) -> Iterator[None]:
+        with open(self._folder / "lock", "ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
 
     def _keep(self, path: str) -> bool:
         """Copy a file. Returns False for a pipe or a device, which cannot be put back."""
         if not os.path.isfile(path) and not os.path.islink(path):
             return os.path.isdir(path)
-        if not self._store.add_copy(self._store.entry(path)):
+        kept = self._store.entry(path)
+        if not (os.path.lexists(kept.copy) or self._store.add_copy(kept)):
             raise OSError(errno.ENOSPC, "unbroken check cannot keep a copy of this file", path)
         return True
 
@@ -137,9 +211,12 @@ class ChangedFiles:
 
 
 class _Watcher:
-    """The audit hook of one process."""
+    """Lists the changes of one Python process, or else those of all processes of a trial."""
 
-    def __init__(self, trial: Trial, has_trained: Callable[[], bool]) -> None:
+    def __init__(
+        self, trial: Trial, has_trained: Callable[[], bool], *, is_python: bool = True
+    ) -> None:
+        self._is_python = is_python
         self._has_trained = has_trained
         self.files = ChangedFiles(trial.files)
         self._is_restart = not trial.copies
@@ -155,10 +232,6 @@ class _Watcher:
                 self.writing(args[0], destroys=bool(args[2] & os.O_TRUNC))
             case "sqlite3.connect":
                 self.writing(args[0], destroys=False)
-            case "os.system":
-                self._running(args[:1], None)
-            case "subprocess.Popen":
-                self._running(args[1], args[2])
             case "os.mkdir":
                 self._note(_located(args[0], args[2]), destroys=False)
             case "os.link" | "os.symlink":
@@ -166,45 +239,53 @@ class _Watcher:
             case "os.remove" | "os.rmdir":
                 self._note(_located(*args), destroys=True)
             case "os.rename":
-                old, new = _located(args[0], args[2]), _located(args[1], args[3])
-                below = map(str, Path(old).rglob("*")) if _is_folder(old) else ()
-                for path in (old, *below):
-                    self._note(path, destroys=True)
-                    self._note(new + path[len(old) :], destroys=True)
+                self._renaming(_located(args[0], args[2]), _located(args[1], args[3]))
+
+    def system_call(self, changes: list[tracer.Change]) -> None:
+        """Handle a call that `system_calls.py` holds."""
+        action, path, flags = changes[-1]
+        if action == "replaced":
+            self._renaming(_located(changes[0].path, None), _located(path, None))
+        elif action != "opened":
+            self._note(_located(path.rstrip(os.sep), None), destroys=action == "removed")
+        elif self._is_listed(path := os.path.realpath(path)):
+            self._note(path, destroys=bool(flags & os.O_TRUNC))
+            self.files.before_update(path, appends=bool(flags & os.O_APPEND))
+
+    def is_wanted(self, change: tracer.Change) -> bool:
+        """Return False for a call without effect, such as a `mkdir` by the holder of our lock."""
+        is_failing = change.action == "created" and os.path.lexists(change.path)
+        return not is_failing and self._is_listed(change.path)
+
+    def _is_listed(self, path: str) -> bool:
+        """Return False for a path that is ours, a library's or a device."""
+        if path.startswith(self._ours) or is_of_kind(path, Kind.LIBRARY) or not is_recordable(path):
+            return False
+        return path.startswith(self._working) or not is_of_kind(path, Kind.RUNTIME)
 
     def writing(self, file: Any, *, destroys: bool) -> None:
         """List a file that is about to be written. A descriptor is ignored."""
         if isinstance(file, str | bytes | os.PathLike):
             self._note(os.path.realpath(os.fsdecode(file)), destroys=destroys)
 
-    def _running(self, command: Iterable[Any], folder: Any) -> None:
-        """Keep the files that a command names, also as `cp best.pt out/` does."""
-        words = _WORD.findall(" ".join(map(os.fsdecode, command)))
-        named = [os.path.realpath(Path(os.fsdecode(folder or ""), word)) for word in words]
-        files = list(filter(os.path.isfile, named))
-        folders = filter(os.path.isdir, named)
-        files += [os.path.join(one, os.path.basename(file)) for one in folders for file in files]
-        for path in files:
-            if os.path.isfile(path) and os.access(path, os.W_OK) and _may_be_result(path):
-                self._note(path, destroys=True, is_written=False)
+    def _renaming(self, old: str, new: str) -> None:
+        below = map(str, Path(old).rglob("*")) if _is_folder(old) else ()
+        for path in (old, *below):
+            self._note(path, destroys=True)
+            self._note(new + path[len(old) :], destroys=True)
 
-    def _note(self, path: str, *, destroys: bool, is_written: bool = True) -> None:
-        """List a path, unless it is ours, a library's or a device."""
+    def _note(self, path: str, *, destroys: bool) -> None:
         thread = threading.get_ident()
-        if (
-            thread in self._busy_threads
-            or path.startswith(self._ours)
-            or is_of_kind(path, Kind.LIBRARY)
-        ):
+        if thread in self._busy_threads or not self._is_listed(path):
             return
-        if not path.startswith(self._working) and is_of_kind(path, Kind.RUNTIME):
-            return
-        if is_written and is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED):
+        if self._is_python and is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED):
             PROGRESS.events.add("save")
         self._busy_threads.add(thread)
         try:
-            is_output = is_written and (self._is_restart or self._has_trained())
-            self.files.before_change(path, destroys=destroys, is_output=is_output)
+            is_output = self._is_restart or self._has_trained()
+            self.files.before_change(
+                path, destroys=destroys, is_output=is_output, is_python=self._is_python
+            )
         finally:
             self._busy_threads.discard(thread)
 
@@ -218,6 +299,14 @@ def watch_files(trial: Trial, has_trained: Callable[[], bool]) -> None:
     if _watcher is None and trial.files:
         _watcher = _Watcher(trial, has_trained)
         sys.addaudithook(_watcher.audit)
+
+
+def watching_command(trial: Trial) -> contextlib.AbstractContextManager[ThreadPoolExecutor]:
+    """Return a context with the thread that must start a trial's command."""
+    if not trial.files:
+        return ThreadPoolExecutor(1)
+    watcher = _Watcher(trial, Path(trial.directory, RUN).exists, is_python=False)
+    return holding_changes(watcher.is_wanted, watcher.system_call)
 
 
 def before_native_save(file: Any) -> None:
@@ -245,12 +334,6 @@ def _take_out(writes: list[_Rows]) -> None:
         file.seek(start)
         file.write(b"".join(others))
         file.truncate()
-
-
-def _may_be_result(path: str) -> bool:
-    """A large file with another name is taken for an input, which would be slow to copy."""
-    is_small = os.path.getsize(path) <= SMALL_BYTES and not os.access(path, os.X_OK)
-    return is_small or is_of_kind(path, Kind.CHECKPOINT, Kind.SERIALISED)
 
 
 def _has_same_bytes(path: str, other: str) -> bool:

@@ -1,8 +1,9 @@
 """List the files that the launcher backs up: the job's recorded outputs, and the files beside them.
 
 If Python has written `out/train.log`, then `out` is an *output folder*, and a new `out/model.bin`
-is probably the job's too, although native code or a child process wrote it. What those write
-elsewhere is not listed, because it cannot be told from another job's files.
+is probably the job's too, although native code or a child process wrote it. A new file directly in
+the working directory is listed too. What those write elsewhere is not, because a search for it
+would have no end.
 
 The *set-up* is the script's code before a training, which each restart runs again.
 """
@@ -100,10 +101,14 @@ class KnownFiles:
 
         Args:
             skipped: Folders to leave out.
-            since_s: Leave out all files that are older than this.
+            since_s: Leave out all files that are older than this, and all unrecorded ones in the
+                working directory.
         """
         found: dict[str, os.stat_result] = {}
-        for path, status in self._candidates(skipped):
+        candidates = self._candidates(skipped)
+        if not since_s:
+            candidates = itertools.chain(candidates, self._in_working_folders())
+        for path, status in candidates:
             is_file = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
             # A lock that is released during the set-up must not be put back after it.
             is_lock = is_of_kind(path, Kind.LOCK) and status.st_size <= MAX_LOCK_BYTES
@@ -143,6 +148,16 @@ class KnownFiles:
                     yield path, status
                 elif not is_of_kind(os.sep + os.path.basename(path), Kind.LIBRARY, Kind.TRACKER):
                     waiting.append(path)
+
+    def _in_working_folders(self) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield what a shell's `> scores.txt` may have made. Code and hidden files are left out."""
+        for path in (path for folder in self._working for path in _listed(folder)):
+            is_wanted = not (
+                os.path.basename(path).startswith(".") or path.endswith((".py", ".sh"))
+            )
+            status = status_of(path) if is_wanted else None
+            if status is not None and status.st_mtime >= self._since_s - CLOCK_SKEW_S:
+                yield path, status
 
     def _is_from_set_up(self, path: str) -> bool:
         return not self.is_from_steps(path)

@@ -33,10 +33,13 @@ from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
 MAX_LOGS = 1024
-"""A rank follows the logs that it has opened last. The others may get a step twice."""
+"""Beyond so many logs, a snapshot leaves out those that were not opened since the one before.
+
+Such a log is followed again from its next row on.
+"""
 
 MAX_WRITTEN_WHOLE = 64
-"""Beyond so many followed files, those that were written whole and closed are forgotten."""
+"""After so many new files, those that were written whole and closed are forgotten."""
 
 MAX_CUT_BYTES = 64 << 20
 """More than this is data, not the rows of repeated steps. It is left as it is."""
@@ -67,9 +70,12 @@ class _Log:
     files: weakref.WeakSet[IO[Any]] = field(default_factory=weakref.WeakSet)
     recorded_section: int = -1
     """-1 until the file is known to be a log."""
+    is_recent: bool = True
+    """It has been opened since the last snapshot."""
 
     def add(self, file: IO[Any]) -> None:
         """Add a file object, and forget the closed ones."""
+        self.is_recent = True
         # Another thread's `flush` may be reading the old set.
         self.files = weakref.WeakSet([*(one for one in self.files if not one.closed), file])
 
@@ -126,6 +132,7 @@ class Logs:
         self._storage = storage
         self._is_replaying = is_replaying
         self._logs: dict[str, _Log] = {}
+        self._maybe_no_logs: list[str] = []
         self._earlier: dict[str, list[Appended]] = {}
         """For each log of the earlier starts, the offsets at which they began to append."""
         for line in history.lines:
@@ -208,13 +215,14 @@ class Logs:
         """Begin to follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
-        if log is None and len(self._logs) >= MAX_WRITTEN_WHOLE:
-            self._make_room()
+        if log is None and len(self._maybe_no_logs) >= MAX_WRITTEN_WHOLE:
+            self._forget_written_whole()
         is_rewritten = not appends or self.tallies.has_shrunk(path, size)
         if log is not None and log.recorded_section >= 0 and is_rewritten and is_training(section):
             self._storage.add(Rewritten(path, step))
         if log is None or not appends:
             log = _Log()
+            self._maybe_no_logs.append(path)
         log.add(file)
         self.tallies.count(path, file, size, appends=appends)
         self._logs[path] = log
@@ -260,14 +268,12 @@ class Logs:
         cast(TextIO, file).buffer.write(text[:size])
         file.flush()
 
-    def _make_room(self) -> None:
-        """Stop following the files that are no logs, and the oldest log if there are too many."""
-        for path, log in list(self._logs.items()):
-            if log.recorded_section < 0 and log.is_closed:
+    def _forget_written_whole(self) -> None:
+        """Stop following the files that have turned out to be no logs."""
+        paths, self._maybe_no_logs = self._maybe_no_logs, []
+        for path in paths:
+            if (log := self._logs.get(path)) and log.recorded_section < 0 and log.is_closed:
                 self._forget(path)
-        if len(self._logs) >= MAX_LOGS:
-            closed = (path for path, log in list(self._logs.items()) if log.is_closed)
-            self._forget(next(closed, next(iter(self._logs))))
 
     def _forget(self, path: str) -> None:
         self._logs.pop(path, None)
@@ -281,8 +287,12 @@ class Logs:
         lengths = []
         for path, log in list(self._logs.items()):
             positions = log.flush()
-            found = _status(path) if positions or log.recorded_section >= 0 else None
-            if found is None:  # written whole, or removed
+            is_wanted = log.is_recent or len(self._logs) <= MAX_LOGS
+            log.is_recent = False
+            found = (
+                _status(path) if positions or (is_wanted and log.recorded_section >= 0) else None
+            )
+            if found is None:  # written whole, removed or idle
                 self._forget(path)
                 continue
             if positions and log.recorded_section != section:

@@ -41,11 +41,11 @@ _ENTRY = 1
 _ALL_THREADS = 0x40000000
 _AT_FDCWD = -100
 _PATH_MAX = 4096
-_WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 MACHINES = ("x86_64", "aarch64")
 
-_CALLS = {
+CALLS = {
     # The number on each machine, and what the arguments are.
     "open": (2, None, "opened flags"),
     "creat": (85, None, "opened"),
@@ -84,10 +84,14 @@ _libc.ptrace.argtypes = [ctypes.c_long] * 4
 
 
 class Change(NamedTuple):
-    """What a call does to a path: "opened", "removed", "replaced" or "created"."""
+    """What a call does to a path: "opened", "removed", "replaced" or "created".
+
+    The `flags` are those of `open`. Other calls have all of `WRITING`.
+    """
 
     action: str
     path: str
+    flags: int = WRITING
 
 
 class Permissions:
@@ -146,7 +150,7 @@ class Tracer:
         self._orders = orders
         self._has_answer = False
         column = MACHINES.index(os.uname().machine)
-        self._calls = {row[column]: row[2].split() for row in _CALLS.values()}
+        self._calls = {row[column]: row[2].split() for row in CALLS.values()}
         self._info = ctypes.create_string_buffer(_SYSCALL_INFO.size)
         self._threads: set[int] = set()
         self._held: set[int] = set()
@@ -225,7 +229,7 @@ class Tracer:
             return ""
         self._read_allowed()
         try:
-            for change in _changes(thread, self._calls[number], arguments):
+            for change in changes_of(thread, self._calls[number], arguments):
                 if not self._permissions.permits(change):
                     return change.path
         except (OSError, OverflowError):
@@ -259,12 +263,13 @@ def has_data(descriptor: int) -> bool:
     return any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
 
 
-def _changes(thread: int, roles: list[str], arguments: list[int]) -> list[Change]:
+def changes_of(thread: int, roles: list[str], arguments: list[int]) -> list[Change]:
+    """Decode a call in which a thread is stopped. Raises OSError if its memory cannot be read."""
     given = dict(zip(roles, arguments, strict=False))
-    flags = given.get("flags", _WRITING)
+    flags = given.get("flags", WRITING)
     if "how" in given:
         flags = int.from_bytes(_read_memory(thread, given["how"], 8), sys.byteorder)
-    if not flags & _WRITING or flags & os.O_TMPFILE == os.O_TMPFILE:
+    if not flags & WRITING or flags & os.O_TMPFILE == os.O_TMPFILE:
         return []
     changes = []
     folder = _AT_FDCWD
@@ -276,7 +281,7 @@ def _changes(thread: int, roles: list[str], arguments: list[int]) -> list[Change
             if not os.path.isabs(path):
                 link = "cwd" if folder == _AT_FDCWD else f"fd/{folder}"
                 path = os.path.join(os.readlink(f"/proc/{thread}/{link}"), path)
-            changes.append(Change(role, path))
+            changes.append(Change(role, path, flags))
     return changes
 
 

@@ -705,3 +705,13 @@ def test_I27_a_buffer_that_a_repeated_epoch_creates_if_missing_is_put_back(job, 
             file.write(b"\0again")
         job.train(2)
     assert files() == {"buffer": b"\0first"} and named(job) == {b"\0again"}
+
+
+def test_what_a_shell_has_written_in_the_working_directory_outlasts_a_set_up(job):
+    for first in (0, 2):
+        with job.start():
+            natively(job, Path("scores.txt").write_text, "")
+            job.train(first)
+            for step in job.steps(2):
+                natively(job, append, "scores.txt", step)
+    assert b"1\n2\n" in named(job)

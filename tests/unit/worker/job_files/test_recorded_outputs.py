@@ -352,3 +352,15 @@ def test_a_set_up_saves_step_0_again_through_a_temporary_folder(job):
             assert os.listdir("out/step0") == ["model"]
             job.train()
     assert files() == {"out/step0/model/weights": "initial"}
+
+
+def test_each_of_more_logs_than_the_limit_has_each_step_once(job, monkeypatch):
+    monkeypatch.setattr("unbroken.worker.job_files.logs.MAX_LOGS", 4)
+    monkeypatch.setattr("unbroken.worker.job_files.logs.MAX_WRITTEN_WHOLE", 2)
+    for first, last in ((0, 4), (2, 5)):
+        with job.start():
+            job.train(first)
+            for step in job.steps(last):
+                for number in range(10):
+                    append(f"rows-{number}", step)
+    assert [text.split() for text in files().values()] == [list("12345")] * 10
