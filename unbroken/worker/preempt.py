@@ -155,7 +155,7 @@ class StopRequest:
             return Signalled(self.name, is_direct=not self._is_orphan)
         if launch.is_stopping or launch.restart:
             return Signalled(launch.stop_signal or self.name)
-        is_alone = environment("WORLD_SIZE", "1") == "1"  # whoever ends it means the job
+        is_alone = environment("WORLD_SIZE", "1") == "1"  # a signal to it is meant for the job
         is_replaced = launch.replaces_only_worker if is_alone else launch.replaces_signalled
         return Signalled(self.name, is_direct=True, is_replaced=is_replaced)
 

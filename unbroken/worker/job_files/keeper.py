@@ -80,6 +80,10 @@ NOT_KEPT = (
     "{files} cannot be kept while the set-up runs again, because the file system is full or has no "
     "hard links. Free some space. If the script leaves existing files alone, set {allowing}"
 )
+TOO_MANY = (
+    "the job's output folders have over {limit:,} files, which cannot be kept while the set-up "
+    "runs again. If the script leaves existing files alone, set {allowing}"
+)
 LOST = (
     "the repeated set-up has removed or overwritten {files}, which could not be kept. Make the "
     "script leave an existing file alone, and start the command again to train on"
@@ -151,6 +155,9 @@ class FileKeeper:
         self._settle_abandoned()
         self._join_closed(in_use)
         found = files.find({self._store, *self._skipped})
+        advice = allowing(Permission.OVERWRITTEN)
+        if is_strict and not files.is_complete:
+            raise Refused(TOO_MANY.format(limit=MAX_FILES, allowing=advice))
         for path in in_use:
             found.pop(path, None)
         backup = self._backup = VersionStore(self._new_folder())
@@ -167,10 +174,7 @@ class FileKeeper:
         failed = backup.add(map(_with_digest, _described(backup, found, files)), only_linked)
         if is_strict and (results := [kept.path for kept in failed if kept.is_result]):
             self.settle(Comparison(is_repeat=False, open_files=in_use))
-            advice = allowing(Permission.OVERWRITTEN)
             raise Refused(NOT_KEPT.format(files=_first_and_count(results), allowing=advice))
-        if not files.is_complete:
-            self._say(f"WARNING: only {MAX_FILES:,} files are kept while the set-up runs again")
 
     def put_back_removed(self) -> None:
         """Put back the job's own files that the set-up has removed, without waiting for `settle`.
@@ -296,7 +300,8 @@ class FileKeeper:
         """Secure a file that the job's Python code is about to remove.
 
         A large training output is copied. What was written since `launched_s` is put back after a
-        repeated set-up, whoever wrote it, because the first set-up had no such file to remove.
+        repeated set-up, even if another process wrote it, because the first set-up had no such file
+        to remove.
         """
         if self._backup is not None and (newer := self._backup.files.get(path)):
             is_own = newer.is_own or newer.mtime_ns >= launched_s * 1e9

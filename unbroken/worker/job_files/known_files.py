@@ -23,7 +23,7 @@ from unbroken.worker.job_files.locks import MAX_LOCK_BYTES
 from unbroken.worker.job_files.versions import CLOCK_SKEW_S, below, status_of
 from unbroken.worker.record.entries import Appended, Entry, Output, is_training
 
-MAX_FILES = 100_000
+MAX_FILES = 1_000_000
 
 _OF_A_RUN = ("run.json", "writer.json")
 """A folder with both of these files is a run folder."""

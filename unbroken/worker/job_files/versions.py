@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import heapq
 import itertools
 import os
 import shutil
@@ -39,6 +40,9 @@ SIDE_PREFIX = ".unbroken-kept-"
 SMALL_BYTES = 16 << 20
 COPIED_BYTES = 128 << 20
 """Files up to the first size are copied, the smallest first, up to this total."""
+
+MAX_COPIES = 2000
+"""Further small files are linked if that is possible, which is ten times as quick."""
 
 STREAM_BYTES = 8 << 30
 """The total for files that the job keeps open. A set-up opens them again, and may empty them."""
@@ -206,11 +210,19 @@ class VersionStore:
         left = {False: min(spare, COPIED_BYTES), True: min(spare, STREAM_BYTES)}
         failed = []
         held = 0
+        copied = heapq.nlargest(
+            MAX_COPIES,
+            (kept for kept in files if kept.path not in prefers_link),
+            key=lambda kept: (kept.is_stream, kept.is_own, -kept.mtime_ns),
+        )
+        may_copy = {kept.path for kept in copied}
         for kept in files:
+            if self._is_lasting and kept.path not in may_copy:
+                continue
             held += kept.size
             if self._is_lasting and held > spare_bytes(os.path.dirname(kept.copy)):
                 continue
-            if kept.path in prefers_link and link(kept.path, kept.copy):
+            if kept.path not in may_copy and link(kept.path, kept.copy):
                 continue
             fits = kept.size <= left[kept.is_stream]
             is_copied = kept.size <= SMALL_BYTES or (kept.is_stream and not self._is_lasting)

@@ -22,7 +22,7 @@ import msgspec
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.host.os import forget_pages
 from unbroken.core.limits import MAX_RANKS_READ
-from unbroken.core.ports import Tier
+from unbroken.core.ports import SystemClock, Tier
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.entries import (
     Before,
@@ -39,6 +39,8 @@ from unbroken.worker.standby.parking import parking
 FOLDER = ".launch"
 
 _CONTENTS = "contents"
+SHARE_PAUSE_S = 0.02
+
 JOURNAL = ".jsonl"
 _TALLIES = ".tallies"
 _replace = os.replace
@@ -68,6 +70,7 @@ class Storage:
         self._seems_whole = True
         self._shared_contents: set[str] = set()
         self.is_sharing = False
+        self._has_sharer = threading.Lock()
         self._sharing = threading.Lock()
         self._is_share_due = False
 
@@ -250,12 +253,23 @@ class Storage:
         A step must not wait for the run's storage.
         """
         self.is_sharing = True
-        if not self._is_share_due:
-            self._is_share_due = True
+        self._is_share_due = True
+        if self._has_sharer.acquire(blocking=False):
             with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
                 threading.Thread(
-                    target=self.share, name="unbroken-launch-record", daemon=True
+                    target=self._share_while_due, name="unbroken-launch-record", daemon=True
                 ).start()
+
+    def _share_while_due(self) -> None:
+        """The pause lets a step that creates a thousand files cause a few writes only."""
+        while True:
+            try:
+                self.share()
+                SystemClock().sleep(SHARE_PAUSE_S)
+            finally:
+                self._has_sharer.release()
+            if not (self._is_share_due and self._has_sharer.acquire(blocking=False)):
+                return
 
     def share(self) -> None:
         """Copy the new entries of this round to the run folder.
@@ -265,12 +279,12 @@ class Storage:
         from unbroken.store.copies.launch_damage import sealed_line
         from unbroken.store.paths import RUN
 
+        self._is_share_due = False
         with (
             self._sharing,
             contextlib.suppress(OSError, UnbrokenError),
             open(self._journal, "rb") as file,
         ):
-            self._is_share_due = False
             if self._tier is None or self.is_paused:
                 return
             file.seek(self._shared_bytes)

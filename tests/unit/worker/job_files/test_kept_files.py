@@ -715,3 +715,20 @@ def test_what_a_shell_has_written_in_the_working_directory_outlasts_a_set_up(job
             for step in job.steps(2):
                 natively(job, append, "scores.txt", step)
     assert b"1\n2\n" in named(job)
+
+
+def test_files_beyond_the_number_of_copies_are_kept_as_links(job, monkeypatch):
+    monkeypatch.setattr(versions, "MAX_COPIES", 1)
+    clears_and_trains(job, 0, 4)
+    before = files()
+    clears_and_trains(job, 4, 4)
+    assert files() == before
+
+
+def test_a_restart_stops_if_there_are_too_many_files_to_keep(job, monkeypatch):
+    monkeypatch.setattr("unbroken.worker.job_files.known_files.MAX_FILES", 3)
+    clears_and_trains(job, 0, 4)
+    before = files()
+    with pytest.raises((Refused, SystemExit)):
+        clears_and_trains(job, 4, 4)
+    assert files() == before
