@@ -124,6 +124,10 @@ class Runner(contextlib.ExitStack):
     def _follow_remedy(self, trial, program, reasons, folder):
         """A refusal counts only if the job finishes once a person has done what it says."""
         program, variables = after_remedy(program, reasons[0])
+        if "driver_skips_done" in program.names and "remove that check" in reasons[0]:
+            variables = {}  # without its marks, the driver skips nothing
+            for mark in folder.glob("attached/work/out/*/done"):
+                mark.unlink()
         plain, _ = self.plain(program, folder / "plain")
         got = trial.launch_again(program, variables)
         verdict, found = judge(plain, got, program.merged("compare"))

@@ -56,8 +56,12 @@ class Kind(enum.IntEnum):
     """The initial weights or the data."""
     SPLIT = 4
     """Other rows of the same data, among which are probably those that were held out."""
-    LENGTH = 5
-    """Under half as many samples, or over twice as many, as if a disk were not mounted."""
+    DATA = 5
+    """Data with which even a restart must not go on.
+
+    It has edited rows, an order that the saved position does not fit, or under half or over twice
+    as many samples, as if a disk were not mounted.
+    """
     WORK = 6
     """The same command has called a finished training's function with other numbers."""
 
@@ -141,7 +145,7 @@ def lacking(progress: Progress, differences: Sequence[Difference], start: Start)
         if kind is Kind.WORK:
             needed.add(Permission.ARGUMENTS)
             continue
-        if kind is Kind.LENGTH:
+        if kind is Kind.DATA:
             needed.add(Permission.DATA)
         if start.is_guess and kind >= Kind.HYPERPARAMETER and start.reason != StartReason.RESTART:
             needed.add(Permission.ARGUMENTS)

@@ -5,8 +5,8 @@ code after the training need not wait, unless it opens a run.
 
 A script that relies on our saves has no other copy of its result. If its last checkpoint cannot be
 written, the job waits as in any outage, and then exits with 5. So does any job whose last
-checkpoint does not reach `copy_to`, because the node's disk may go with the job. It waits for that
-at its exit.
+checkpoint is a milestone, or does not reach `copy_to`, because the node's disk may go with the job.
+It waits for those at its exit, when the script has saved its own model.
 """
 
 from __future__ import annotations
@@ -133,13 +133,17 @@ class Ending:
             self._leave_to_exit(link)
             return
 
-        self._require_stored(link, timeout_s)
+        is_optional = may_train_plain(self._settings.directory)
+        if not is_optional:
+            self._require_stored(link, timeout_s)
         self._wait_for_checkpoint(timeout_s)
         self._checkpointer.protection.review(step, last=True)
         lack = self._wait_for_upkeep(link, timeout_s)
         self._checkpointer.journal.end()
         if lack:
             logger.warning(lack)
+        last = self._snapshots.pending
+        if lack or (is_optional and last and last.milestone and not link.has_committed(*last)):
             self._leave_to_exit(link)
 
     def _leave_to_exit(self, link: AgentClient) -> None:
@@ -159,7 +163,7 @@ class Ending:
             return
         problem = checkpointer.protection.problem if checkpointer.num_unsaved else None
         is_awaited = self._is_first_rank and last is not None and not link.has_committed(*last)
-        if not (problem or is_awaited) or may_train_plain(self._settings.directory):
+        if not (problem or is_awaited):
             return
         if problem is not None:
             raise _not_stored(f"its last step is not saved: {problem.reason}")
@@ -191,8 +195,10 @@ class Ending:
         return link.lost is None and (is_retried or not link.knows_outcome(*pending))
 
     def _wait_until_stored(self, link: AgentClient) -> None:
-        self._require_stored(link, PERSIST_TIMEOUT_S)
-        link.settle(self._snapshots.pending, PERSIST_TIMEOUT_S, aloud=False)
+        last = self._snapshots.pending
+        if (last and last.milestone) or not may_train_plain(self._settings.directory):
+            self._require_stored(link, PERSIST_TIMEOUT_S)
+        link.settle(last, PERSIST_TIMEOUT_S, aloud=False)
 
     def _wait_at_exit(self, link: AgentClient, is_exit: bool) -> None:
         """If the process opens the run again instead, its agent goes on copying."""

@@ -16,6 +16,8 @@ import re
 import sysconfig
 from collections.abc import Callable, Iterator
 
+from unbroken.core.launch.timestamps import without_time
+
 _NOT_A_FILE = ("/proc/", "/sys/", "/dev/fd/", "/dev/std", "/dev/null", "/dev/tty", "/dev/pts/")
 _SYSTEM = ("/etc/", "/usr/share/", "/usr/lib/", os.path.join(sysconfig.get_path("stdlib"), ""))
 _LIBRARY = re.compile(
@@ -77,6 +79,8 @@ class Kind(enum.Enum):
 
     It is hidden from a restart even if the set-up has saved it, or the script would resume from it.
     """
+    OF_ONE_LAUNCH = enum.auto()
+    """It ends in a number or has a time, so a script that finds it may choose another name."""
     LOCK = enum.auto()
     """It may be a lock that is taken by creating the path, and released by removing it."""
     STREAM = enum.auto()
@@ -94,6 +98,9 @@ _RULES: dict[Kind, Callable[[str], object]] = {
     Kind.ONE_STEP: _OF_ONE_STEP.search,
     Kind.FLAG: lambda path: os.path.splitext(path)[1] in ("", ".flag", ".marker", ".once"),
     Kind.STEP_0: _OF_STEP_0.search,
+    Kind.OF_ONE_LAUNCH: lambda path: (
+        path[-1:].isdigit() or without_time(name := os.path.basename(path)) != name
+    ),
     Kind.LOCK: _LOCK.search,
     Kind.STREAM: lambda path: path.endswith((".bin", ".h5", ".msgpack", ".pkl", ".tar")),
 }

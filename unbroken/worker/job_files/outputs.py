@@ -232,7 +232,9 @@ class Outputs:
 
         # Inner folders come first, because an outer one is a cache if it holds one.
         for path in sorted(of_set_up, key=len, reverse=True):
-            is_output = path in with_results or self._hides_caches
+            # Before any training, only its name shows that `out/exp3` is for this launch's results.
+            is_named_anew = not self._has_trained and is_of_kind(path, Kind.OF_ONE_LAUNCH)
+            is_output = path in with_results or self._hides_caches or is_named_anew
             if of_set_up[path].is_folder and (is_output or not self._holds_cache(path)):
                 self.hidden.add(path)
         for path in descriptions:

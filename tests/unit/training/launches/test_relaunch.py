@@ -16,6 +16,7 @@ import unbroken
 from tests.rigs.commands import run_command
 from tests.rigs.paths import ROOT
 from tests.rigs.recorded import RecordedJob
+from tests.rigs.scripts_in_process import Script
 from tests.rigs.tiny_run import end_agent
 from unbroken.core.options.permissions import EVERYTHING, Permission
 from unbroken.core.ports import arm
@@ -30,6 +31,7 @@ from unbroken.same_training.settings import (
     read_launches,
     trained_by,
 )
+from unbroken.training.session import ending
 from unbroken.worker.start_reason import StartReason
 
 pytestmark = pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
@@ -364,5 +366,26 @@ def test_a_last_save_waits_for_an_outage_and_then_fails_the_job(
         with contextlib.nullcontext() if num_failures == 3 else pytest.raises(unbroken.GaveUp):
             train(driver, tmp_path / "run", steps=1)
         assert unbroken.open(tmp_path / "run").steps()[-1].step == (num_failures == 3)
+    finally:
+        arm("drain.written", None)
+
+
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
+@pytest.mark.parametrize("is_milestone", [False, True])
+def test_an_attached_job_fails_at_its_exit_only_for_a_last_milestone(
+    tmp_path, runtime, monkeypatch, is_milestone
+):
+    def refuse_write():
+        if script.num_updates == 2:
+            raise ValueError("this cannot be written")
+
+    monkeypatch.setenv("UNBROKEN_MILESTONE_EVERY", "2" if is_milestone else "9")
+    script = Script(tmp_path, "for step in range(2):\n    update(torch.randn(4, 8))")
+    arm("drain.written", refuse_write)
+    try:
+        assert script.attached() is not None
+        with pytest.raises(unbroken.GaveUp) if is_milestone else contextlib.nullcontext():
+            for _, key in list(ending._waits):
+                ending.finish_last_write(key, is_exit=True)
     finally:
         arm("drain.written", None)

@@ -9,12 +9,15 @@ import pytest
 import torch
 from torch.utils.data import Dataset, Subset, TensorDataset
 
+from unbroken.core.options.permissions import Permission
 from unbroken.core.ports import SystemClock
 from unbroken.data.split import SplitChange
+from unbroken.same_training.rule import Progress, Start, lacking
 from unbroken.state.flatten import flatten
 from unbroken.training.own_loops.identity import data as rows
 from unbroken.training.own_loops.identity import job
 from unbroken.training.own_loops.identity.weights import judge_weights, sketch_weights
+from unbroken.worker.start_reason import StartReason
 
 
 def tokens(seed=0, num=200):
@@ -226,7 +229,10 @@ def test_a_restart_compares_all_rows_of_small_data(monkeypatch):
     edited = [row | {"label": 5} if number == 7 else row for number, row in enumerate(tokens())]
     alone = SimpleNamespace(rank=0, share=lambda value, kind: [value])
     assert not check(tokens()).compare(stored, 3, SplitChange({}, {}), alone)
-    assert check(edited).compare(stored, 3, SplitChange({}, {}), alone)
+    for other in (edited, tokens()[::-1]):
+        differences = check(other).compare(stored, 3, SplitChange({}, {}), alone)
+        restart = Start(reason=StartReason.RESTART)
+        assert lacking(Progress.UNFINISHED, differences, restart) == {Permission.DATA}
 
 
 def test_a_filter_of_a_table_amends_it_and_a_split_after_that_is_another_one():

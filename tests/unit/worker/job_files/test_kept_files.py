@@ -732,3 +732,14 @@ def test_a_restart_stops_if_there_are_too_many_files_to_keep(job, monkeypatch):
     with pytest.raises((Refused, SystemExit)):
         clears_and_trains(job, 4, 4)
     assert files() == before
+
+
+def test_a_first_set_up_that_has_failed_gets_its_numbered_folder_again(job):
+    for has_failed in (False, True):
+        with job.start():
+            out = next(f"out/{n}" for n in range(9) if not os.path.exists(f"out/{n}"))
+            os.makedirs(out)
+            natively(job, Path(out, "metrics.db").touch)
+            if has_failed:
+                job.train()
+    assert list(files()) == ["out/0/metrics.db"]

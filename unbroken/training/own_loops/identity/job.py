@@ -175,7 +175,12 @@ class JobCheck:
             )
         self.end()
 
-        differences = [Difference(Kind.JOB, text) for text in found.certain]
+        differences = []
+        is_known = found.of_data in ("edited", "shuffled") and not change.is_resized
+        if self.is_restart and self.may_refuse and is_known:
+            differences.append(Difference(Kind.DATA, _DATA_MESSAGES[found.of_data]))
+            found = Findings(of_data=found.of_data)
+        differences += [Difference(Kind.JOB, text) for text in found.certain]
         differences += [Difference(Kind.DOUBTFUL, text) for text in found.possible]
         if found.of_data == "resplit":
             differences.append(Difference(Kind.SPLIT, _DATA_MESSAGES["resplit"]))
@@ -263,7 +268,7 @@ def _other_length(change: SplitChange, of_data: data.Verdict) -> Difference:
     before, now = (int(side.get("num_samples", -1)) for side in (change.before, change.now))
     text = f"the training data has {now:,} samples (was {before:,})"
     if 2 * min(before, now) < max(before, now):
-        return Difference(Kind.LENGTH, text)
+        return Difference(Kind.DATA, text)
     return Difference(Kind.HYPERPARAMETER if of_data == "amended" else Kind.JOB, text)
 
 
