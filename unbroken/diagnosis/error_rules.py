@@ -25,6 +25,7 @@ class Rule(NamedTuple):
     broken: Part = ""
 
 
+ASSERTION_TRIGGERED = r"device-side assert triggered|(cuda|hip)ErrorAssert\b|CUDA_ERROR_ASSERT\b"
 SHARED_MEMORY = (
     r"of shared memory|insufficient shared memory|shared memory segment|(write to|"
     r"allocate).*</torch_|/dev/shm/.*(space|size)"
@@ -203,7 +204,7 @@ _DEVICE = (
     ),
     Rule("node", r"Failed to bind NVLink SHARP"),  # Fabric Manager or the NVSwitches
     Rule("script", KERNEL_ASSERTION.pattern),
-    Rule("script", r"device-side assert triggered|(cuda|hip)ErrorAssert\b|CUDA_ERROR_ASSERT\b"),
+    Rule("script", ASSERTION_TRIGGERED),
     Rule("script", r"Assertion `.*` failed\.$", context=r"CUDA|HIP|[cC]uda|block: \["),
     *(Rule(kind, "|".join(texts), _RUNTIME) for kind, texts in _CUDA_TEXTS.items()),
     Rule(

@@ -708,10 +708,11 @@ FP8_SCALES = Declaration(
 OPTIMIZER_HOOKS = Declaration(
     Feature.RUN,
     "register_optimizer_step_{pre,post}_hook register_step_{pre,post}_hook",
-    "See each update, scale its learning rate if asked, and hold it until a snapshot has left "
-    "the device.",
+    "See each update, scale its learning rate if asked, hold it until a snapshot has left the "
+    "device, and move restored state after a model that has moved.",
     ALWAYS,
-    registered_in="training/optimizer_hooks training/batch_scaling snapshot/capture/device_copy",
+    registered_in="training/optimizer_hooks training/batch_scaling snapshot/capture/device_copy "
+    "state/optimizer_state",
 )
 
 BUCKET_ORDER = Declaration(

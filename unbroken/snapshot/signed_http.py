@@ -177,7 +177,7 @@ class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
     timeout = REPLY_TIMEOUT_S
-    error_message_format = ""
+    error_message_format = server_version = sys_version = ""
     server: Any
     _answer: Answer | None = None
 

@@ -281,6 +281,8 @@ class OptimizerState:
         for path in states:
             _state_of(self._members[path]).clear()
         self._assign(groups, states)
+        for path in states:
+            _follow_parameters(self._members[path])
         own = self._pointer("", "own")
         if own in pieces or self.has_load_code:
             current = self._optimizer.state_dict()
@@ -452,13 +454,8 @@ class OptimizerState:
         return self._left[name]
 
     def _read_state(self, pieces: Pieces, path: str) -> dict[Any, Any]:
-        groups, top = self._members[path].param_groups, self._pointer(path, "state")
-        step_on_device = {
-            id(p)
-            for group in groups
-            if group.get("capturable") or group.get("fused")
-            for p in group["params"]
-        }
+        top = self._pointer(path, "state")
+        step_on_device = _with_step_on_device(self._members[path])
         found: dict[Any, Any] = {}
         member, names = self._members[path], Builder(pieces).keys(top)
         owners = {f"{top}/{pointers.token(name)}": self._parameters[name] for name in names}
@@ -614,6 +611,42 @@ def _num_entries(state: Any) -> int:
     if set(map(type, state.values())) <= {dict}:
         return sum(map(len, state.values()))
     return sum(len(values) if isinstance(values, dict) else 1 for values in state.values())
+
+
+def _follow_parameters(optimizer: Optimizer) -> None:
+    """Move restored state to its parameter's device at the next update.
+
+    A script may call `model.to("cuda")` only inside its loop. The first attempt then made the state
+    on the GPU, whereas the restore has found the parameters on the host.
+    """
+    on_host = [
+        one for one in _state_of(optimizer) if type(one) is torch.nn.Parameter and one.is_cpu
+    ]
+    if not on_host or not torch.cuda.is_available():
+        return
+
+    def move(*_: object) -> None:
+        if not on_host:
+            return
+        state = _state_of(optimizer)
+        with_step = _with_step_on_device(optimizer)
+        for parameter in (one for one in on_host if one in state and not one.is_cpu):
+            for key, value in state[parameter].items():
+                if key != "step" or id(parameter) in with_step:
+                    state[parameter][key] = _beside(parameter, value)
+        on_host.clear()  # torch does not let a hook remove itself
+
+    optimizer.register_step_pre_hook(move)
+
+
+def _with_step_on_device(optimizer: Optimizer) -> set[int]:
+    """Return the ids of the parameters whose step count is on their device, and not on the host."""
+    return {
+        id(parameter)
+        for group in optimizer.param_groups
+        if group.get("capturable") or group.get("fused")
+        for parameter in group["params"]
+    }
 
 
 def _beside(parameter: torch.Tensor, value: Any) -> Any:

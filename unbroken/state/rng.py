@@ -4,7 +4,7 @@ Inside a unit they depend only on (seed, step, unit). Outside, each rank has its
 state (I7).
 
 This covers Python's `random`, NumPy's legacy global state, and torch's default generators for the
-CPU and the run's device. Other generators must be passed in `extras`.
+CPU, the run's device and all other GPUs. Other generators must be passed in `extras`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,27 @@ from unbroken.core.order.streams import rank_seed, stream_seed
 
 def _device_module(device: torch.device) -> Any:
     return None if device.type == "cpu" else torch.get_device_module(device)
+
+
+def _read_gpus() -> torch.Tensor | None:
+    """Return the state of each GPU's generator, or None if the process uses no GPU.
+
+    `nn.DataParallel` and `device_map` draw on several. Reading one makes no context on its GPU.
+    """
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return None
+    states = [generator.get_state() for generator in torch.cuda.default_generators]
+    return torch.stack(states) if states else None
+
+
+def _write_gpus(states: torch.Tensor | None) -> None:
+    if states is not None and torch.cuda.is_available():
+        torch.cuda.init()  # type: ignore[no-untyped-call]  # a later one would apply the script's seed
+        for generator, state in zip(torch.cuda.default_generators, states, strict=False):
+            generator.set_state(state.clone())
+
+
+_Raw = tuple[Any, Any, torch.Tensor, torch.Tensor | None, torch.Tensor | None]
 
 
 class NumpyReader:
@@ -58,7 +79,7 @@ class RngState:
     def __init__(self, seed: int, device: torch.device) -> None:
         self.seed = seed
         self.device = device
-        self._own: tuple[Any, Any, torch.Tensor, torch.Tensor | None] | None = None
+        self._own: _Raw | None = None
         self._marked = self._raw()
         self._numpy = NumpyReader()
 
@@ -91,7 +112,7 @@ class RngState:
         if self._own is not None:
             own = self._own
             self._own = None
-            self._set_raw(*own)
+            self._set_raw(own)
 
     @contextmanager
     def aside(self) -> Iterator[None]:
@@ -100,21 +121,22 @@ class RngState:
         try:
             yield
         finally:
-            self._set_raw(*before)
+            self._set_raw(before)
 
-    def _set_raw(
-        self, python: Any, legacy: Any, cpu: torch.Tensor, device: torch.Tensor | None
-    ) -> None:
+    def _set_raw(self, raw: _Raw) -> None:
+        python, legacy, cpu, device, gpus = raw
         random.setstate(python)
         np.random.set_state(legacy)
         torch.set_rng_state(cpu)
+        _write_gpus(gpus)
         if device is not None:
             _device_module(self.device).set_rng_state(device, self.device)
 
-    def _raw(self) -> tuple[Any, Any, torch.Tensor, torch.Tensor | None]:
+    def _raw(self) -> _Raw:
         module = _device_module(self.device)
         device = None if module is None else module.get_rng_state(self.device)
-        return random.getstate(), np.random.get_state(legacy=True), torch.get_rng_state(), device
+        host = random.getstate(), np.random.get_state(legacy=True), torch.get_rng_state()
+        return *host, device, _read_gpus()
 
     def read(self) -> dict[str, Any]:
         """The current state, as plain values: 625 words for python, 624 + 2 for NumPy, byte tensors
@@ -140,6 +162,8 @@ class RngState:
         if self.device.type != "cpu":
             module = _device_module(self.device)
             state["torch"][self.device.type] = module.get_rng_state(self.device)
+        if (gpus := _read_gpus()) is not None:
+            state["torch"]["gpus"] = gpus
         return state
 
     def write(self, state: dict[str, Any]) -> None:
@@ -161,6 +185,8 @@ class RngState:
             )
         )
         torch.set_rng_state(state["torch"]["cpu"])
+        # The rank may have moved to another GPU, so the state of its own comes last.
+        _write_gpus(state["torch"].get("gpus"))
         module = _device_module(self.device)
         if module is not None and self.device.type in state["torch"]:
             module.set_rng_state(state["torch"][self.device.type], self.device)

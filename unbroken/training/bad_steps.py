@@ -49,6 +49,9 @@ from unbroken.worker.rank_errors import left_loop
 MAX_KEPT_BYTES = 256 << 20
 """The most that a rank keeps of a skipped step's batches."""
 
+WAITED_STEPS = 256
+"""After a restart, the host waits for the device in so many new steps, if any may be skipped."""
+
 
 class _Decisions(Struct):
     """The decisions, and the last step after which the state must be scanned to find out which
@@ -77,7 +80,7 @@ class BadSteps:
         self._folder = paths.skipped_folder(
             config.lineage if config.replay is None else config.replay.source
         )
-        self._generation = self._rank = 0
+        self._generation = self._rank = self._waits_until = 0
         self._has_reported = False
 
     @cached_property
@@ -116,6 +119,20 @@ class BadSteps:
         self._decisions = exchange.share(
             on_rank_0(exchange, lambda: self._decide(step)), _Decisions | None
         )[0]
+
+    def expect_failure(self, last_step: int) -> None:
+        """Note that an earlier start has failed some time after this step."""
+        self._waits_until = last_step + WAITED_STEPS if self._limit else 0
+
+    def end_step(self) -> None:
+        """Note that the host has queued all of a step.
+
+        A kernel's error is raised by whichever call next waits for the device, perhaps steps later.
+        So a restart waits after each step, and only the right one fails twice.
+        """
+        if 0 < self.computing <= self._waits_until and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.current_stream().synchronize()
+        self.computing = 0
 
     def reason(self, step: int) -> str:
         """Return why this step is left out, or ""."""

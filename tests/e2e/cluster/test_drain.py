@@ -69,7 +69,7 @@ def test_I13_a_degrading_node_and_then_node_0_are_replaced_and_no_step_is_lost(
             and "start again to resume" not in said
             and "without waiting" not in said
         )
-        assert job.stop() == [143] * 4
+        assert job.stop() == [0] * 4, "the rig sets on_signal=stop"
         assert "start again to resume" in job.nodes[1].stderr
     assert job.actions() == [
         ("drain", "n1"),

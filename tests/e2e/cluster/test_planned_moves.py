@@ -31,6 +31,11 @@ def world_sizes(job):
     return [size for _, size in start_sources(job.run.parent)]
 
 
+def may_resize(stack):
+    """A loop cannot keep its global batch."""
+    return {"UNBROKEN_BATCH_SCALING": "per_rank"} if stack == "loop" else None
+
+
 def assert_prepared(move):
     assert move.is_hidden and not move.repeated_steps, move
 
@@ -58,7 +63,7 @@ def test_I19_a_drain_and_three_notices_lose_no_step(tmp_path, stack, below):
 
 @pytest.mark.parametrize("stack", ["loop", "trainer"])
 def test_a_job_prepares_to_shrink_and_to_grow(tmp_path, stack):
-    with moving_job(tmp_path, stack, "--set-up=5", STEP, nodes="2:3") as job:
+    with moving_job(tmp_path, stack, "--set-up=5", STEP, nodes="2:3", env=may_resize(stack)) as job:
         drained = job.name_of(0)
         assert_prepared(job.measure(partial(job.drain, drained)))
         assert_prepared(job.measure(partial(job.drain, drained, "--undo")))
@@ -99,7 +104,9 @@ def test_with_hot_standbys_the_others_go_on_without_a_set_up_after_the_loss_of_a
     def count_waiting():
         return sum("with its model built" in title_of(one) for one in standbys(job))
 
-    with moving_job(tmp_path, stack, STEP, nodes="2:3", flags=["--standby=hot"]) as job:
+    with moving_job(
+        tmp_path, stack, STEP, nodes="2:3", env=may_resize(stack), flags=["--standby=hot"]
+    ) as job:
         job.until(lambda: count_waiting() == 3 + 3 * 2, "the standbys of four rounds wait")
         assert job.measure(job.nodes[job.name_of(0)].kill).is_hidden
     assert world_sizes(job) == [3, 2]

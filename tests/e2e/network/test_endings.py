@@ -20,7 +20,7 @@ CODES = {
     "finishes": 0,
     "killed once": 0,
     "killed each time": 5,
-    "error in the set-up": 5,
+    "error in the set-up": 1,
     "error in a step": 5,
     "error after the training": 5,
     "restart exits with 0": 4,

@@ -414,7 +414,7 @@ class OwnLoop:
     @guarded
     def _step(self, *, skipped: bool) -> None:
         self._require_open()
-        self._bad_steps.computing = 0
+        self._bad_steps.end_step()
         if self._dropped_updates is not None:
             skipped |= self._dropped_updates.take()
         skipped = skipped or (self.may_skip and self.skips_step)

@@ -27,6 +27,7 @@ from unbroken.training.recomputed import Comparison
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.decision import end_start, refusal_error
 from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.link import Ask, tell
 from unbroken.worker.stepped_down import allows_shortcuts
 from unbroken.worker.suspects import report_suspect
 
@@ -60,7 +61,7 @@ def start_again(
         replace(finding, advice=f"{verdict} {finding.advice}"), context, plan
     )
     # Under a policy that continues, the other ranks would train on without this one.
-    if context.connections.launcher.is_connected and not context.settings.policy.continues:
+    if tell(Ask()) is not None and not context.settings.policy.continues:
         if not is_repeated:
             error = StepLost(f"{finding.reason}. {verdict}")
             error.__cause__ = ValueError(finding.reason)  # with a cause, no traceback is printed
