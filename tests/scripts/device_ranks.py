@@ -82,7 +82,9 @@ def timeout(device: torch.device) -> tuple[str, list[int]]:
     exchange.share(0, int)
     if exchange.rank == 0:
         for group in exchange._connection.groups:
-            group._set_default_timeout(datetime.timedelta(seconds=0.5))
+            (getattr(group, "set_timeout", None) or group._set_default_timeout)(
+                datetime.timedelta(seconds=0.5)
+            )
         try:
             exchange.share(0, int)
         except ExchangeFailed as failed:

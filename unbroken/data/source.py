@@ -349,7 +349,8 @@ class UnitStream:
             generator=generator,
             **settings,
         )
-        self._iterator = iter(loader)
+        with torch.device("cpu"):  # it draws the workers' seed on the script's default device
+            self._iterator = iter(loader)
         return self._units(self._iterator)
 
     def load(self, index: UnitIndex) -> Unit:

@@ -96,8 +96,8 @@ def may_be_ours(error: BaseException) -> bool:
 def is_from_outside(error: BaseException) -> bool:
     """Return True for an injected fault, and for the error of a signal handler or of a kernel.
 
-    A handler runs wherever the main thread is, and a kernel's failed assertion is raised by the next
-    call that waits for the device. So both may surface in our frames.
+    A handler runs wherever the main thread is, and a kernel's failed assertion is raised by the
+    next call that waits for the device. So both may surface in our frames.
     """
     from unbroken.diagnosis.error_rules import ASSERTION_TRIGGERED
 

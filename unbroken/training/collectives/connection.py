@@ -128,7 +128,7 @@ class MonitoredConnection(Connection):
             self._dropped.set()
             self._start(partial(self._store.set, _DROPPED, "1"))
             for group in groups:
-                self._start(group.abort)
+                self._start(partial(_abort, group))
 
     def interrupt(self, reason: str) -> None:
         self.drop(reason)
@@ -157,6 +157,13 @@ class MonitoredConnection(Connection):
                 pass
         if not self._dropped.wait(GRACE_S):
             self.drop("another rank has left the process group")
+
+
+def _abort(group: Any) -> None:
+    group.abort()
+    # The NCCL backend of torch 2.15 warns of a leak unless the group is also shut down.
+    if type(group).__name__ == "ProcessGroupNCCL2":
+        group.shutdown()
 
 
 def new_group(
