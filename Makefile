@@ -57,7 +57,7 @@ AREAS_LEFT = $(filter-out $(PASSED),$(or $(AREAS),$(error `python -m tests.tiers
 LONG_TESTS_NEED := $(STAMP) $(ENGINES) $(QUANTISERS) $(OLDEST) $(PLUGINS) $(RAY) megatron servers hosts schedulers monitoring
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers hosts schedulers monitoring demo test test-kills test-changed test-record test-all megatron stacks test-stacks test-versions check docs bench campaign help
+.PHONY: setup servers hosts schedulers monitoring demo test test-kills test-cuda test-changed test-record test-all megatron stacks test-stacks test-versions check docs bench campaign help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -133,6 +133,12 @@ test: $(STAMP) $(ENGINES) ## Run the in-process tests, then the real scenarios. 
 
 test-kills: $(STAMP) $(ENGINES) $(OLDEST) $(PLUGINS) megatron ## Start each stack's unchanged command cold, kill it at a random moment, and compare with the plain command. KILL_SEED repeats the moments.
 	KILL_SEED=$(KILL_SEED) $(PYTEST) -n $(WORKERS) --dist load --maxschedchunk 1 --junit-xml build/tests/kills.xml tests/e2e/trainers/test_cold_kills.py
+
+test-cuda: $(STAMP) $(ENGINES) ## Run jobs on the CUDA build of torch: on real GPUs, or else on the emulator in tests/rigs/cuda (needs g++). QUICK=1 runs three.
+	$(PYTEST) -n $(WORKERS) --dist load --maxschedchunk 1 --tier long --area cuda --junit-xml build/tests/cuda.xml $(if $(QUICK),-k 'data_parallel or one_rank or ddp-illegal')
+ifndef QUICK
+	TEST_DEVICE=cuda CUDA_EMULATOR_DEVICES=3 $(BIN)/python -m tests.rigs.cuda $(PYTEST) --junit-xml build/tests/cuda-contract.xml tests/contract/test_device*.py
+endif
 
 test-changed: $(if $(LIST),$(BASE),$(LONG_TESTS_NEED)) ## Run the long tests that the changes SINCE=main need, by the rule in tests/changed.py. LIST=1 only prints them.
 	@$(BIN)/python -m tests.changed $(SINCE) $(if $(LIST),,$(PYTEST) $(BY_FILE) --tier long --timeout 900 --junit-xml build/tests/changed.xml)

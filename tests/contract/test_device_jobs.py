@@ -13,6 +13,7 @@ from tests.rigs.launch import run_job
 from tests.rigs.paths import ROOT
 from tests.scripts.device_job import KILLED_AFTER
 from tests.scripts.device_situations import SITUATIONS
+from unbroken.snapshot.capture.reserve import RESERVE_BYTES
 
 pytestmark = pytest.mark.long
 
@@ -39,7 +40,10 @@ def survive_a_kill(folder, name, ranks, least_ranks=1):
 def test_ddp_resumes_in_mid_epoch_within_the_memory_of_training(kind, tmp_path):
     for found in survive_a_kill(tmp_path, "ddp", 3):
         assert found["resumed_at"] == KILLED_AFTER
-        assert found["resume_peak"] <= found["training_peak"], found
+        # A rescue's reserve is announced at the start, and is held for the whole job.
+        assert found["resume_peak"] <= found["training_peak"] + RESERVE_BYTES * (kind == "cuda"), (
+            found
+        )
         # Less than any one frozen weight, or any trained one.
         assert found["to_host"] < found["frozen_bytes"] / 4, found
 

@@ -6,6 +6,7 @@ Each function builds one, as a user's script would.
 from __future__ import annotations
 
 import importlib.util
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -45,6 +46,8 @@ class Situation:
     needs: tuple[str, ...] = ()
 
     def missing(self, kind: str) -> list[str]:
+        if "triton" in self.needs and "CUDA_EMULATOR_DIR" in os.environ:
+            return ["a real GPU"]
         return [
             name
             for name in self.needs

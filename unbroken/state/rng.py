@@ -4,7 +4,7 @@ Inside a unit they depend only on (seed, step, unit). Outside, each rank has its
 state (I7).
 
 This covers Python's `random`, NumPy's legacy global state, and torch's default generators for the
-CPU, the run's device and all other GPUs. Other generators must be passed in `extras`.
+CPU, the run's device and the other GPUs in use. Other generators must be passed in `extras`.
 """
 
 from __future__ import annotations
@@ -27,25 +27,38 @@ def _device_module(device: torch.device) -> Any:
     return None if device.type == "cpu" else torch.get_device_module(device)
 
 
-def _read_gpus() -> torch.Tensor | None:
-    """Return the state of each GPU's generator, or None if the process uses no GPU.
+class _OtherGpus:
+    """The generators of the GPUs that a process uses besides `own`, as `nn.DataParallel` does."""
 
-    `nn.DataParallel` and `device_map` draw on several. Reading one makes no context on its GPU.
-    """
-    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        return None
-    states = [generator.get_state() for generator in torch.cuda.default_generators]
-    return torch.stack(states) if states else None
+    def __init__(self, own: torch.device) -> None:
+        self._own = str(own)
+        self._restored: dict[str, torch.Tensor] = {}
+
+    def read(self) -> dict[str, torch.Tensor]:
+        """Return the states by device, such as "cuda:1"."""
+        states = dict(self._restored)  # the next step may be the first to use one of these again
+        for name, generator in self._generators().items():
+            if name in states or torch._C._cuda_hasPrimaryContext(generator.device.index):
+                states[name] = generator.get_state()
+        return states
+
+    def write(self, states: dict[str, torch.Tensor]) -> None:
+        """Restore a result of `read`. That makes no context on any GPU."""
+        self._restored = states
+        if states and torch.cuda.is_available():
+            torch.cuda.init()  # type: ignore[no-untyped-call]  # it applies the script's seed
+        for name, generator in self._generators().items():
+            if name in states:
+                generator.set_state(states[name])
+
+    def _generators(self) -> dict[str, torch.Generator]:
+        generators = torch.cuda.default_generators if torch.cuda.is_initialized() else ()  # type: ignore[no-untyped-call]
+        found = {f"cuda:{index}": one for index, one in enumerate(generators)}
+        found.pop(self._own, None)
+        return found
 
 
-def _write_gpus(states: torch.Tensor | None) -> None:
-    if states is not None and torch.cuda.is_available():
-        torch.cuda.init()  # type: ignore[no-untyped-call]  # a later one would apply the script's seed
-        for generator, state in zip(torch.cuda.default_generators, states, strict=False):
-            generator.set_state(state.clone())
-
-
-_Raw = tuple[Any, Any, torch.Tensor, torch.Tensor | None, torch.Tensor | None]
+_Raw = tuple[Any, Any, torch.Tensor, torch.Tensor | None, dict[str, torch.Tensor]]
 
 
 class NumpyReader:
@@ -79,6 +92,7 @@ class RngState:
     def __init__(self, seed: int, device: torch.device) -> None:
         self.seed = seed
         self.device = device
+        self._gpus = _OtherGpus(device)
         self._own: _Raw | None = None
         self._marked = self._raw()
         self._numpy = NumpyReader()
@@ -128,7 +142,7 @@ class RngState:
         random.setstate(python)
         np.random.set_state(legacy)
         torch.set_rng_state(cpu)
-        _write_gpus(gpus)
+        self._gpus.write(gpus)
         if device is not None:
             _device_module(self.device).set_rng_state(device, self.device)
 
@@ -136,7 +150,7 @@ class RngState:
         module = _device_module(self.device)
         device = None if module is None else module.get_rng_state(self.device)
         host = random.getstate(), np.random.get_state(legacy=True), torch.get_rng_state()
-        return *host, device, _read_gpus()
+        return *host, device, self._gpus.read()
 
     def read(self) -> dict[str, Any]:
         """The current state, as plain values: 625 words for python, 624 + 2 for NumPy, byte tensors
@@ -162,7 +176,7 @@ class RngState:
         if self.device.type != "cpu":
             module = _device_module(self.device)
             state["torch"][self.device.type] = module.get_rng_state(self.device)
-        if (gpus := _read_gpus()) is not None:
+        if gpus := self._gpus.read():
             state["torch"]["gpus"] = gpus
         return state
 
@@ -185,8 +199,7 @@ class RngState:
             )
         )
         torch.set_rng_state(state["torch"]["cpu"])
-        # The rank may have moved to another GPU, so the state of its own comes last.
-        _write_gpus(state["torch"].get("gpus"))
+        self._gpus.write(state["torch"].get("gpus", {}))
         module = _device_module(self.device)
         if module is not None and self.device.type in state["torch"]:
             module.set_rng_state(state["torch"][self.device.type], self.device)

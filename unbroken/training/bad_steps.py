@@ -124,13 +124,23 @@ class BadSteps:
         """Note that an earlier start has failed some time after this step."""
         self._waits_until = last_step + WAITED_STEPS if self._limit else 0
 
+    def begin_step(self, step: int) -> None:
+        """Blame this step for any error until `end_step`."""
+        self.computing = step
+        if self._is_waiting and not self.refusal(step):
+            tell(Skippable(step, if_aborted=True))
+
+    @property
+    def _is_waiting(self) -> bool:
+        return 0 < self.computing <= self._waits_until and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+
     def end_step(self) -> None:
         """Note that the host has queued all of a step.
 
         A kernel's error is raised by whichever call next waits for the device, perhaps steps later.
         So a restart waits after each step, and only the right one fails twice.
         """
-        if 0 < self.computing <= self._waits_until and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        if self._is_waiting:
             torch.cuda.current_stream().synchronize()
         self.computing = 0
 
@@ -268,6 +278,7 @@ class BadSteps:
         skip = repeated(
             [error for error in errors if error.step not in maybe_hardware], decisions.skips
         )
+        skip = skip or _decided_by_launcher(after, decisions.skips)
         if skip is None:
             return decisions
         if why := refusal(decisions.skips, skip.first, self._limit):
@@ -301,6 +312,15 @@ class BadSteps:
     def _create(self, step: int, name: str, data: bytes) -> None:
         with contextlib.suppress(FileExistsError):
             self._tier.create(f"{self._folder}/{step:012d}-{name}", [data])
+
+
+def _decided_by_launcher(after: int, skips: Sequence[Skip]) -> Skip | None:
+    """Return a skip for a step whose ranks were aborted before they could record their error."""
+    launch = tell(Ask())
+    if launch is None or launch.bad_step <= after or covering(skips, launch.bad_step):
+        return None
+    reason = "a kernel's assertion has failed twice"
+    return Skip(first=launch.bad_step, last=launch.bad_step, reason=reason)
 
 
 def _script_error_name(error: BaseException) -> str:

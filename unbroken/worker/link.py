@@ -92,9 +92,14 @@ class Fault(Struct, frozen=True, tag=True):
 
 
 class Skippable(Struct, frozen=True, tag=True):
-    """A worker is about to exit with an error in a step that the script allows to leave out."""
+    """A worker is about to exit with an error in a step that the script allows to leave out.
+
+    With `if_aborted`, it only begins that step. After a kernel's assertion, NCCL's watchdog may
+    abort the process before Python sees the error.
+    """
 
     step: int
+    if_aborted: bool = False
 
 
 class Raised(Struct, frozen=True, tag=True):

@@ -13,9 +13,11 @@
 #include <ATen/ops/copy_native.h>
 #include <c10/cuda/CUDAGuard.h>
 #include <torch/library.h>
+#include <unistd.h>
 
 #include <random>
 #include <set>
+#include <shared_mutex>
 #include <sstream>
 
 #include "emulator.h"
@@ -37,6 +39,8 @@ Names TAKING_HOST_TENSORS = {"index", "_index_put_impl_", "_ctc_loss", "_ctc_los
 // torch.use_deterministic_algorithms lists these as adding in any order.
 Names WITH_ATOMICS = {"convolution_backward", "index_add", "index_add_", "scatter_add", "scatter_add_",
                       "_index_put_impl_", "embedding_dense_backward"};
+
+std::shared_mutex exit_mutex;  // No kernel may run while the exit destroys the dispatcher.
 
 // Below autograd, autocast and all modes, as a kernel is.
 struct KernelScope {
@@ -138,6 +142,7 @@ class Launch {
     std::vector<Tensor> targets = kernel.new_tensors({arguments_, results});
     for (Tensor& target : targets) target = Aliases()(target);
     emulator::submit(stream, [kernel, computed, targets] {
+      std::shared_lock is_not_exiting(exit_mutex);
       try {
         std::vector<Tensor> values = kernel.new_tensors(computed ? *computed : kernel.call(kernel.arguments));
         KernelScope scope;
@@ -390,6 +395,10 @@ struct Installer : c10::WarningHandler {
       if (auto op = c10::Dispatcher::singleton().findSchema(name); op && name.name.starts_with("aten::"))
         if (auto function = replacement(*op)) library->impl(c10::toString(name).c_str(), std::move(*function));
     at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(choose_attention);
+    static pid_t owner = getpid();
+    atexit([] {
+      if (getpid() == owner) exit_mutex.lock();
+    });
   }
   void process(const c10::Warning&) override {}
 } installer;

@@ -17,6 +17,7 @@ from torch.distributed.fsdp import fully_shard
 layout, fault = [*sys.argv[1:], ""][:2]
 rank, world_size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 BATCH, STEPS, FAULTY_STEP = 4, 12, 7
+is_watchdog_first = "WAIT_FOR_WATCHDOG" in os.environ
 ILLEGAL_ADDRESS, UNCORRECTABLE_ECC = 700, 214
 
 
@@ -46,11 +47,13 @@ class Net(nn.Module):
         if layout != "graph":
             torch.cuda._sleep(30_000_000)  # the host runs ahead, as with a large model
         logits = self.second(self.first(self.tokens(tokens)).to(device))
-        return {"loss": nn.functional.cross_entropy(logits, labels.to(device)).reshape(1)}
+        return {"loss": nn.functional.cross_entropy(logits, labels.to(device))}
 
 
 def before_step(step):
     is_first_start = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0"
+    if is_first_start and "UNBROKEN_LAUNCHER_PID" in os.environ:
+        time.sleep(float(os.environ.get("STEP_S", "0")))
     if step == FAULTY_STEP and rank == world_size - 1 and is_first_start:
         strike()
 
@@ -74,12 +77,15 @@ def train_with_loop(model, rows):
         if layout == "moved":
             model.to("cuda")
         before_step(step)
+        if is_watchdog_first and step == FAULTY_STEP:
+            torch.cuda._sleep(10**9)
         on_device = {name: value.cuda(non_blocking=True) for name, value in batch.items()}
         loss = model(**on_device)["loss"].mean()
         loss.backward()
+        if is_watchdog_first and step == FAULTY_STEP:
+            time.sleep(2)
         optimizer.step()
         optimizer.zero_grad()
-        time.sleep(float(os.environ.get("LOGGING_S", "0")))
 
 
 def train_with_trainer(model, rows):
@@ -89,6 +95,13 @@ def train_with_trainer(model, rows):
         def on_step_begin(self, args, state, control, **_):
             before_step(state.global_step + 1)
 
+    options = {}
+    if layout == "trainer_fsdp2":
+        options = {"fsdp": True, "fsdp_config": {"version": 2, "auto_wrap_policy": "NO_WRAP"}}
+    elif layout.startswith("trainer_zero"):
+        automatic = ("train_micro_batch_size_per_gpu", "gradient_clipping", "train_batch_size")
+        zero = {"stage": int(layout[-1]), "reduce_bucket_size": 1000, "allgather_bucket_size": 1000}
+        options = {"deepspeed": dict.fromkeys(automatic, "auto") | {"zero_optimization": zero}}
     arguments = transformers.TrainingArguments(
         "out",
         per_device_train_batch_size=BATCH,
@@ -98,6 +111,7 @@ def train_with_trainer(model, rows):
         save_strategy="no",
         report_to=[],
         disable_tqdm=True,
+        **options,
     )
     transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[Faults()]).train()
 
@@ -112,8 +126,11 @@ rows = [{"tokens": token, "labels": token % 5} for token in tokens]
 if fault == "label":
     rows[FAULTY_STEP * BATCH * world_size - 1]["labels"] = 9
 net = Net() if layout == "moved" else Net().cuda()
-(train_with_trainer if layout == "trainer" else train_with_loop)(net, rows)
-weights = [one.full_tensor() if layout == "fsdp2" else one for one in net.parameters()]
+(train_with_trainer if layout.startswith("trainer") else train_with_loop)(net, rows)
+# Of sharded weights, these are the parts of rank 0.
+weights = [
+    getattr(one, "ds_tensor", getattr(one, "_local_tensor", one)) for one in net.parameters()
+]
 digest = hashlib.sha256(b"".join(one.detach().cpu().numpy().tobytes() for one in weights))
 if rank == 0:
     print("weights", digest.hexdigest(), flush=True)

@@ -5,6 +5,7 @@ view of the run.
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Mapping
 
 from msgspec.structs import replace
@@ -271,8 +272,10 @@ class Evidence:
         if report is not None and failure.kind in kinds:
             step = report.step or failure.step
             return replace(failure, step=step, suspect=report.suspect, way_out=report.way_out)
-        if attempt.skippable is not None and failure.kind in SKIPPABLE:
-            return replace(failure, is_skippable=True, step=attempt.skippable)
+        is_aborted = (failure.rank, -signal.SIGABRT) in failure.codes
+        skippable = attempt.skippable or (attempt.skippable_if_aborted if is_aborted else None)
+        if skippable is not None and failure.kind in SKIPPABLE:
+            return replace(failure, is_skippable=True, step=skippable)
         return failure
 
     def _is_new(self, progress: Progress) -> bool:

@@ -56,6 +56,7 @@ class Attempt:
 
     Attributes:
         skippable: The step in which one has failed, if it may be left out.
+        skippable_if_aborted: The step in progress, for a rank that cannot report its error.
         blamed: The step in which one has failed, if the journal does not end there.
         moment: The part of its loop in which one has raised an error.
         suspected: The reports of those that name a part of unbroken as their error's cause.
@@ -67,6 +68,7 @@ class Attempt:
     """
 
     skippable: int | None = None
+    skippable_if_aborted: int | None = None
     blamed: int | None = None
     moment: Moment = ""
     suspected: list[link.Suspected] = field(default_factory=list)
@@ -224,6 +226,8 @@ class WorkerLinks(Machine):
                 self.launch.faults[f"{finding.rule} {finding.device}"] = finding
                 if finding.severity == "failing":
                     self.attempt.corrupt[rank] = finding.reason
+            case link.Skippable(step, if_aborted=True):
+                self.attempt.skippable_if_aborted = step
             case link.Skippable(step):
                 self.attempt.skippable = step
             case link.Blamed(step):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -73,6 +74,16 @@ def packages(versions: Mapping[str, str | None], has_jax: bool = False) -> Findi
         "packages",
         seen,
         warning="" if fits else "tested with torch 2.6 and newer, below 3: install one of these",
+    )
+
+
+def gpus(names: Sequence[str], driver: str, nccl: str | None) -> Finding:
+    """Name NVIDIA's GPUs, their driver, and the NCCL that torch brings."""
+    models = ", ".join(f"{count} x {name}" for name, count in Counter(names).items())
+    return judged(
+        "GPUs",
+        f"{models or 'none'}; driver {driver}; NCCL {nccl or 'is not from a wheel'}",
+        warning="" if names else "the driver finds no GPU: check `nvidia-smi`",
     )
 
 

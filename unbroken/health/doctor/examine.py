@@ -56,6 +56,8 @@ def _software(preload: Sequence[str]) -> list[Finding]:
         checks.python(sys.version_info[:3], platform.system()),
         checks.packages(found, find_spec("jax") is not None),
     ]
+    if (gpus := probes.gpus()) is not None:
+        findings.append(checks.gpus(*gpus))
     if found["torch"] is not None and preload:
         findings.append(checks.fork_safety(*probes.try_fork_server(list(preload))))
     return findings

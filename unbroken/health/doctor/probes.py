@@ -5,6 +5,7 @@ Only temporary files are written. torch is imported only in a subprocess, to tes
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
 import mmap
 import os
@@ -63,6 +64,21 @@ def versions() -> dict[str, str | None]:
         except importlib.metadata.PackageNotFoundError:
             found[name] = None
     return found
+
+
+def gpus() -> tuple[list[str], str, str | None] | None:
+    """Return the GPUs' names, the driver's version and NCCL's, or None without NVIDIA's driver."""
+    import pynvml
+
+    with contextlib.suppress(pynvml.NVMLError), contextlib.ExitStack() as stack:
+        pynvml.nvmlInit()
+        stack.callback(pynvml.nvmlShutdown)
+        handles = map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount()))
+        names = list(map(pynvml.nvmlDeviceGetName, handles))
+        packages = importlib.metadata.distributions()
+        nccl = next((one.version for one in packages if "nvidia-nccl" in str(one.name)), None)
+        return names, pynvml.nvmlSystemGetDriverVersion(), nccl
+    return None
 
 
 def limit(kind: int, scale: int = 1) -> int | None:

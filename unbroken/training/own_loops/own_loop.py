@@ -336,7 +336,7 @@ class OwnLoop:
         self._leave_boundary()
         step = self.completed + 1
         position[0] = step
-        self._bad_steps.computing = step
+        self._bad_steps.begin_step(step)
         self._units = []
         if not self._has_data:  # otherwise `has_data` has started the step's clock
             self.session.heartbeat.begin(step)
