@@ -289,11 +289,13 @@ habit(
     "solo-learn",
     tags="spawned ranks",
     needs="python own_loop",
-    excludes="person dealer empty_first_step",
+    excludes="person",
     values={"ranks": 2},
     layout=FUNCTIONS,
     imports="import logging.config",
     top="""
+    import atexit
+
     logging.config.dictConfig({"version": 1})  # it disables the existing loggers
 
     def start_second_rank():
@@ -304,10 +306,9 @@ habit(
         return subprocess.Popen(command, env=os.environ | {"RANK": "1", "LOCAL_RANK": "1"})
     """,
     main="""
-    second = None if "job.name=rank_1" in sys.argv else start_second_rank()
+    if "job.name=rank_1" not in sys.argv:
+        atexit.register(start_second_rank().wait)
     train(seed)
-    if second:
-        second.wait()
     """,
     # The ranks part if only one of them finds the file.
     setup="os.makedirs(out + '/own', exist_ok=True)",
