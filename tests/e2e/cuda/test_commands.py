@@ -1,11 +1,14 @@
 """The commands that look at GPUs, and what an attached job adds to a step there."""
 
+# ruff: noqa: F811
+
 import re
 
 import pytest
 
 from tests.rigs import cuda
 from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.cuda.fixture import gpus  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

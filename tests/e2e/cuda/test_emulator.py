@@ -1,5 +1,7 @@
 """The emulator behaves as NVIDIA's and torch's manuals say. Nothing here uses unbroken."""
 
+# ruff: noqa: F811
+
 import os
 import subprocess
 import sys
@@ -8,6 +10,7 @@ import textwrap
 import pytest
 
 from tests.rigs import cuda
+from tests.rigs.cuda.fixture import gpus  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(cuda.has_real_gpus(), reason="GPUs are real")]
 

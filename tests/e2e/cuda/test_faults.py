@@ -1,11 +1,14 @@
 """Attached jobs on the CUDA build of torch end with the plain command's bits."""
 
+# ruff: noqa: F811
+
 import re
 
 import pytest
 
 from tests.rigs import cuda
 from tests.rigs.attached import UNMODIFIED, Job
+from tests.rigs.cuda.fixture import gpus  # noqa: F401
 from tests.rigs.forked_ranks import starts
 from tests.rigs.stacks import engine
 

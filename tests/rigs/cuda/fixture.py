@@ -1,3 +1,5 @@
+"""The fixture that gives a test its own emulated devices."""
+
 import tempfile
 
 import pytest
