@@ -183,7 +183,7 @@ class FileKeeper:
         its own checkpoints for that.
         """
         if self._backup is not None and self._is_full:
-            for kept in _changed_files(self._backup):
+            for kept in _changed_files(self._backup, self._restored):
                 if kept.is_own and kept.is_whole and not os.path.lexists(kept.path):
                     self._restore(kept)
 
@@ -344,7 +344,7 @@ class FileKeeper:
 
     def _compare(self, backup: VersionStore, comparison: Comparison) -> None:
         """Repair each changed file, delete the backup, and tell the user what was done."""
-        for kept in _changed_files(backup):
+        for kept in _changed_files(backup, self._restored):
             # Another job in this folder may have replaced its checkpoint with a later one.
             if kept.is_own or not has_successor(kept):
                 comparison.settle(kept)
@@ -567,15 +567,19 @@ def _with_digest(kept: Kept) -> Kept:
     return replace(kept, sample=sampled_digest(kept.path)) if is_needed else kept
 
 
-def _changed_files(backup: VersionStore) -> list[Kept]:
+def _changed_files(backup: VersionStore, restored: Collection[str]) -> list[Kept]:
     """Return the entries of the files that differ from the backup.
 
     A file that was removed together with a recorded output of its folder counts as the job's own
-    from now on, as after `rm -rf out`.
+    from now on, as after `rm -rf out`. That output may have been `restored` already.
     """
     changed = [kept for kept in backup.files.values() if not kept.is_at(kept.path)]
     removed = [kept for kept in changed if not os.path.lexists(kept.path)]
-    emptied = {os.path.dirname(kept.path) for kept in removed if kept.is_own}
+    # The set-up may have begun a removed log again.
+    shrunk = [kept for kept in changed if (now := status_of(kept.path)) and now.st_size < kept.size]
+    emptied = {os.path.dirname(kept.path) for kept in (*removed, *shrunk) if kept.is_own}
+    emptied.update(map(os.path.dirname, restored))
+    emptied.discard(os.getcwd())  # nothing clears that, and other jobs write there too
     for kept in removed:
         if not emptied.isdisjoint(parents(kept.path)) and not has_successor(kept):
             backup.files[kept.path] = replace(kept, is_own=True)

@@ -743,3 +743,16 @@ def test_a_first_set_up_that_has_failed_gets_its_numbered_folder_again(job):
             if has_failed:
                 job.train()
     assert list(files()) == ["out/0/metrics.db"]
+
+
+def test_a_shells_file_comes_back_from_a_cleared_folder_whose_only_other_file_is_a_log(job):
+    for first in (0, 2):
+        with job.start():
+            natively(job, shutil.rmtree, "out", True)
+            os.makedirs("out")
+            natively(job, append, "out/rows", "header")
+            job.train(first)
+            for step in job.steps(first + 2):
+                append("out/rows", step)
+                natively(job, append, "out/echo", step)
+    assert files()["out/echo"].split() == [b"1", b"2", b"3", b"4"]
