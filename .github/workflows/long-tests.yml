@@ -19,6 +19,7 @@ jobs:
           - agent
           - cluster
           - crash
+          - cuda
           - data
           - deepspeed
           - engines

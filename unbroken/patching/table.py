@@ -1002,6 +1002,16 @@ TRIAL_FILES = Declaration(
     registered_in="worker/job_files/check",
 )
 
+TRIAL_SYSTEM_CALLS = Declaration(
+    Feature.COMMAND,
+    "prctl",
+    "Start a trial of `unbroken check` under a seccomp filter, which shows the writes of shells "
+    "and native code.",
+    ALWAYS,
+    is_permanent=True,
+    registered_in="worker/job_files/system_calls",
+)
+
 LEAVING_SAVE = Declaration(
     Feature.COMMAND,
     "<args>.{save_only_model,save_total_limit,push_to_hub}",

@@ -29,7 +29,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import psutil
 
 from unbroken.core.launch.trial import PROGRESS, Trial
 from unbroken.store.paths import RUN
@@ -153,6 +152,8 @@ class ChangedFiles:
             if writes := list(decoded(entry.read_bytes(), _Rows)):
                 _take_out(writes)
         if updates := list(self._folder.glob("*.update")):
+            import psutil  # each worker imports this module
+
             in_use = open_for_writing(psutil.pids())
             for entry in updates:
                 update = msgspec.msgpack.decode(entry.read_bytes(), type=_Update)

@@ -23,6 +23,8 @@ CASES: list[tuple[str, tuple[Any, ...], str, str]] = [
     ("python", ((3, 11, 7), "Linux"), "ok", "Python 3.11.7"),
     ("python", ((3, 9, 1), "Linux"), "problem", "use Python 3.10 or newer"),
     ("python", ((3, 12, 0), "Darwin"), "problem", "runs need Linux"),
+    ("gpus", (["H100"] * 8, "595.0", "2.32.3"), "ok", "8 x H100; driver 595.0; NCCL 2.32.3"),
+    ("gpus", ([], "595.0", None), "warning", "nvidia-smi"),
     ("packages", (WHOLE,), "ok", "torch 2.13.0+cpu"),
     ("packages", (WHOLE | {"torch": None},), "problem", "pip install 'unbroken[torch]'"),
     ("packages", (WHOLE | {"torch": None}, True), "warning", "JAX loops work without torch"),
