@@ -122,17 +122,15 @@ class BadSteps:
 
     def expect_failure(self, last_step: int) -> None:
         """Note that an earlier start has failed some time after this step."""
-        self._waits_until = last_step + WAITED_STEPS if self._limit else 0
+        self._waits_until = (
+            last_step + WAITED_STEPS if self._limit and torch.cuda.is_available() else 0
+        )
 
     def begin_step(self, step: int) -> None:
         """Blame this step for any error until `end_step`."""
         self.computing = step
-        if self._is_waiting and not self.refusal(step):
+        if step <= self._waits_until and not self.refusal(step):
             tell(Skippable(step, if_aborted=True))
-
-    @property
-    def _is_waiting(self) -> bool:
-        return 0 < self.computing <= self._waits_until and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
 
     def end_step(self) -> None:
         """Note that the host has queued all of a step.
@@ -140,7 +138,7 @@ class BadSteps:
         A kernel's error is raised by whichever call next waits for the device, perhaps steps later.
         So a restart waits after each step, and only the right one fails twice.
         """
-        if self._is_waiting:
+        if 0 < self.computing <= self._waits_until and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.current_stream().synchronize()
         self.computing = 0
 
