@@ -276,7 +276,8 @@ class BadSteps:
         skip = repeated(
             [error for error in errors if error.step not in maybe_hardware], decisions.skips
         )
-        skip = skip or _decided_by_launcher(after, decisions.skips)
+        if skip is None and self._waits_until:
+            skip = _decided_by_launcher(after, decisions.skips)
         if skip is None:
             return decisions
         if why := refusal(decisions.skips, skip.first, self._limit):

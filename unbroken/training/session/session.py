@@ -208,9 +208,9 @@ class Session:
         """Prepare to train from the state that `recover` has loaded. Call on all ranks."""
         context, generation = self.context, self.generation
         self._replace_checkpointer()
-        context.bad_steps.enter(self.exchange, generation.plan.generation, generation.counters.step)
         if generation.plan.generation:
             context.bad_steps.expect_failure(max(generation.plan.last_step, generation.plan.step))
+        context.bad_steps.enter(self.exchange, generation.plan.generation, generation.counters.step)
         gradient_bytes = self._driver.enter(generation)
         self._arm_faults()
         position[:] = [generation.counters.step + 1, generation.plan.generation]

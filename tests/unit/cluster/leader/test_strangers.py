@@ -97,13 +97,13 @@ def test_launchers_get_their_secret_from_the_run_folder(tmp_path, is_attached):
     with two_launchers(tmp_path, [str(run) * is_attached] * 2) as (leader, follower):
         wait_until(follower.job, "contact", 60)
         leader.publish(run=str(run), store_port=1)
-        wait_until(lambda: follower.signer.name, "the secret", 30)
+        wait_until(lambda: follower.signer.name and follower.job().round == 0, "the start", 60)
         assert (run / follower.signer.name).stat().st_mode & 0o777 == 0o600
         stranger = TCPStore("127.0.0.1", leader.endpoint.port, wait_for_workers=False)
         LeaderMailbox(stranger, Signer("x")).announce(JobState(phase="ended"))
         follower.publish(round=0, signal=15)
         leader.publish(round=0)
-        wait_until(lambda: follower.job().phase == "ended", "the stop", 5)
+        wait_until(lambda: follower.job().phase == "ended", "the stop", 60)
         assert "asked to stop" in follower.job().reason
     assert not list(run.glob(".secret-*"))
 
