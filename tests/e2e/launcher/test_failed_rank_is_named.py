@@ -36,7 +36,6 @@ ranks = [
 ]
 while not (os.path.exists("waits-0") and os.path.exists("waits-1")):
     time.sleep(0.05)  # polls for the files
-time.sleep(2)  # the launcher looks for new ranks once a second
 os.kill(os.getppid(), signal.SIGSTOP)
 for rank in reversed(ranks):
     rank.kill()

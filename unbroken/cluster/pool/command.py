@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import shutil
 import signal
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +17,7 @@ from unbroken.cluster.attached.service import SCRATCH_PREFIX, AttachedCommand
 from unbroken.cluster.attached.state import Command, Round, Stage, Stop
 from unbroken.cluster.pool.background import Background
 from unbroken.cluster.pool.links import RankEnd
+from unbroken.cluster.pool.member_exits import MemberExits
 from unbroken.cluster.pool.orphans import GONE_WITHIN_S, end_strays, wait_for_exits
 from unbroken.cluster.pool.placeholders import Placeholders
 from unbroken.cluster.pool.torchrun import Assignment
@@ -27,10 +27,8 @@ from unbroken.core.host.os import (
     exiting_code,
     group_members,
     is_alive,
-    pidfd,
     processes_with,
     reaped_code,
-    signal_process,
     wait_any,
 )
 from unbroken.core.ports import Clock, whole_environment
@@ -61,9 +59,8 @@ class CommandPool(WorkerPool):
         self._background = Background(self._mark)
         self._idle_since_s: float | None = None
         """When the command's own process, or its last training after that, was seen to end."""
-        self._pidfds: dict[int, int] = {}
-        self._exits = select.epoll()  # unlike `poll`, it lists them in the order of the exits
-        """Those of the living members, by pid."""
+        self._exits = MemberExits()
+        self.links.on_joined = self._exits.watch
         self._has_helpers = True
         self._grace_s = setup.grace_s
 
@@ -98,7 +95,7 @@ class CommandPool(WorkerPool):
         return self.can_fork and trains_itself and not self.links.state.runs.num_trained
 
     def wait(self, fds: Sequence[int], timeout_s: float) -> bool:
-        watched = [*fds, *self._pidfds.values()]
+        watched = [*fds, self._exits.fileno()]
         if self._command.stage is Stage.LINGERING:  # the command's own descriptor stays readable
             return bool(wait_any(watched, timeout_s))
         return super().wait(watched, timeout_s)
@@ -203,18 +200,7 @@ class CommandPool(WorkerPool):
             self._observe_command(self.processes[0].exit_code())
 
     def _observe_members(self) -> None:
-        living = self._command.living_members
-        for pid in set(living) - self._pidfds.keys():
-            with contextlib.suppress(ProcessLookupError):  # a pool reaps its workers at once
-                self._pidfds[pid] = pidfd(pid)
-                self._exits.register(self._pidfds[pid], select.EPOLLIN)
-        pids = {fd: pid for pid, fd in self._pidfds.items()}
-        ended = {pids[fd]: fd for fd, _ in self._exits.poll(0)}
-        self._note_lost_ranks(ended)
-        for pid in [pid for pid in self._pidfds if pid in ended or pid not in living]:
-            self._exits.unregister(self._pidfds[pid])
-            os.close(self._pidfds.pop(pid))
-        for pid in set(living) - self._pidfds.keys():
+        for pid in self._exits.collect(lambda: self._command.living_members, self._note_lost_ranks):
             staged = self.links.stages.get(pid)
             if staged is not None and staged.stage == "exit":
                 self._apply(ev.MemberExited(pid, staged.exit_code))
@@ -227,7 +213,7 @@ class CommandPool(WorkerPool):
         `pidfds` has the processes that have just exited, in that order.
         """
         links, lost = self.links, []
-        if any(end.pid in links.ranks.keys() - self._pidfds.keys() for end in links.attempt.ends):
+        if any(end.pid in links.ranks and end.pid not in self._exits for end in links.attempt.ends):
             return
         for pid in filter(links.ranks.__contains__, pidfds):
             code = exiting_code(pid)
@@ -289,8 +275,8 @@ class CommandPool(WorkerPool):
                 self._kill_programs(pids)
             case ev.Signal(pid, sig) if pid == self._command.pid:
                 self.processes[0].send(signal.Signals(sig))
-            case ev.Signal(pid, sig) if pid in self._pidfds:
-                signal_process(pid, self._pidfds[pid], signal.Signals(sig))
+            case ev.Signal(pid, sig):
+                self._exits.send(pid, signal.Signals(sig))
             case ev.KillCommand():
                 super().kill()
             case ev.EndCommand():

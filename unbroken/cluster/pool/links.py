@@ -100,6 +100,7 @@ class WorkerLinks(Machine):
         ranked: The first of its processes that has a rank among those copies.
         wanted: The runs that workers have asked for while the launch was undecided.
         answer_attached: Answers the requests of `worker/attached_link.py`, and may wait.
+        on_joined: Gets the pid of a process that has said `Joined`, before that gets its answer.
         supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns
             of each run.
         relays: The pids that have passed on requests from other hosts.
@@ -130,6 +131,7 @@ class WorkerLinks(Machine):
         self.answer_attached: Callable[[int, attached_link.Request], attached_link.Answer] = (
             lambda pid, request: attached_link.Answer()
         )
+        self.on_joined: Callable[[int], None] = lambda pid: None
         self.supervisor = ""
         self.relays: set[int] = set()
         self.is_run_remote = False
@@ -213,8 +215,10 @@ class WorkerLinks(Machine):
             case link.Opened():
                 self.launch.notes.clear()
                 self.attempt.ends = []  # the script has outlived those ranks
-            case link.Joined(rank=rank, is_managed=False) if rank >= 0:
-                self.ranks[pid] = rank
+            case link.Joined(rank=rank, is_managed=is_managed):
+                if rank >= 0 and not is_managed:
+                    self.ranks[pid] = rank
+                self.on_joined(pid)
             case link.Failing(report=""):
                 self._forget_errors(pid)
             case link.Failing(rank, report, is_fatal, is_hearsay):

@@ -5,6 +5,7 @@ Whole launchers are in tests/sim/test_launcher.py and tests/e2e/launcher.
 
 import json
 import signal
+import subprocess
 import sys
 from types import SimpleNamespace
 from unittest import mock
@@ -137,6 +138,27 @@ def test_a_pools_worker_that_is_gone_before_the_first_look_fails_the_command(
     links.take(gone, link.InPool(is_training))
     pool.poll()
     assert pool.failures == codes and pool.processes[0].kill.called == is_training
+
+
+@pytest.mark.long
+def test_ranks_that_exit_before_the_first_look_are_noted_in_their_order(tmp_path, links):
+    config = parse(["-m", "train"], str(tmp_path)).config
+    pool = CommandPool(
+        Setup(config=config, python="", argv=(), links=links), SystemClock(), print, mock.Mock()
+    )
+    pool.processes = {0: SimpleNamespace(pid=1, exit_code=lambda: None, kill=mock.Mock())}
+    pool._output = mock.Mock()
+    links.apply(RoundBegan(0))
+    list(links.take_actions())
+    ranks = [subprocess.Popen(["sleep", "99"]) for _ in range(3)]
+    for number, rank in enumerate(ranks):
+        links.take(rank.pid, link.Joined("trainer", rank=number))
+        links.take(rank.pid, link.Staged("loop"))
+    for number in (1, 2, 0):
+        ranks[number].kill()
+        ranks[number].wait()
+    pool.poll()
+    assert [end.rank for end in links.attempt.ends] == [1, 2, 0]
 
 
 def test_a_hot_standby_with_its_local_rank_in_its_arguments_becomes_no_other_rank():
