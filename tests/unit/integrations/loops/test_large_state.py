@@ -6,7 +6,6 @@ import pytest
 
 from tests.rigs.scripts_in_process import Script
 from unbroken.state.discovery import deep_watch, graph
-from unbroken.training.own_loops.held import script_tensors
 
 LOOP = """
 for epoch in range(3):
@@ -118,10 +117,18 @@ def test_a_change_in_a_long_container_is_restored(tmp_path, kind):
     check_resume(script_of(tmp_path, kind))
 
 
-def test_an_array_that_is_too_large_for_each_snapshot_is_hashed_early(tmp_path, monkeypatch):
-    monkeypatch.setattr(script_tensors, "ARRAY_BYTES", 0)
-    setup, write, read = KINDS["a few cells of a large array"]
-    check_resume(Script(tmp_path, setup + LOOP.format(write=write[:-9] + "1", read=read)))
+@pytest.mark.long
+def test_a_late_first_write_to_an_array_of_any_size_is_restored(tmp_path):
+    text = """
+        table = np.zeros(40_000_000)
+        for step in range(30):
+            table[1_234_567] += step == 19
+            update(torch.randn(4, 8) + table[1_234_567] * (step > 25))
+    """
+    script = Script(tmp_path, text)
+    expected = script.plain()
+    assert script.attached(fail_after=23, every=1) is None
+    assert script.attached() == expected
 
 
 def test_a_stop_finds_a_write_that_the_samples_have_missed(tmp_path):

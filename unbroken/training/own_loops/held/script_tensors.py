@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
-from itertools import accumulate
 
 import torch
 
@@ -28,9 +27,6 @@ from unbroken.training.own_loops.held.changes import (
 )
 from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.record import top_object_of
-
-ARRAY_BYTES = 256 << 20
-"""Each snapshot hashes this much of the arrays that seem constant, the smallest first."""
 
 
 class ScriptTensors:
@@ -60,7 +56,6 @@ class ScriptTensors:
         self._reshardable = reshardable
         self._detector = TensorChangeDetector(initial, clock)
         self._constants_check = BatchedCheck({})
-        self._num_scans = 0
         self._paths_by_object: dict[str, list[str]] = defaultdict(list)
         for path in initial:
             # A constant in a variable may be anything, such as the noise for sample images. So a
@@ -104,7 +99,9 @@ class ScriptTensors:
         )
         skipped = batched if can_skip_batched else set()
         suspects = graph.readable_tensors(graph.tensors.keys() - self.written - skipped)
-        arrays = self._arrays_to_hash(graph, suspects)
+        # An array has no version counter, and a sample misses a write to a few of its cells. A
+        # large one therefore makes snapshots rarer, because their budget pays for its hash.
+        arrays = {path for path in suspects if kind_of(graph.tensors[path]) is Kind.ARRAY}
         self._add_written(self._detector.find_changed(suspects, arrays, is_audit=is_audit))
         if not can_skip_batched:
             # Arrays, shards and quantized tensors are not their own local tensor. They are looked
@@ -115,23 +112,6 @@ class ScriptTensors:
                 if local[0] is graph.tensors[path] and path not in self.written
             }
             self._constants_check = BatchedCheck(plain_constants)
-
-    def _arrays_to_hash(self, graph: HeldGraph, suspects: TensorsByPath) -> set[str]:
-        """An array has no version counter, and a sample misses a write to a few of its cells.
-
-        Most scripts begin to write early, so scans 1, 2, 4, 8 and so on hash the large ones too.
-        """
-        self._num_scans += 1
-        sizes = {
-            path: local[0].nbytes
-            for path, local in suspects.items()
-            if kind_of(graph.tensors[path]) is Kind.ARRAY
-        }
-        if self._num_scans.bit_count() == 1:
-            return set(sizes)
-        paths = sorted(sizes, key=sizes.__getitem__)
-        totals = accumulate(map(sizes.__getitem__, paths))
-        return {path for path, total in zip(paths, totals, strict=True) if total <= ARRAY_BYTES}
 
     def constant_digests(self, graph: HeldGraph) -> dict[str, str]:
         """Return a digest of each top object whose tensors are all still constants."""
