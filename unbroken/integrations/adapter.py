@@ -131,8 +131,8 @@ class TrainingSetup:
         mismatch: Returns why a restart has not reproduced that data, or "". It is called after the
             first step.
         continues_imports: Whether the adapter also takes over the data position of `start_from`.
-        refuses_other_job: Whether other weights or data stop a launch. Otherwise they cause a
-            warning.
+        refuses_other_job: Whether other weights or data stop a launch at once. Otherwise they stop
+            it only before a step of an unfinished run.
         discovery: Returns what the search for further state adds to `Adapter.holds`, and what it
             leaves out.
         engines: The libraries that keep shards of their own, by the key of their optimizer.

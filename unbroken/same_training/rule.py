@@ -8,10 +8,10 @@
 | is finished, and gets more steps| also resumes, unless a hyperparameter differs         |
 | is finished                     | is refused, because it would save the old weights     |
 
-A restart or a requeue resumes with a warning, because nobody is there to answer. Four findings
-stop any start: a split of the data that was drawn again, data of a very different length, other
-hyperparameters in a run that the launcher has only guessed for a sweep's training, and other work
-in the place of a finished training.
+A restart or a requeue resumes with a warning, because nobody is there to answer. These findings
+stop any start: other training data, another split of it, another order of it while steps are left,
+other hyperparameters in a run that the launcher has only guessed for a sweep's training, and other
+work in the place of a finished training.
 
 A folder that has read another folder's copy goes on only if nothing certain differs. That holds
 for a person's launch and for an automatic start alike. Otherwise a URL that is still exported would
@@ -53,15 +53,11 @@ class Kind(enum.IntEnum):
     HYPERPARAMETER = 2
     """Or samples that were removed from the data, or added to it."""
     JOB = 3
-    """The initial weights or the data."""
+    """The initial weights, or the data of a job on another number of ranks."""
     SPLIT = 4
     """Other rows of the same data, among which are probably those that were held out."""
     DATA = 5
-    """Data with which even a restart must not go on.
-
-    It has edited rows, an order that the saved position does not fit, or under half or over twice
-    as many samples, as if a disk were not mounted.
-    """
+    """Other rows, with which even a restart must not go on."""
     WORK = 6
     """The same command has called a finished training's function with other numbers."""
 
@@ -74,6 +70,8 @@ class Difference(Struct, frozen=True):
     effect: str = "changed"
     is_overridden: bool = False
     """The restore replaces the launch's value, so the launch would get another one's result."""
+    moves_rows: bool = False
+    """The rows have another order, so the rest of the saved epoch would repeat and omit some."""
 
 
 class Action(enum.Enum):
@@ -94,8 +92,9 @@ class Start(Struct, frozen=True, kw_only=True):
     """What the rule knows of a start, apart from its differences.
 
     Attributes:
-        may_refuse: False for `follow` and `Run`, whose scripts may change anything on purpose while
-            they have steps to train.
+        may_refuse: False for `follow` and `Run`, whose scripts may open a run only to read it, or
+            train a finished one further on other data. It becomes True before a step of an
+            unfinished run.
         is_guess: The launcher has guessed the run, for a program with other arguments.
         is_guest: The run has come from another folder's copy, without `unbroken failover`.
     """
@@ -145,12 +144,15 @@ def lacking(progress: Progress, differences: Sequence[Difference], start: Start)
         if kind is Kind.WORK:
             needed.add(Permission.ARGUMENTS)
             continue
-        if kind is Kind.DATA:
+        if kind is Kind.DATA and is_checked:
             needed.add(Permission.DATA)
         if start.is_guess and kind >= Kind.HYPERPARAMETER and start.reason != StartReason.RESTART:
             needed.add(Permission.ARGUMENTS)
         if is_checked and kind >= _REFUSED_FROM[progress] and not start.reason.is_automatic:
             needed.add(Permission.DATA if kind >= Kind.JOB else Permission.SETTINGS)
+    has_steps = progress is not Progress.FINISHED
+    if start.may_refuse and has_steps and any(one.moves_rows for one in differences):
+        needed.add(Permission.DATA)
     is_overridden = any(one.is_overridden and one.kind > Kind.COMMAND for one in differences)
     if is_overridden and not (start.reason.is_automatic or start.accepts_changes):
         needed.add(Permission.SETTINGS)

@@ -75,16 +75,35 @@ def test_a_finished_run_says_so_and_trains_on_with_more_steps(directory, driver,
 @pytest.mark.parametrize("driver", scripts.DRIVERS)
 def test_a_script_without_seeds_resumes(directory, driver, capfd):
     scripts.fail(driver, directory, Keeper, 3, make_model=unseeded, data=rows(1))
-    scripts.fail(
-        driver, directory, Keeper, 5, data=random.Random(1).sample(rows(1), 32), make_model=unseeded
-    )
+    scripts.fail(driver, directory, Keeper, 5, data=rows(1), make_model=unseeded)
     driver(directory, Keeper, make_model=unseeded, data=rows(2))
     said = capfd.readouterr().err
-    assert (
-        "Resumed from step 5" in said
-        and "drawn with another seed or none" in said
-        and "shuffled without a seed" in said
-    )
+    assert "Resumed from step 5" in said and "drawn with another seed or none" in said
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("variable", ["", "SLURM_RESTART_COUNT", "TORCHELASTIC_RESTART_COUNT"])
+@pytest.mark.parametrize(
+    ("data", "named"), [(rows()[::-1], "a different order"), (corrected(), "training data differs")]
+)
+def test_I38_any_start_stops_at_other_rows_and_its_remedy_works(
+    directory, monkeypatch, variable, data, named
+):
+    scripts.fail(scripts.hugging_face, directory, Keeper, 5)
+    if variable:
+        monkeypatch.setenv(variable, "1")
+    with pytest.raises(unbroken.Refused, match=f"{named}.*UNBROKEN_IF_CHANGED=data"):
+        scripts.hugging_face(directory, Keeper, data=data)
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "data")
+    with pytest.warns(unbroken.EnvironmentChanged, match=named):
+        scripts.hugging_face(directory, Keeper, data=data)
+    assert unbroken.open(directory).steps()[-1].step == 8
+
+
+@pytest.mark.long
+def test_another_order_does_not_matter_to_a_finished_run(directory):
+    finished = scripts.hugging_face(directory, Keeper)
+    assert scripts.hugging_face(directory, Keeper, data=rows()[::-1]) == finished
 
 
 @pytest.mark.long
@@ -102,14 +121,6 @@ def test_a_script_that_loads_its_own_checkpoint_resumes(directory, capfd):
         None, Keeper
     )
     assert "WARNING" not in capfd.readouterr().err
-
-
-@pytest.mark.long
-def test_a_job_that_slurm_has_requeued_is_never_stopped(directory, monkeypatch):
-    scripts.fail(scripts.hugging_face, directory, Keeper, 5)
-    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    with pytest.warns(unbroken.EnvironmentChanged, match="training data"):
-        scripts.hugging_face(directory, Keeper, data=corrected())
 
 
 @pytest.mark.long

@@ -6,6 +6,7 @@
 import contextlib
 
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
 import unbroken
@@ -95,10 +96,45 @@ def test_follow_finds_modules_and_optimizers_and_names_the_loops_variables(direc
     assert "not restored: best." in said and "WARNING" not in said
 
 
-def test_follow_warns_of_edited_rows_and_goes_on(directory, capfd):
+@pytest.mark.filterwarnings("ignore:step 6 was interrupted")
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        (lambda rows: [{"x": rows[0]["x"] + 1}, *rows[1:]], "has changed in some rows"),
+        (lambda rows: rows[::-1], "has a different order"),
+    ],
+)
+def test_I38_follow_stops_before_it_trains_on_other_rows(directory, monkeypatch, change, named):
     scripts.fail(follow, directory, scripts.Keeper, 5)
-    data = scripts.rows()
-    data[3] = {"x": data[3]["x"] + 1}
-    follow(directory, scripts.Keeper, data=data)
-    said = capfd.readouterr().err
-    assert "continues from step 5:\n  changed: the training data has changed in some rows" in said
+    for _ in range(2):
+        with pytest.raises(unbroken.Refused, match=f"{named}.*UNBROKEN_IF_CHANGED=data"):
+            follow(directory, scripts.Keeper, data=change(scripts.rows()))
+    assert unbroken.open(directory).steps()[-1].step == 5
+    monkeypatch.setenv("UNBROKEN_IF_CHANGED", "data")
+    with pytest.warns(unbroken.EnvironmentChanged, match=named):
+        follow(directory, scripts.Keeper, data=change(scripts.rows()))
+    assert unbroken.open(directory).steps()[-1].step == 8
+
+
+def test_follow_trains_a_second_stage_on_other_rows_through_a_failure(directory):
+    def stages(directory, fails_at=None):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for epochs, rows in ((1, torch.randn(16, 4)), (3, torch.randn(16, 4))):
+            loader = torch.utils.data.DataLoader(rows, batch_size=4)
+            parts = {"model": model, "optimizer": optimizer, "loader": loader}
+            run = unbroken.follow(directory, **parts, lose_at_most="1 step")
+            for _ in run.epochs(epochs):
+                for batch in run.batches():
+                    if run.completed == fails_at:
+                        raise KeyError
+                    optimizer.zero_grad()
+                    model(batch).square().mean().backward()
+                    optimizer.step()
+                    run.step()
+        return model.weight.tolist()
+
+    with pytest.raises(KeyError):
+        stages(directory, fails_at=6)
+    assert stages(directory) == stages(f"{directory}-whole")

@@ -1,9 +1,10 @@
 """Apply `same_training.rule.decide` to a start of any driver.
 
-It is asked three times, as the facts become known:
+It is asked several times, as the facts become known:
 
-    begin_anew_if_untrained()    before the run is chosen
-    Relaunch.check()             after the restore
+    begin_anew_if_untrained()        before the run is chosen
+    Relaunch.check()                 after the restore
+    Relaunch.require_same_job()      before the first step
     Relaunch.require_own_result()    if the loop then has nothing to train
 """
 
@@ -95,6 +96,11 @@ _OTHER_SPLIT = (
     "held out. Give the split a fixed seed, and use a new run folder. To continue from step "
     "{step} with this split, set {allowing}"
 )
+_OTHER_ORDER = (
+    "{directory} holds step {step}, but {differences}. The rest of this epoch would use some "
+    "samples twice, and omit others. Give the shuffle a fixed seed, and use a new run folder. To "
+    "continue from step {step} in this order, set {allowing}"
+)
 
 _OTHER_MODEL = "{url} is the copy of another training. Nothing was written there. {remedy}"
 _OTHER_THAN_COPY = (
@@ -125,18 +131,10 @@ class JobComparison(NamedTuple):
 
     Attributes:
         may_refuse: See `Start`.
-        is_restart: The launcher has restarted the job, and the differences have been told.
     """
 
     differences: Sequence[Difference] = ()
     may_refuse: bool = False
-    is_restart: bool = False
-
-    @property
-    def certain(self) -> tuple[str, ...]:
-        """Those that the journal and the certificate name if the run goes on."""
-        certain = (one.text for one in self.differences if one.kind >= Kind.JOB)
-        return tuple(certain) if self.may_refuse else ()
 
 
 class _Assessment(Struct, frozen=True):
@@ -256,10 +254,11 @@ class Relaunch:
 
     def check(
         self, folder: str, config: RunConfig, plan: Plan, job: JobComparison, exchange: Exchange
-    ) -> None:
+    ) -> tuple[str, ...]:
         """Warn once of all differences. Call on all ranks after each restore.
 
-        `folder` is that of the branch which is trained.
+        `folder` is that of the branch which is trained. Returns the differences of the weights and
+        the data that the journal and the certificate must name.
 
         Raises:
             Refused: The launch is another experiment.
@@ -283,6 +282,14 @@ class Relaunch:
             raise Refused(_refusal(self._directory or folder, plan.step, found, self._copy_to))
         if action is Action.WARN and exchange.rank == 0:
             logger.warning(self._warning(found, plan.step))
+        if not job.may_refuse and Permission.DATA not in config.permissions:
+            return ()
+        has_steps = found.progress is not Progress.FINISHED
+        return tuple(
+            one.text
+            for one in job.differences
+            if one.kind >= Kind.JOB or (one.moves_rows and has_steps)
+        )
 
     def explain(self, error: LayoutMismatch, folder: str) -> None:
         """Add the likely cause and its remedy, if the checkpoint is a download from a copy."""
@@ -309,6 +316,18 @@ class Relaunch:
                 recorded.add_launch(folder, earlier, now)
         self._has_opened = True
 
+    def require_same_job(self) -> None:
+        """Raise Refused if a script is about to train another job's unfinished run."""
+        found = structs.replace(
+            self._found, start=structs.replace(self._found.start, may_refuse=True)
+        )
+        is_unfinished = found.progress is Progress.UNFINISHED
+        if (
+            is_unfinished
+            and decide(found.progress, found.differences, found.start) is Action.REFUSE
+        ):
+            raise Refused(_refusal(self._directory, self._step, found, self._copy_to))
+
     def require_own_result(self, step: int) -> None:
         """Raise Refused if the stored weights are another experiment's.
 
@@ -332,9 +351,11 @@ class Relaunch:
         now = self._now
         reason = _reason(folder, before)
         # Without a step, no row has been trained on yet.
-        differences = [one for one in job.differences if one.kind is not Kind.SPLIT or plan.step]
-        if job.is_restart:
-            differences = [one for one in differences if one.kind >= Kind.SPLIT]
+        differences = [
+            one
+            for one in job.differences
+            if plan.step or not (one.kind is Kind.SPLIT or one.moves_rows)
+        ]
         is_same_launch = before is not None and bool(now.launch) and before.launch == now.launch
         ignored: list[Edit] = []
         if not (is_same_launch or reason is StartReason.RESTART):
@@ -519,7 +540,7 @@ def _has_journalled_step(repository: Repository) -> bool:
 
 def _refusal(directory: str, step: int, found: _Assessment, copy_to: str | None) -> str:
     needed = lacking(found.progress, found.differences, found.start)
-    certain = [one for one in found.differences if one.kind > Kind.DOUBTFUL]
+    certain = [one for one in found.differences if one.kind > Kind.DOUBTFUL or one.moves_rows]
     anew = _anew_advice("\nThis command trains anew:", copy_to)
     if found.guest is not None and is_stranger(found.differences, found.start):
         url = found.guest.url
@@ -536,6 +557,11 @@ def _refusal(directory: str, step: int, found: _Assessment, copy_to: str | None)
     elif found.progress is Progress.UNFINISHED and needed == {Permission.SETTINGS}:
         template = _OVERRIDDEN
         certain = [one for one in certain if one.is_overridden]
+    elif needed == {Permission.DATA} and all(
+        one.moves_rows for one in certain if one.kind >= Kind.JOB
+    ):
+        template = _OTHER_ORDER
+        certain = [one for one in certain if one.moves_rows]
     elif all(one.kind is Kind.COMMAND for one in certain):  # such as a repaired evaluation
         template = _OTHER_COMMAND
     else:

@@ -266,7 +266,7 @@ class OwnLoopData(ExternalSource):
             return JobComparison()
         change = self._change(plan, saved, exchange)
         differences = self.job.compare(saved.get("job", b""), plan.step, change, exchange)
-        return JobComparison(differences, self.job.may_refuse, self.job.is_restart)
+        return JobComparison(differences, self.job.may_refuse)
 
     def convert_position(
         self, plan: Plan, saved: dict[str, Any], exchange: Exchange, *, is_automatic: bool

@@ -261,8 +261,9 @@ class Stages:
             if isinstance(source, ExternalSource):
                 job = source.compare_job(plan, loader_state, context.exchange)
             folder = context.settings.directory
-            context.relaunch.check(folder, context.config, plan, job, context.exchange)
-            differences += job.certain
+            differences += context.relaunch.check(
+                folder, context.config, plan, job, context.exchange
+            )
             if isinstance(source, ExternalSource):
                 loader_state, split_change = source.convert_position(
                     plan, loader_state, context.exchange, is_automatic=context.relaunch.is_automatic

@@ -43,8 +43,8 @@ ACTIONS = {"w": Action.WARN, "a": Action.BEGIN_ANEW, "r": Action.REFUSE}
     ("progress", "of_trainers", "of_own_loops"),
     [
         (Progress.UNTRAINED, "aaaaaaa", "aaaaaaa"),
-        (Progress.UNFINISHED, "wwwrrrr", "wwwwwrr"),
-        (Progress.EXTENDED, "wwrrrrr", "wwwwwrr"),
+        (Progress.UNFINISHED, "wwwrrrr", "wwwwwwr"),
+        (Progress.EXTENDED, "wwrrrrr", "wwwwwwr"),
         (Progress.FINISHED, "wrrrwrr", "wrrrwrr"),
     ],
 )

@@ -3,7 +3,7 @@
 The first rank samples the script's weights and data before the run is opened, and keeps the result
 in its rank state. A later launch compares its own. A difference is certain only if no unseeded or
 self-resuming script explains it. `same_training/rule.py` decides what follows. A restart has less
-time to read the data, and only warns, unless its split is another one.
+time to read the data, and does not compare the weights, which the restore replaces.
 """
 
 from __future__ import annotations
@@ -33,9 +33,7 @@ _DATA_MESSAGES = {
     "replaced": "the training data differs",
     "unclear": "the training data differs, or is drawn without a seed",
     "resplit": "the training data is another split, as if that were drawn without a seed",
-    "shuffled": (
-        "the training data has a different order or split, as if it were shuffled without a seed"
-    ),
+    "shuffled": ("the training data has a different order, as if it were shuffled without a seed"),
 }
 
 
@@ -46,8 +44,7 @@ class Job(NamedTuple):
         dataset: The training data, or None.
         data_name: A name that selects the data, if the framework has one.
         model_source: Where the model was loaded from, if it says so.
-        may_refuse: Whether another job is stopped. `follow` only warns, because its scripts may
-            change their data on purpose.
+        may_refuse: See `same_training.rule.Start`.
         hyperparameters: Returns the settings that a restore leaves to the script.
     """
 
@@ -65,14 +62,6 @@ class Identity(msgspec.Struct, omit_defaults=True):
     rows: data.Sketch = msgspec.field(default_factory=data.Sketch)
     data_name: str = ""
     model_source: str = ""
-
-
-class Findings(msgspec.Struct, frozen=True):
-    """Differences that show another job, and those that may have another cause."""
-
-    certain: list[str] = []
-    possible: list[str] = []
-    of_data: data.Verdict = "same"
 
 
 class JobCheck:
@@ -116,7 +105,7 @@ class JobCheck:
         self._read_weights = read_weights
         self._clock = clock
         self.may_refuse = job.may_refuse
-        self.is_restart = start_reason(directory, counts_this_round=True) is StartReason.RESTART
+        self._is_restart = start_reason(directory, counts_this_round=True) is StartReason.RESTART
         self._now = Identity()
         self._sketcher = None
         self.stored = b""
@@ -127,7 +116,7 @@ class JobCheck:
         if dist.is_initialized() and dist.get_rank():
             return
         try:
-            reading_s = RESTART_READING_S if self.is_restart else None
+            reading_s = RESTART_READING_S if self._is_restart else None
             self._sketcher = data.DataSketcher(job.dataset, clock, reading_s)
             rows = self._sketcher.sketch
             self._now = Identity(
@@ -163,42 +152,23 @@ class JobCheck:
         if self._has_compared:  # a rollback
             return []
         # A spare's launcher has not opened the run yet.
-        self.is_restart = any(exchange.share(self.is_restart, bool))
-        found = Findings()
+        self._is_restart = any(exchange.share(self._is_restart, bool))
+        differences: list[Difference] = []
+        of_data: data.Verdict = "same"
         if exchange.rank == 0 and (stored or change.has_other_samples):
             created = _decode(stored) if stored else Identity()
             of_data = self._judge_data(created.rows, change)
-            found = (
-                _findings_of_restart(of_data)
-                if self.is_restart
-                else self._findings(created, of_data)
-            )
+            of_weights = "same" if self._is_restart else self._judge_weights(created)
+            differences = self._differences(created, of_weights, of_data, change)
         self.end()
 
-        differences = []
-        is_known = found.of_data in ("edited", "shuffled") and not change.is_resized
-        if self.is_restart and self.may_refuse and is_known:
-            differences.append(Difference(Kind.DATA, _DATA_MESSAGES[found.of_data]))
-            found = Findings(of_data=found.of_data)
-        differences += [Difference(Kind.JOB, text) for text in found.certain]
-        differences += [Difference(Kind.DOUBTFUL, text) for text in found.possible]
-        if found.of_data == "resplit":
-            differences.append(Difference(Kind.SPLIT, _DATA_MESSAGES["resplit"]))
-        if exchange.rank == 0 and change.has_other_samples:
-            differences.append(_other_length(change, found.of_data))
-        is_accepted = self._continues and not self.is_restart and bool(differences)
+        is_accepted = self._continues and bool(differences)
         # Later starts compare with the data that the run goes on with.
-        is_accepted |= change.has_other_samples or (change.is_resized and found.of_data != "same")
+        is_accepted |= change.has_other_samples or (change.is_resized and of_data != "same")
         if exchange.rank != 0:
             self.stored = b""
         elif stored and not is_accepted:
             self.stored = stored
-        if self.is_restart and found.certain:
-            logger.warning(
-                f"WARNING: since this run was created, {found.certain[0]}. It continues from step "
-                f"{step}. Give the script's shuffles and splits a fixed seed, and leave its data "
-                "unchanged."
-            )
         return differences
 
     def end(self) -> None:
@@ -216,60 +186,59 @@ class JobCheck:
         # A script may give each rank its own selection, which then follows from their number.
         return "shuffled" if verdict == "resplit" and change.is_resized else verdict
 
-    def _findings(self, created: Identity, of_data: data.Verdict) -> Findings:
-        """Compare a new launch with the identity with which the run was `created`."""
-        now, found = self._now, Findings(of_data=of_data)
-        of_weights: weights.Verdict = "same"
-        if created.initial_weights and now.initial_weights:
-            trained = weights.sketch_weights(self._read_weights())
-            has_other_source = (
-                PurePath(now.model_source).name != PurePath(created.model_source).name
-            )
-            of_weights = weights.judge_weights(
-                created.initial_weights,
-                now.initial_weights,
-                trained,
-                has_other_source=has_other_source,
-            )
-        if of_weights == "other":
-            found.certain.append("the initial weights differ")
-        elif of_weights == "drawn again" and self.may_refuse:
-            found.possible.append(
-                "the initial weights differ, as if they were drawn with another seed or none"
-            )
+    def _judge_weights(self, created: Identity) -> weights.Verdict:
+        now = self._now
+        if not (created.initial_weights and now.initial_weights):
+            return "same"
+        return weights.judge_weights(
+            created.initial_weights,
+            now.initial_weights,
+            weights.sketch_weights(self._read_weights()),
+            has_other_source=PurePath(now.model_source).name != PurePath(created.model_source).name,
+        )
 
+    def _differences(
+        self,
+        created: Identity,
+        of_weights: weights.Verdict,
+        of_data: data.Verdict,
+        change: SplitChange,
+    ) -> list[Difference]:
+        """Describe the verdicts on this start and the identity that the run was `created` with."""
+        now, found = self._now, []
+        if of_weights == "other":
+            found.append(Difference(Kind.JOB, "the initial weights differ"))
+        elif of_weights == "drawn again" and self.may_refuse:
+            text = "the initial weights differ, as if they were drawn with another seed or none"
+            found.append(Difference(Kind.DOUBTFUL, text))
+
+        # A script may give each rank its own rows, which then follow from the number of ranks.
+        other_rows = Kind.JOB if change.is_resized else Kind.DATA
         if created.data_name and now.data_name and now.data_name != created.data_name:
-            found.certain.append(
-                f"the training data has changed from {created.data_name!r} to {now.data_name!r}"
+            text = f"the training data has changed from {created.data_name!r} to {now.data_name!r}"
+            # The name may be that of a folder on the node's own disk.
+            found.append(Difference(Kind.JOB, text))
+        # An unseeded script may draw its data too.
+        if of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):
+            found.append(Difference(other_rows, _DATA_MESSAGES[of_data]))
+        elif of_data == "resplit":
+            found.append(Difference(Kind.SPLIT, _DATA_MESSAGES[of_data]))
+        elif of_data not in ("same", "amended"):
+            moves_rows = of_data == "shuffled" and not change.is_resized
+            found.append(Difference(Kind.DOUBTFUL, _DATA_MESSAGES[of_data], moves_rows=moves_rows))
+        if change.has_other_samples:
+            found.append(
+                _other_length(change, Kind.HYPERPARAMETER if of_data == "amended" else other_rows)
             )
-        elif of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):
-            # An unseeded script may draw its data too.
-            found.certain.append(_DATA_MESSAGES[of_data])
-        elif of_data not in ("same", "resplit", "amended"):
-            found.possible.append(_DATA_MESSAGES[of_data])
         return found
 
 
-def _findings_of_restart(of_data: data.Verdict) -> Findings:
-    """Return the findings of a restart, for which only the data matters.
-
-    The weights are restored, but the set-up has built the data again, perhaps with a seed from the
-    clock.
-    """
-    if of_data in ("same", "resplit"):
-        return Findings(of_data=of_data)
-    return Findings(
-        ["a restart has built other training data, or another split of it"], [], of_data
-    )
-
-
-def _other_length(change: SplitChange, of_data: data.Verdict) -> Difference:
+def _other_length(change: SplitChange, kind: Kind) -> Difference:
     """Describe training data whose number of samples has changed."""
     before, now = (int(side.get("num_samples", -1)) for side in (change.before, change.now))
+    is_far = 2 * min(before, now) < max(before, now)  # as if a disk were not mounted
     text = f"the training data has {now:,} samples (was {before:,})"
-    if 2 * min(before, now) < max(before, now):
-        return Difference(Kind.DATA, text)
-    return Difference(Kind.HYPERPARAMETER if of_data == "amended" else Kind.JOB, text)
+    return Difference(Kind.DATA if is_far else kind, text)
 
 
 def _digest_of(stored: bytes, *, with_totals: bool) -> str:
