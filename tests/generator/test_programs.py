@@ -159,6 +159,12 @@ def test_a_launcher_that_ends_its_ranks_outside_the_loop_asks_for_no_stop(
 
 
 @pytest.mark.long
+def test_a_loop_that_steps_in_hooks_is_started_again_after_a_kill_in_its_set_up(runner):
+    result = runner.check(Program(complete(["steps_in_backward", "kill", "shell_script"]), 1))
+    assert result.verdict.value == "equal" and result.struck[0].startswith("kill@setup")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("loop", ["lightning", "trainer", "epochs"])
 def test_the_code_after_a_finished_training_draws_the_same_numbers(runner, loop):
     result = runner.check(Program(complete([loop, "kill", "predicts"]), 7008))

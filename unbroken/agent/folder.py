@@ -562,6 +562,8 @@ class RunFolder:
         last_step: int,
     ) -> tuple[Choice, Plan]:
         """Choose the state to load, and find what the next step is compared with."""
+        if request.at_most is None and (step := self._step_without_loss(exclude)) is not None:
+            request = msgspec.structs.replace(request, at_most=step)
         choice = self._choose(request, memory, witnessed, exclude, last_step)
         if choice.source == "fresh" or request.at_most is not None:
             return choice, self._plan(request, choice, last_step)
@@ -590,6 +592,17 @@ class RunFolder:
             return choice, plan
         interrupted = first_attempt.interrupted_after(choice.step)
         return choice, msgspec.structs.replace(plan, interrupted=interrupted)
+
+    def _step_without_loss(self, exclude: dict[Key, str]) -> int | None:
+        """Return the step to which the last start has asked to go back, if it is still stored."""
+        if self._repository is None or not self._repository.log.state.generations:
+            return None
+        last = self.newest_generation.number
+        halt = FirstAttempt.read(self._repository, last, self.events_of_followers(last)).halt
+        if halt is None or halt.back_to is None:
+            return None
+        is_stored = restore_plan.newest((), self._repository.visible(), exclude, halt.back_to)
+        return halt.back_to if is_stored else None
 
     def _choose(
         self,

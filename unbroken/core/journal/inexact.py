@@ -114,10 +114,12 @@ class Halt(Struct, frozen=True):
     Attributes:
         discards: The next start goes back to before this one. Otherwise it may use this one's
             snapshots, and then has the same finding.
+        back_to: The next start goes back to this step, whose checkpoint lacks the loss.
     """
 
     finding: Finding
     discards: bool = False
+    back_to: int | None = None
 
     @classmethod
     def among(cls, records: Iterable[Record]) -> Halt | None:
@@ -127,7 +129,9 @@ class Halt(Struct, frozen=True):
                 facts = record.facts
                 needs = next((one for one in Permission if one.value == facts.get("needs")), None)
                 finding = Finding.lost(str(facts.get("reason")), needs=needs or Permission.LOST)
-                return cls(finding, facts.get("discards") == "true")
+                back_to = str(facts.get("back_to"))
+                step = int(back_to) if back_to.isdecimal() else None
+                return cls(finding, facts.get("discards") == "true", step)
         return None
 
     @property
@@ -135,7 +139,8 @@ class Halt(Struct, frozen=True):
         """The facts of its `HALTED` event."""
         needs = self.finding.needs or Permission.LOST
         discards = "true" if self.discards else "false"
-        return {"reason": self.finding.reason, "needs": needs.value, "discards": discards}
+        facts = {"reason": self.finding.reason, "needs": needs.value, "discards": discards}
+        return facts if self.back_to is None else facts | {"back_to": str(self.back_to)}
 
 
 def is_inexact(texts: Iterable[str]) -> bool:

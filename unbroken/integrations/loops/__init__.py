@@ -91,6 +91,7 @@ Running the training:
     opening                  opens a run at the outermost training loop
     features                 records how a run's loop was found, for later releases
     run                      `LoopRun`, which turns the hooks' calls into steps and snapshots
+    exit_causes              tells a pause from the end, where one condition stands for both
     levels                   the nested loops that are running
     graph                    the objects that the set-up has made
     trained_objects          the models, optimizers and schedulers among them

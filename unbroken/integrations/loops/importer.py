@@ -24,7 +24,7 @@ from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.integrations.loops import project
 from unbroken.integrations.loops.rewrite import compile_with_hooks
-from unbroken.integrations.loops.sites import has_training_site
+from unbroken.integrations.loops.sites import has_training_site, steps_in_backward
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 
@@ -108,7 +108,7 @@ def hooked_code(path: str) -> CodeType | None:
     if code is not None:
         from unbroken.worker.attach.placeholder import expect_training, is_training_program
 
-        if not is_training_program() and has_training_site():
+        if not is_training_program() and (has_training_site() or steps_in_backward()):
             expect_training()
     return code
 

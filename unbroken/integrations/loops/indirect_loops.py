@@ -57,13 +57,6 @@ def inner_sites(site: Site, bindings: Bindings) -> list[Site]:
     return [one for summary in reached for one in summary.sites if one is not site]
 
 
-def steps_in_backward() -> bool:
-    """Return True if the project adds a hook to the backward pass that steps an optimizer."""
-    sources = SOURCES.values()
-    hooks = (hook for source in sources for hook in source.backward_hooks)
-    return any("step" in one.actions for hook in hooks for one in reached_by(hook, sources))
-
-
 def has_optimizer_hooks(modules: Iterable[nn.Module]) -> bool:
     """Return True if a parameter has a backward hook from the project, or torch's optimizer hook.
 

@@ -119,13 +119,13 @@ class Stack:
     def read(self) -> list[dict[str, Any]]:
         """Return each frame's live variables, from the outermost frame.
 
-        A flag that a pause has raised reads as False, or a restart would leave the loop at once.
+        A flag that a pause has raised reads as 0, or a restart would leave the loop at once.
         """
         found = {frame: frames.read(frame, names) for frame, names in self._frames}
         for level in self._levels:
             for flag, cause in level.raised.items():
                 if cause is not None and flag in found.get(level.frame, ()):
-                    found[level.frame][flag] = False
+                    found[level.frame][flag] = found[level.frame][flag] * False
         return list(found.values())
 
     def cursors(self) -> Iterator[tuple[FrameType, str, Cursor]]:

@@ -21,14 +21,13 @@ from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.indirect_loops import (
     has_optimizer_hooks,
     optimizers_in_hooks,
-    steps_in_backward,
 )
 from unbroken.integrations.loops.levels import Level
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.resume_option import resume_arguments
 from unbroken.integrations.loops.run import LoopRun
 from unbroken.integrations.loops.setup_iterators import keep_tracking
-from unbroken.integrations.loops.sites import Bindings, Site
+from unbroken.integrations.loops.sites import Bindings, Site, steps_in_backward
 from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.state.discovery.selected import Variables
 from unbroken.store.repository import Repository

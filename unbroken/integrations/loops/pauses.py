@@ -14,11 +14,19 @@ from __future__ import annotations
 import ast
 import functools
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from types import CodeType
 from typing import Any, NamedTuple
 
 from unbroken.integrations.loops.liveness import Scope
-from unbroken.integrations.loops.sites import Site, Source, last_name, own_nodes, sources_with
+from unbroken.integrations.loops.sites import (
+    Site,
+    Source,
+    alternatives,
+    last_name,
+    own_nodes,
+    sources_with,
+)
 
 _EXTERNAL_FUNCTIONS = frozenset(
     "exists is_file is_set isfile monotonic monotonic_ns now perf_counter time time_ns utcnow".split()  # noqa: E501, SIM905
@@ -89,6 +97,60 @@ def stop_variables(site: Site) -> set[str]:
                 if part is not None
             ]
     return found
+
+
+def reasons_to_return(
+    source: Source, code: CodeType
+) -> tuple[list[ast.expr], list[ast.expr | None]]:
+    """Return the conditions under which a function returns a true value: the pauses, and the rest.
+
+    None stands for a reason that the source does not show.
+    """
+    pauses: list[ast.expr] = []
+    ends: list[ast.expr | None] = []
+    for scope in source.interpreted_scopes:
+        if not isinstance(scope, ast.FunctionDef) or scope.lineno != code.co_firstlineno:
+            continue
+        results = [node for node in own_nodes(scope) if isinstance(node, ast.Return)]
+        for reason in _reasons(results, source, scope, 0):
+            if reason is not None and _is_external(reason, source, scope, 0):
+                pauses.append(reason)
+            else:
+                ends.append(reason)
+    return pauses, ends
+
+
+def _reasons(
+    statements: Iterable[ast.AST], source: Source, scope: Scope, depth: int
+) -> Iterator[ast.expr | None]:
+    """Yield what makes these statements return or assign a true value, through local variables."""
+    for statement in statements:
+        value = getattr(statement, "value", None)
+        if not isinstance(statement, ast.Return | ast.Assign) or depth > _MAX_DEPTH:
+            yield None
+            continue
+        if value is None or _is_initial(value):
+            continue
+        tests = [value]
+        if isinstance(value, ast.Constant):
+            tests = _tests_around(_Definition(statement, source, scope))
+            if not tests or _changes_state_beside(statement, scope):
+                yield None
+        for operand in (operand for test in tests for operand in alternatives(test)):
+            if isinstance(operand, ast.Name) and _is_local(operand.id, scope):
+                yield from _reasons(_binding_nodes(scope)[operand.id], source, scope, depth + 1)
+            else:
+                yield operand
+
+
+def _changes_state_beside(statement: ast.AST, scope: Scope) -> bool:
+    """Return True if the statement's `if` has an assignment, after which its test may be false."""
+    return any(
+        not isinstance(one, ast.Expr | ast.Return) and one is not statement
+        for node in own_nodes(scope)
+        if isinstance(node, ast.If) and statement in node.body
+        for one in node.body
+    )
 
 
 def _is_always_external(name: str) -> bool:

@@ -42,6 +42,7 @@ from unbroken.integrations.loops.restoring import BetweenItemsRestorer, Restorer
 from unbroken.integrations.loops.saving import Capture, lost_paths
 from unbroken.state import packing
 from unbroken.state.discovery.comparison import checking
+from unbroken.training.session.older_checkpoints import OlderCheckpoint
 from unbroken.worker.signal_flags import keeping_signal_flags
 
 _OTHER_ITEMS = Finding.differed("an iterator did not repeat its items", needs=Permission.DATA)
@@ -181,6 +182,12 @@ def decode_position(stored: bytes) -> Position:
         return msgspec.msgpack.decode(stored, type=Position)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Damaged("/loader/position", f"is not valid: {error}") from error
+
+
+def is_whole(older: OlderCheckpoint) -> bool:
+    """Return True if a checkpoint holds all data that the training had changed by then."""
+    stored = older.read("position")
+    return stored is not None and not decode_position(stored).lost_data
 
 
 class Resume:

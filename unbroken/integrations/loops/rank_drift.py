@@ -14,30 +14,23 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from unbroken.checkpoint.reader import open_checked
 from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import CommitEntry
 from unbroken.diagnosis.ranks import subject
 from unbroken.integrations.loops.position import decode_position
 from unbroken.state import packing
-from unbroken.state.rebuild import rebuild
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.collectives.together import on_rank_0, together
 from unbroken.training.session.interval_tuner import MAX_QUIET_STEPS
+from unbroken.training.session.older_checkpoints import NUM_RECENT_CHECKPOINTS, OlderCheckpoint
 from unbroken.training.session.session import Session
 
 MAX_LEAD = 8
 """A rank with a larger lead leaves out batches routinely, so a rollback would not help."""
 
-NUM_RECENT_CHECKPOINTS = 3
-"""The job may go back to any of this many newest checkpoints, unless it is a milestone."""
-
 MAX_EPOCHS = 2
-"""The job may go back to any other checkpoint if that loses at most this many epochs."""
-
-_POSITION_POINTER = "/loader/position"
-"""Where a rank's encoded `Position` is in a checkpoint."""
+"""The job may go back to any checkpoint, recent or not, if that loses at most this many epochs."""
 
 
 class LoaderPosition(NamedTuple):
@@ -149,10 +142,7 @@ def _position_in_checkpoint(
     if commit is None:
         return None
     try:
-        found = open_checked(repository, commit).read_rank(
-            rank, lambda piece: piece.pointer == _POSITION_POINTER
-        )
-        pieces = {stored.piece.pointer: (stored.piece, data) for stored, data in found}
-        return loader_position_of(rebuild(pieces, _POSITION_POINTER)) if pieces else None
+        position = OlderCheckpoint(repository, commit, rank).read("position")
+        return None if position is None else loader_position_of(position)
     except Damaged:  # retention may just have removed it
         return None

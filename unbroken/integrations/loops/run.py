@@ -49,6 +49,7 @@ from unbroken.integrations.gradients import gradient_state, restore_gradients
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import StateDigests
+from unbroken.integrations.loops.exit_causes import Why, cause_of_pause, why_true
 from unbroken.integrations.loops.features import LoopFeature
 from unbroken.integrations.loops.generator_loops import follow_generator, runs_in
 from unbroken.integrations.loops.graph import LoopGraph
@@ -62,8 +63,7 @@ from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.losses import StepLoss
 from unbroken.integrations.loops.passes import LOADERS
-from unbroken.integrations.loops.pauses import is_pause
-from unbroken.integrations.loops.position import Resume, position_of
+from unbroken.integrations.loops.position import Resume, is_whole, position_of
 from unbroken.integrations.loops.rank_drift import RankDrift, find_rank_drift
 from unbroken.integrations.loops.reread_warning import RereadWarning
 from unbroken.integrations.loops.resplit import (
@@ -83,6 +83,7 @@ from unbroken.training.collectives.together import as_connection_lost
 from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
 from unbroken.training.recomputed import PartedDigest
+from unbroken.training.session.older_checkpoints import is_initial
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.wrapping import process_rank
 from unbroken.worker.exits import uncatchable
@@ -520,7 +521,7 @@ class LoopRun(Adapter):
         """Note why a flag that leaves a loop is true. The training's end overrides a pause."""
         for level in self._levels:
             if level.frame is frame and (cause := level.site.causes.get(place)):
-                if is_pause(level.site, cause.condition):
+                if why_true(level.site, cause.condition, frame) == "pause":
                     level.raised.setdefault(cause.flag, cause.condition)
                 else:
                     level.raised[cause.flag] = None
@@ -536,8 +537,11 @@ class LoopRun(Adapter):
         tested = level.site.exits[number]
         if is_true != tested.leaves_if or self._is_paused:
             return
-        condition = level.raised.get(tested.flag) or tested.condition
-        if not self.own_loop.safeguard.call(lambda: is_pause(level.site, condition)):
+        exchange = self.own_loop.session.exchange
+        condition = self.own_loop.safeguard.call(
+            lambda: cause_of_pause(level, tested, lambda why: exchange.share(why, Why))
+        )
+        if condition is None:
             return
         self._paused_by = f"`{ast.unparse(condition)}` in the loop at {level.site.place}"
         self._updates_at_pause = self._count_updates()
@@ -912,10 +916,11 @@ class LoopRun(Adapter):
         doubtful = set(filterfalse(leaves, unrestored)) - lost
         self._setup_check.report_lost(sorted(lost | doubtful), is_silent=True)
         if lost:
-            findings.add(Finding.lost(NOT_RESTORED.format(join_names(sorted(lost))), LEAVE_IT))
+            finding = Finding.lost(NOT_RESTORED.format(join_names(sorted(lost))), LEAVE_IT)
+            findings.add(finding, lacks_loss=is_whole if lost.isdisjoint(differing) else None)
         if doubtful:  # live things, which the comparison of a repeated step decides on
             findings.add(Finding.suspected(NOT_RESTORED.format(join_names(sorted(doubtful)))))
-        findings.add(LOADERS.mismatch)
+        findings.add(LOADERS.mismatch, lacks_loss=is_initial)
 
     def _not_reached_error(self, resume: Resume) -> Refused:
         """Return the error for a restarted script that has not come to the saved loop."""

@@ -107,9 +107,14 @@ class ExitCondition(NamedTuple):
     def flag(self) -> str:
         """The variable whose truth leaves the loop, as in `while not done`, or ""."""
         match self.condition, self.leaves_if:
-            case (ast.Name(name), True) | (ast.UnaryOp(ast.Not(), ast.Name(name)), False):
-                return name
+            case (ast.UnaryOp(ast.Not(), tested), False) | (tested, True):
+                return getattr(unconverted(tested), "id", "")
         return ""
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether the flag is read as in `done.item()`, so that it may be a reduced tensor."""
+        return any(isinstance(node, ast.Call) for node in ast.walk(self.condition))
 
 
 class Cause(NamedTuple):
@@ -217,10 +222,10 @@ class Site:
                 operand
                 for statement in self._assignments_of(flag)
                 for test in self._raising_tests(statement)
-                for operand in _operands(test, ast.Or)
+                for operand in alternatives(test)
                 if not isinstance(operand, ast.Constant) and getattr(operand, "id", "") != flag
             ]
-            if len(conditions) > 1:
+            if len(conditions) > 1 or any(isinstance(one, ast.Call) for one in conditions):
                 found |= {(one.lineno, one.col_offset): Cause(flag, one) for one in conditions}
         return found
 
@@ -511,6 +516,13 @@ def has_training_site() -> bool:
     )
 
 
+def steps_in_backward() -> bool:
+    """Return True if the project adds a hook to the backward pass that steps an optimizer."""
+    sources = SOURCES.values()
+    hooks = (hook for source in sources for hook in source.backward_hooks)
+    return any("step" in one.actions for hook in hooks for one in reached_by(hook, sources))
+
+
 def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
     """Yield the nodes of a scope in source order, without entering nested functions and classes."""
     for child in ast.iter_child_nodes(scope):
@@ -541,6 +553,26 @@ def last_name(node: ast.AST) -> str:
     while isinstance(node, ast.Subscript | ast.Call):
         node = node.value if isinstance(node, ast.Subscript) else node.func
     return node.attr if isinstance(node, ast.Attribute) else getattr(node, "id", "")
+
+
+def unconverted(node: ast.expr) -> ast.expr:
+    """Return `x` for an expression that is as true, such as `tensor([int(x)]).item() > 0`."""
+    match node:
+        case (
+            ast.Call(ast.Name("bool" | "int" | "float") | ast.Attribute(attr="tensor"), [inner])
+            | ast.Call(ast.Attribute(inner, "item" | "to" | "cuda"))
+            | ast.List([inner])
+        ):
+            return unconverted(inner)
+        case ast.Compare(ast.Call() as inner, [ast.Gt() | ast.NotEq()], [ast.Constant(0)]):
+            return node if unconverted(inner) is inner else unconverted(inner)
+    return node
+
+
+def alternatives(test: ast.expr) -> list[ast.expr]:
+    """Return the conditions of which one is true if `test` is: a and b for `int(a or b)`."""
+    operands = _operands(unconverted(test), ast.Or)
+    return [leaf for one in operands for leaf in alternatives(one)] if operands[1:] else operands
 
 
 def _operands(test: ast.expr, operator: type[ast.boolop]) -> list[ast.expr]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unbroken.core.journal.inexact import Finding
 from unbroken.training.session.decision import log_finding, require_allowed, send_event
+from unbroken.training.session.older_checkpoints import LacksLoss
 from unbroken.training.session.session import Session
 
 
@@ -17,20 +18,25 @@ class ResumeFindings:
 
     def __init__(self) -> None:
         self._known: list[Finding] = []
-        self._early: list[tuple[Finding, Exception | None]] = []
+        self._early: list[tuple[Finding, Exception | None, LacksLoss | None]] = []
         self._session: Session | None = None
         self._is_shared = False
 
-    def add(self, *findings: Finding | None, cause: Exception | None = None) -> None:
-        """Report findings. Repeated ones and None are ignored. Raises Refused."""
+    def add(
+        self,
+        *findings: Finding | None,
+        cause: Exception | None = None,
+        lacks_loss: LacksLoss | None = None,
+    ) -> None:
+        """Report findings to `require_allowed`. Repeated ones and None are ignored."""
         for finding in findings:
             if finding is None or finding in self._known:
                 continue
             self._known.append(finding)
             if self._session is None:
-                self._early.append((finding, cause))
+                self._early.append((finding, cause, lacks_loss))
             else:
-                self._decide(self._session, finding, cause)
+                self._decide(self._session, finding, cause, lacks_loss)
 
     def opened(self, session: Session) -> None:
         """Decide on the findings of the restore. Raises Refused."""
@@ -51,8 +57,14 @@ class ResumeFindings:
             if rank != 0 and session.exchange.rank == 0:
                 log_finding(finding, rank)
 
-    def _decide(self, session: Session, finding: Finding, cause: Exception | None) -> None:
-        require_allowed(finding, session.context, session.generation.plan, cause)
+    def _decide(
+        self,
+        session: Session,
+        finding: Finding,
+        cause: Exception | None,
+        lacks_loss: LacksLoss | None,
+    ) -> None:
+        require_allowed(finding, session.context, session.generation.plan, cause, lacks_loss)
         rank = session.exchange.rank
         if self._is_shared or rank == 0:
             log_finding(finding, rank)

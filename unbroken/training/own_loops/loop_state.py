@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from unbroken.core.journal.inexact import Evidence
 from unbroken.core.log import logger
 from unbroken.core.options.permissions import (
     Permission,
@@ -46,6 +47,7 @@ from unbroken.training.own_loops.own_data import OwnLoopData, ranks_per_batch
 from unbroken.training.own_loops.replica_buffers import track_buffers
 from unbroken.training.own_loops.resized_streams import reseed_like, share_host_streams
 from unbroken.training.rewind import Rewind
+from unbroken.training.session.older_checkpoints import is_initial
 from unbroken.training.session.session import Session
 from unbroken.worker.attach.trainings import has_trained
 
@@ -187,18 +189,20 @@ class LoopState:
         self._has_begun = True
         if self._held is not None:
             self._held.begin()
-            self.findings.add(*self._held.mismatch, self._held.left)
+            held = self._held
+            self.findings.add(*held.mismatch, held.left, lacks_loss=held.lacks_loss)
         self.findings.add(self._named.restore(self._saved.pop("named", {})))
         self._data.named_state = lambda: self._named.state(has_stepped=self._completed() > 0)
         self.logs.resume()
         change = self._session.generation.split_change
         if change is None or not change.is_resized:  # otherwise they may be another rank's
-            self.findings.add(self.logs.lost_files())
+            self.findings.add(self.logs.lost_files(), lacks_loss=is_initial)
 
     def before_forward(self) -> None:
         """Decide on the data of a resume's first step, before that step's update."""
         if self._is_unchecked:
-            self.findings.add(*self._data.mismatch())
+            self._session.context.relaunch.require_same_job()
+            self._check_data()
 
     def check_restore(self) -> None:
         """Journal what all ranks have found against the resume.
@@ -206,10 +210,16 @@ class LoopState:
         Call on all ranks in each step. Only the first one after a restart has a collective.
         """
         if self._is_resumed:  # in later steps too: a dataset's cache is compared as it fills again
-            self.findings.add(*self._data.mismatch())
+            self._check_data()
         if self._is_unchecked:
             self._is_unchecked = False
             self.findings.share(self._session)
+
+    def _check_data(self) -> None:
+        for finding in self._data.mismatch():
+            # Before the first step, there is no position that the data could fail to reach.
+            is_position = finding.evidence is Evidence.DIFFERED and finding.needs is Permission.DATA
+            self.findings.add(finding, lacks_loss=is_initial if is_position else None)
 
     def before_boundary(self, *, last: bool) -> None:
         """With `last`, no step is repeated after this snapshot, which would show a missed write."""

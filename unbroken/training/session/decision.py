@@ -2,7 +2,8 @@
 
 For example, a scheduler's `load_state_dict` raises. The restore reports a `Finding` that needs the
 word "lost". Without `UNBROKEN_IF_CHANGED=lost`, the rank that has found it ends the job before the
-first update. The snapshots stay, so a launch with a repaired script resumes exactly.
+first update. The snapshots stay, so a launch with a repaired script resumes exactly. If a recent
+checkpoint lacks the loss, the job restarts from there instead (`older_checkpoints.py`).
 
 `core/journal/inexact.py` has the table. Every driver's findings come here.
 """
@@ -13,7 +14,7 @@ import contextlib
 from typing import NoReturn
 
 from unbroken.agent.client import AgentLost
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Refused, StepLost
 from unbroken.core.journal.events import HALTED
 from unbroken.core.journal.inexact import INEXACT_RESUME, Finding, Halt
 from unbroken.core.log import logger
@@ -22,8 +23,10 @@ from unbroken.core.protocol.messages import Note, Plan
 from unbroken.training.config import RunConfig
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.journal_client import MAX_FACT_CHARS
+from unbroken.training.session.older_checkpoints import LacksLoss, step_without_loss
 from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.exits import uncatchable
+from unbroken.worker.link import Ask, tell
 
 _STOPPED = (
     "{directory} cannot be resumed exactly from step {step}: {reason}. {advice}The run keeps its "
@@ -38,13 +41,42 @@ def is_allowed(finding: Finding, config: RunConfig) -> bool:
 
 
 def require_allowed(
-    finding: Finding, context: RunContext, plan: Plan, cause: Exception | None = None
+    finding: Finding,
+    context: RunContext,
+    plan: Plan,
+    cause: Exception | None = None,
+    lacks_loss: LacksLoss | None = None,
 ) -> None:
-    """Raise Refused unless training may go on. Any rank may call it alone, once the run is open."""
-    if not is_allowed(finding, context.config):
-        error = refusal_error(finding, context, plan)
-        error.__cause__ = cause
-        end_start(Halt(finding), error, context)
+    """End this start unless training may go on. Any rank may call it alone, once the run is open.
+
+    Raises:
+        StepLost: The next start goes back to a checkpoint for which `lacks_loss` is true.
+        Refused: There is none.
+    """
+    if is_allowed(finding, context.config):
+        return
+    step = None
+    if lacks_loss is not None and can_start_again(context):
+        step = step_without_loss(context, plan.step, lacks_loss)
+    if step is not None:
+        restart = restart_error(finding, f"A restart goes back to step {step}.")
+        end_start(Halt(finding, discards=True, back_to=step), restart, context)
+    error = refusal_error(finding, context, plan)
+    error.__cause__ = cause
+    end_start(Halt(finding), error, context)
+
+
+def can_start_again(context: RunContext) -> bool:
+    """Return True if a launcher restarts all ranks when one of them raises StepLost."""
+    # Under a policy that continues, the other ranks would train on without this one.
+    return tell(Ask()) is not None and not context.settings.policy.continues
+
+
+def restart_error(finding: Finding, plan: str) -> StepLost:
+    """Return the error that asks for a restart. `plan` is a sentence on what that will do."""
+    error = StepLost(f"{finding.reason}. {plan}")
+    error.__cause__ = ValueError(finding.reason)  # with a cause, no traceback is printed
+    return error
 
 
 def refusal_error(finding: Finding, context: RunContext, plan: Plan) -> Refused:

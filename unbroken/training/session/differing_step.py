@@ -18,16 +18,19 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
-from unbroken.core.errors import StepLost
 from unbroken.core.journal.inexact import Finding, Halt
 from unbroken.core.options.permissions import Permission
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.restarts.step_down import SHORTCUTS
 from unbroken.training.recomputed import Comparison
 from unbroken.training.session.context import RunContext
-from unbroken.training.session.decision import end_start, refusal_error
+from unbroken.training.session.decision import (
+    can_start_again,
+    end_start,
+    refusal_error,
+    restart_error,
+)
 from unbroken.worker.attach.trainings import nearest_training
-from unbroken.worker.link import Ask, tell
 from unbroken.worker.stepped_down import allows_shortcuts
 from unbroken.worker.suspects import report_suspect
 
@@ -60,11 +63,9 @@ def start_again(
     error: Exception = refusal_error(
         replace(finding, advice=f"{verdict} {finding.advice}"), context, plan
     )
-    # Under a policy that continues, the other ranks would train on without this one.
-    if tell(Ask()) is not None and not context.settings.policy.continues:
+    if can_start_again(context):
         if not is_repeated:
-            error = StepLost(f"{finding.reason}. {verdict}")
-            error.__cause__ = ValueError(finding.reason)  # with a cause, no traceback is printed
+            error = restart_error(finding, verdict)
         elif allows_shortcuts():
             report_suspect(error, SHORTCUTS, context.settings.directory, None)
     end_start(Halt(finding, discards=True), error, context)

@@ -85,6 +85,47 @@ LOOPS = {
         """,
         7,
     ),
+    "in a function with the last step": (
+        """
+        def should_stop(step, last=14):
+            return (folder / "stop").exists() or step >= last
+        for step in range(99):
+            train(step)
+            if should_stop(step):
+                break
+        """,
+        7,
+    ),
+    "in a method whose result a flag takes": (
+        """
+        class Limits:
+            last = 14
+            def are_reached(self, step):
+                is_last = step == self.last
+                if is_last:
+                    return True
+                if (folder / "stop").exists():
+                    print("stopping")
+                    return True
+                return False
+        limits, step, done = Limits(), 0, False
+        while not done:
+            train(step)
+            done = limits.are_reached(step=step)
+            step += 1
+        """,
+        7,
+    ),
+    "in a tensor with the last step": (
+        """
+        step, done = 0, torch.zeros(1)
+        while not done.item():
+            train(step)
+            done = torch.tensor([int(step == 14 or (folder / "stop").exists())])
+            step += 1
+        """,
+        7,
+    ),
     "in the middle of a step": (
         """
         def main():
@@ -116,6 +157,28 @@ def test_I25_the_next_launch_continues_a_pause_to_the_bits_of_the_plain_script(
     (tmp_path / "stop").unlink()
     assert script.attached() == expected and script.num_updates == num_updates
     assert "paused" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("call", ["should_stop(step)", "should_stop(int(step))", "resets(step)"])
+def test_an_end_that_cannot_be_evaluated_again_is_no_pause(tmp_path, call):
+    text = f"""
+        class Patience:
+            bad = 0
+        def should_stop(step):
+            return time.time() < 0 or step >= 4
+        def resets(step):
+            Patience.bad += 1
+            if Patience.bad > 4:
+                Patience.bad = 0
+                return True
+            return time.time() < 0
+        for step in range(99):
+            update(torch.randn(4, 8))
+            if {call}:
+                break
+    """
+    script = Script(tmp_path, text)
+    assert script.attached() == script.plain() and script.certificate().finished
 
 
 # How a handler notes the signal, and the condition of the loop's exit.

@@ -8,7 +8,8 @@ import pytest
 
 from tests.rigs.scripts_in_process import Script
 from unbroken.cli.certify import answer
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Refused, StepLost
+from unbroken.training.session import decision
 
 LOOP = "\nfor step in range(15):\n    update(torch.randn(4, 8) + hidden)"
 LOOP_WITH_LOSS = LOOP.replace("update(", "loss = update(")
@@ -150,6 +151,42 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
     script.attached(fail_after=8)
     assert "WARNING: optimizer cannot be saved" in capsys.readouterr().err
     assert "optimizer could not be restored" in script.refusal() and not script.num_updates
+
+
+REPLACING = """
+for step in range(30):
+    if step == {at}:
+        optimizer = torch.optim.Adam(model.parameters())
+    update(torch.randn(4, 8))
+"""
+
+
+@pytest.fixture
+def restarts(monkeypatch):
+    """The test starts the script again, as a launcher would."""
+    monkeypatch.setattr(decision, "can_start_again", lambda context: True)
+
+
+def test_I38_a_restart_goes_back_to_before_a_loss(tmp_path, restarts):
+    script = Script(tmp_path, REPLACING.format(at=10))
+    expected = script.plain()
+    script.attached(fail_after=14)
+    with pytest.raises(StepLost, match=r"optimizer could not be restored.*back to step 9"):
+        script.attached()
+    assert script.attached() == expected and script.num_updates == 21
+    assert script.certificate().grade == "sequence"
+
+
+def test_I38_a_restart_stops_if_all_recent_checkpoints_have_the_loss(tmp_path, restarts):
+    script = Script(tmp_path, REPLACING.format(at=4))
+    script.attached(fail_after=26)
+    assert "optimizer could not be restored" in script.refusal() and not script.num_updates
+
+
+def test_a_script_that_always_fails_after_a_loss_does_not_go_back_for_ever(tmp_path, restarts):
+    script = Script(tmp_path, REPLACING.format(at=10) + "    assert step < 13")
+    with pytest.raises(Refused, match="optimizer could not be restored"):
+        script.until_done(StepLost, AssertionError, most=9)
 
 
 def test_I38_a_step_that_differs_by_itself_goes_on_at_the_second_start(tmp_path):

@@ -48,6 +48,7 @@ from unbroken.training.own_loops.held.script_tensors import ScriptTensors
 from unbroken.training.own_loops.held.selection import Selection
 from unbroken.training.own_loops.held.stored_tensors import StoredTensors, is_reshardable
 from unbroken.training.own_loops.held.trial import TensorFingerprint
+from unbroken.training.session.older_checkpoints import LacksLoss, OlderCheckpoint
 from unbroken.worker.attach.trainings import nearest_training
 from unbroken.worker.signal_flags import keeping_signal_flags
 
@@ -126,6 +127,11 @@ class HeldState:
     def left(self) -> Finding | None:
         """The finding about what a restore has left to the script. Read it after `begin`."""
         return messages.left_to_script(self._record.left) if self._record.left else None
+
+    @property
+    def lacks_loss(self) -> LacksLoss | None:
+        """Finds a checkpoint from before the restored one's unsaved data, if that has any."""
+        return _is_whole if self._record.lost_data else None
 
     def objects(self) -> dict[str, Any]:
         """Return the script's objects by path. Call after the start-up hooks."""
@@ -392,6 +398,10 @@ class HeldState:
             restored = self._tensors_saved_elsewhere(rank_state)
             changed -= self._script_tensors.accept_loaded(graph, changed, restored)
         return [*differing, *changed]
+
+
+def _is_whole(older: OlderCheckpoint) -> bool:
+    return not decode_record(older.read("held") or b"").lost_data
 
 
 def _parameters_outside_models(parts: Parts) -> dict[str, torch.Tensor]:

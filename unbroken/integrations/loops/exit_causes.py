@@ -1,0 +1,110 @@
+"""Find out why a loop is being left, if its condition stands for both a pause and the end.
+
+    def should_stop(step):
+        return step >= last_step or time.time() > deadline
+
+Right after this has returned True, `step >= last_step` is evaluated once more, with the call's
+arguments. If it is false, the clock was the cause, and the run is paused. For a flag that the loop
+itself assigns, a hook has seen which operand was true (`Site.causes`).
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, Literal
+
+from unbroken.integrations.loops.levels import Level
+from unbroken.integrations.loops.pauses import is_pause, reasons_to_return
+from unbroken.integrations.loops.sites import SOURCES, ExitCondition, Site, unconverted
+
+Why = Literal["pause", "end", "unknown"]
+
+_WITHOUT_EFFECT = (
+    *(ast.Name, ast.Attribute, ast.Subscript, ast.Constant, ast.Compare, ast.BinOp, ast.BoolOp),
+    *(ast.UnaryOp, ast.expr_context, ast.operator, ast.unaryop, ast.cmpop, ast.boolop),
+)
+
+
+def why_true(site: Site, condition: ast.expr, frame: FrameType) -> Why | None:
+    """Return what it means that a condition has just been true in `frame`.
+
+    Returns None for one that can only mean the end.
+    """
+    if is_pause(site, condition):
+        return "pause"
+    call = unconverted(condition)
+    if not isinstance(call, ast.Call):
+        return None
+    names = frame.f_globals | dict(frame.f_locals)
+    function = _evaluate(call.func, names)
+    code = getattr(function, "__code__", None)
+    if code is None or code.co_filename not in SOURCES:
+        return None
+    pauses, ends = reasons_to_return(SOURCES[code.co_filename], code)
+    if not pauses:
+        return None
+    inner = _names_in_call(function, call, names)
+    values = [_UNKNOWN if end is None else _evaluate(end, inner) for end in ends]
+    return "end" if any(values) else "pause"
+
+
+def cause_of_pause(
+    level: Level, tested: ExitCondition, of_ranks: Callable[[Why], list[Why]]
+) -> ast.expr | None:
+    """Return the condition that pauses the loop which `tested` leaves, or None at the end.
+
+    `of_ranks` gathers all ranks' answers. It is called if a call or a tensor may have brought the
+    reason from another rank, because all ranks then leave at this place.
+    """
+    site, flag = level.site, tested.flag
+    if is_pause(site, tested.condition):
+        return tested.condition
+    causes = [one.condition for one in site.causes.values() if one.flag == flag]
+    if not causes:
+        why = why_true(site, tested.condition, level.frame)
+        return tested.condition if why and set(of_ranks(why)) == {"pause"} else None
+    if tested.is_converted and any(is_pause(site, one) for one in causes):
+        own: Why = (
+            "unknown" if flag not in level.raised else "pause" if level.raised[flag] else "end"
+        )
+        found = set(of_ranks(own)) - {"unknown"}
+        cause = level.raised.get(flag) or tested.condition
+        level.raised[flag] = cause if found == {"pause"} else None
+    return level.raised.get(flag)
+
+
+_UNKNOWN = object()
+"""A value that cannot be had without side effects. It is true, so it counts for the end."""
+
+
+def _evaluate(node: ast.expr, names: dict[str, Any]) -> Any:
+    parts = list(ast.walk(node))
+    used = (names.get(part.id) for part in parts if isinstance(part, ast.Name))
+    if not all(isinstance(part, _WITHOUT_EFFECT) for part in parts):
+        return _UNKNOWN
+    if any(value is _UNKNOWN for value in used):
+        return _UNKNOWN
+    try:
+        code = compile(ast.Expression(node), "<condition>", "eval")
+        return eval(code, dict(names))  # noqa: S307  a part of the running script
+    except Exception:  # noqa: BLE001  the script would have tested something else first
+        return _UNKNOWN
+
+
+def _names_in_call(function: Any, call: ast.Call, names: dict[str, Any]) -> dict[str, Any]:
+    """Return what the names in a function stood for when this call of it began."""
+    inner = function.__globals__ | dict(inspect.getclosurevars(function).nonlocals)
+    inner |= dict.fromkeys(function.__code__.co_varnames, _UNKNOWN)
+    is_unpacked = any(isinstance(one, ast.Starred) for one in call.args)
+    if not is_unpacked and all(one.arg for one in call.keywords):
+        bound = inspect.signature(getattr(function, "__func__", function)).bind(
+            *([function.__self__] if inspect.ismethod(function) else []),
+            *(_evaluate(one, names) for one in call.args),
+            **{str(one.arg): _evaluate(one.value, names) for one in call.keywords},
+        )
+        bound.apply_defaults()
+        inner |= bound.arguments
+    return dict(inner)
