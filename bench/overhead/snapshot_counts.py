@@ -3,7 +3,7 @@ training thread and behind the step.
 
     python -m bench.overhead.snapshot_counts [--layers 100] [--width 256]
 
-The counts do not depend on the device's speed, so the simulated device of docs/devices.md gives
+The counts do not depend on the device's speed, so the simulated device of CONTRIBUTING.md gives
 them too. They include the step record.
 """
 
@@ -110,7 +110,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=256)
     options = parser.parse_args()
     device = torch.accelerator.current_accelerator(check_available=True) or parser.error(
-        "there is no accelerator: see docs/devices.md"
+        "there is no accelerator: see CONTRIBUTING.md"
     )
     print(
         json.dumps(

@@ -42,11 +42,9 @@ def test_every_result_is_cited_and_every_recipe_names_a_benchmark():
         assert module_of(module or name).count(".") == 2
 
 
-def test_each_further_figure_names_the_version_that_was_measured():
-    figures = (CHECKOUT / "bench/README.md").read_text().partition("## Further figures")[2]
-    rows_and_paragraphs = re.split(r"\n\n|\n(?=\|)", figures)
-    cited = [part for part in rows_and_paragraphs if "](results/" in part]
-    assert cited
-    assert [
-        part for part in cited if not re.search(r"(\[results\sof|\|)\s\d+\.\d+\.\d+", part)
-    ] == []
+@pytest.mark.parametrize("page", ["README.md", "bench/README.md", "docs/benchmarks.md"])
+def test_no_page_quotes_the_figures_of_a_named_release(page):
+    """The pages have the present figures. The changelog has the history."""
+    releases = re.findall(r"^## (\d\S*)$", (CHECKOUT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert releases
+    assert not set(releases) & set(re.findall(r"\d+\.\d+\.\d+", (CHECKOUT / page).read_text()))
