@@ -5,14 +5,20 @@ use_directory_urls: false
 
 nav:
   - Overview: README.md
-  - Contents: contents.md
-  - Begin: [getting-started.md, faq.md, examples/README.md, support.md, comparison.md, adopting.md]
-  - Protect a job: [attach.md, frameworks.md, loops.md, porting.md, run.md]
-  - Run on a cluster: [clusters.md, resizing.md, schedulers.md, devices.md]
-  - Operate: [monitoring.md, alerts.md, health.md, risk.md, storage.md]
-  - Handle a problem: [failures.md, bad-steps.md, troubleshooting.md]
-  - Rules for attached jobs: [restarts.md, relaunch.md, job-files.md, patches.md]
-  - Reference: [cli.md, configuration.md, api.md, guarantees.md, benchmarks.md, SECURITY.md, CHANGELOG.md]
+  - Manual:
+      - getting-started.md
+      - attach.md
+      - failures.md
+      - restarts.md
+      - clusters.md
+      - monitoring.md
+      - storage.md
+      - python.md
+      - guarantees.md
+      - support.md
+      - troubleshooting.md
+      - configuration.md
+  - Reference: [cli.md, output.md, api.md, patches.md, examples/README.md, benchmarks.md, SECURITY.md, CHANGELOG.md]
   - Develop: [CONTRIBUTING.md, architecture.md, adapters.md, format.md]
   - 中文: [README.zh.md, getting-started.zh.md]
 not_in_nav: |

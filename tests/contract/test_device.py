@@ -1,7 +1,7 @@
 """What must hold on any kind of device: the CPU, the accelerator that torch shows here, if any, and
 a stand-in for one of a vendor's.
 
-How to run this on a device of yours is in docs/devices.md.
+How to run this on a device of yours is in CONTRIBUTING.md.
 """
 
 from __future__ import annotations

@@ -175,11 +175,16 @@ def test_the_chinese_guide_has_the_commands_outputs_and_links_of_the_english_one
     assert links(chinese) == links(english)
 
 
+def first_run_of_the_guide() -> list[str]:
+    """The lines of the guide's first transcript of `unbroken run`."""
+    transcripts = blocks(text_of("docs/getting-started.md"), "console")
+    return next(one for one in transcripts if one.startswith("$ unbroken run")).splitlines()
+
+
 @pytest.mark.parametrize("readme", READMES)
 def test_the_readme_quotes_the_log_of_the_guide(readme: str) -> None:
     _diagram, log = blocks(text_of(readme), "text")
-    first_transcript = blocks(text_of("docs/getting-started.md"), "console")[0]
-    assert set(log.splitlines()) <= set(first_transcript.splitlines())
+    assert set(log.splitlines()) <= set(first_run_of_the_guide())
 
 
 def shell_commands(text: str) -> list[str]:
@@ -193,7 +198,7 @@ def test_the_readme_installs_and_runs_as_the_guide_does(readme: str) -> None:
     """A long test runs the commands of the guide's transcripts."""
     guide = text_of("docs/getting-started.md")
     install = shell_commands(guide)[0]
-    run = blocks(guide, "console")[0].splitlines()[0].removeprefix("$ ")
+    run = first_run_of_the_guide()[0].removeprefix("$ ")
     assert shell_commands(text_of(readme)) == [install, run, "make demo", "make test"]
 
 
@@ -206,9 +211,9 @@ def test_the_readmes_have_the_same_code_links_and_figures() -> None:
     assert facts(chinese) == facts(english)
 
 
-def test_the_contents_list_every_page() -> None:
-    pages = {page.name for page in (ROOT / "docs").glob("*.md")} - {"contents.md"}
-    assert pages <= set(re.findall(r"\]\(([^)]+)\)", text_of("docs/contents.md")))
+def test_the_readmes_list_every_page() -> None:
+    pages = {page.name for page in (ROOT / "docs").glob("*.md")}
+    assert pages <= set(re.findall(r"\]\(docs/([^)]+)\)", "".join(map(text_of, READMES))))
 
 
 def test_every_result_that_the_benchmarks_page_names_exists() -> None:

@@ -1,4 +1,4 @@
-"""Run the code and commands of the guide and of two reference pages in an empty folder."""
+"""Run the code and commands of the guide, and the examples of other pages, in an empty folder."""
 
 from __future__ import annotations
 
@@ -28,30 +28,33 @@ ROOT = Path(CHECKOUT)
 PROGRAMS = {"python": [], "unbroken": ["-m", "unbroken"]}
 
 GUIDE = "docs/getting-started.md"
+PAGES_AFTER_GUIDE = ["docs/monitoring.md", "docs/restarts.md", "docs/storage.md"]
+"""Their transcripts go on with the guide's runs, in this order."""
+
 STEPS_BEFORE_CTRL_C = 5
 KILL_STEP = 28
 
 VARYING = re.compile(
-    r"%\||\^C|^README.md"  # what only a terminal shows
-    r"|^(ranks|node health|not checked|median rank):"  # the host
-    r"|is durable|asked to stop, and|^(snapshot|stragglers) "  # its speed
+    r"%\||\^C"  # what only a terminal shows
+    r"|^(snapshot|stragglers) "  # the host's speed
     r"|^ +(rescued:|a replica)"  # short steps have another reason
-    r"|^unbroken took|^The restart took|--standby hot|^Checkpoints are compressed"  # the job's size
 )
 """The lines of the guide's transcripts that another machine or a tiny model need not print."""
 
 
-def blocks(page: str, language: str) -> list[str]:
-    return re.findall(
-        rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(encoding="utf-8"), re.S | re.M
-    )
+def blocks(page: str, language: str, heading: str = "") -> list[str]:
+    """Return the code blocks of a page, or of its section with that heading."""
+    text = (ROOT / page).read_text(encoding="utf-8")
+    if heading:
+        text = text.partition(f"# {heading}\n")[2].partition("\n##")[0]
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.S | re.M)
 
 
-def commands(page: str) -> list[list[str]]:
-    """Return a page's shell commands."""
+def commands(page: str, heading: str) -> list[list[str]]:
+    """Return the shell commands of a section."""
     return [
         shlex.split(line, comments=True)
-        for block in blocks(page, "sh")
+        for block in blocks(page, "sh", heading)
         for line in block.splitlines()
     ]
 
@@ -167,7 +170,8 @@ class Terminal:
 def test_the_commands_of_the_guide_print_what_it_shows(tmp_path: Path) -> None:
     terminal = Terminal(tmp_path)
     missing = {}
-    for number, (command, shown) in enumerate(transcripts(GUIDE)):
+    typed = [one for page in (GUIDE, *PAGES_AFTER_GUIDE) for one in transcripts(page)]
+    for number, (command, shown) in enumerate(typed):
         output = terminal.enter(command, shown)
         steady = [line for line in shown.splitlines(keepends=True) if not VARYING.search(line)]
         if steady and (lines := missing_from(output, steady)):
@@ -182,13 +186,14 @@ def test_the_commands_of_the_guide_print_what_it_shows(tmp_path: Path) -> None:
 def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_script(
     tmp_path: Path,
 ) -> None:
-    code = blocks("docs/porting.md", "python")[0]
+    code = blocks("docs/python.md", "python")[0]
     plain = re.sub(r"run\.\w+\(\d*\): +# was: (.*)", r"\1:", re.sub(r".*# added\n", "", code))
     assert "unbroken" not in plain
     (tmp_path / "train.py").write_text(code)
     (tmp_path / "plain.py").write_text(plain)
 
-    printed = {command[1]: execute(command, tmp_path) for command in commands("docs/porting.md")}
+    typed = commands("docs/python.md", "Keep your loop")
+    printed = {command[1]: execute(command, tmp_path) for command in typed}
 
     assert not missing_from(
         printed["check"],
@@ -208,7 +213,7 @@ def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_scri
 def test_the_comparison_of_two_runs_ends_with_an_exact_certificate(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     printed = {}
-    for command in commands("docs/guarantees.md"):
+    for command in commands("docs/storage.md", "Compare two runs"):
         fewer_epochs = ["2"] if "examples/train_follow.py" in command else []
         printed[command[1]] = execute(command + fewer_epochs, tmp_path)
 

@@ -182,7 +182,7 @@ def root_at(folder: Path, step: int) -> str:
 def test_I13_I14_a_checkpoint_goes_on_as_any_kind_on_any_number_of_ranks(
     reference: Path, continued: dict[tuple[str, int], Path]
 ) -> None:
-    """As docs/run.md says: one root to begin with, and one at the end but for tensor parallelism,
+    """As the manual says: one root to begin with, and one at the end but for tensor parallelism,
     which has that of its degree.
     """
     assert {cell: loaded(folder) for cell, folder in continued.items()} == dict.fromkeys(

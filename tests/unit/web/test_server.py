@@ -180,7 +180,7 @@ def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:
     assert (
         names
         < of_folder
-        == set(re.findall(r"unbroken_\w+", (ROOT / "docs/monitoring.md").read_text()))
+        == set(re.findall(r"unbroken_\w+", (ROOT / "docs/output.md").read_text()))
     )
 
 

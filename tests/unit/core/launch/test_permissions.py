@@ -27,4 +27,4 @@ def test_an_unknown_word_gets_the_list(given):
 
 @pytest.mark.parametrize("permission", Permission)
 def test_the_manual_has_each_word(permission):
-    assert f"| `{permission.value}` |" in (ROOT / "docs/relaunch.md").read_text()
+    assert f"| `{permission.value}` |" in (ROOT / "docs/restarts.md").read_text()
