@@ -178,9 +178,7 @@ def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:
         for one in family.samples
     }
     assert (
-        names
-        < of_folder
-        == set(re.findall(r"unbroken_\w+", (ROOT / "docs/output.md").read_text()))
+        names < of_folder == set(re.findall(r"unbroken_\w+", (ROOT / "docs/output.md").read_text()))
     )
 
 
