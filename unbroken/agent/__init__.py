@@ -31,7 +31,7 @@ the memory into which it has fetched each one once (`fetched.py`). A new node's 
 the workers' set-up (`early_fetch.py`), with the holders that `holders.py` names.
 
 Some things change with the size of the job, so that the load on the leader, the coordinator and the
-shared folder stays bounded. docs/clusters.md#large-jobs lists them.
+shared folder stays bounded. docs/architecture.md#large-jobs lists them.
 
 The messages of a checkpoint stay small if the job has few distinct shardings, as with DDP, HSDP and
 pipelines. If each node holds a shard of every tensor, as with FSDP2 over all nodes, each also gets

@@ -12,6 +12,7 @@ from unbroken.core.ports import Clock
 from unbroken.snapshot.slot_table import SnapshotId
 
 MIN_REST_S = 5.0
+"""The shortest pause between two writes to the local disks. A node may ask for more, for wear."""
 
 
 class LocalRounds:

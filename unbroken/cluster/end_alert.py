@@ -17,6 +17,7 @@ from unbroken.core.ports import SystemClock, environment
 
 EXIT_WAIT_S = 15.0
 CTRL_C_WAIT_S = 3.0
+"""How long a launcher waits for its remaining alerts: at its end, and after Ctrl-C."""
 
 END_TELLER_VARIABLE = "UNBROKEN_END_TELLER_PID"
 """The launcher that tells of the end. Those inside its command then do not."""

@@ -17,6 +17,7 @@ from unbroken.data.summaries import fingerprint
 from unbroken.state.packing import encode
 
 NUM_ENTRIES = 32
+"""So many entries of a cache are recorded. The resume stops if one comes back different."""
 _WHOLE_BYTES = 1 << 20
 
 

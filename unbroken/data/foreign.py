@@ -253,8 +253,8 @@ def _check_stream(dataset: Any) -> None:
     if "BufferShuffledExamplesIterable" in kinds:
         raise ValueError(
             f"shuffle() of {type(dataset).__name__} would lose what is in its buffer at each "
-            "restart: shuffle in blocks instead, by the map() that docs/run.md#shards-and-streams "
-            "shows, or load it map-style for unbroken.Batches"
+            "restart: shuffle in blocks instead, by the map() that "
+            "docs/python.md#shards-and-streams shows, or load it map-style for unbroken.Batches"
         )
     if kinds & {"MappedExamplesIterable", "FilteredExamplesIterable"} and any(
         "Arrow" in kind for kind in kinds

@@ -11,7 +11,7 @@
                                                       # scheduler.step(), zero_grad()
             run.step(loss)
 
-See docs/frameworks.md#accelerate for guarantees and limits.
+See docs/python.md#trainers-and-accelerate for guarantees and limits.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class AcceleratedRun(Controls):
         if kind in _UNSUPPORTED:
             raise Refused(
                 f"distributed_type {kind} is not supported: use DDP, FSDP or DeepSpeed, or see "
-                "docs/frameworks.md"
+                "docs/support.md"
             )
         models = keyed_parts(model, "model")
         if kind != "FSDP":

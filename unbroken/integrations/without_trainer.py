@@ -42,7 +42,7 @@ unbroken.follow. See docs/attach.md"""
 
 MANAGED = """\
 --loops cannot protect a loop that Ray drives. Make the job save often and resume from its own \
-checkpoints, or use unbroken.follow. See docs/frameworks.md"""
+checkpoints, or use unbroken.follow. See docs/attach.md#ray"""
 
 KERAS = """\
 WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure \

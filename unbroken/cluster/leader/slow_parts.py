@@ -19,6 +19,7 @@ from unbroken.core.restarts.failures import Move
 from unbroken.core.restarts.isolation import Room
 
 SLOW_FACTOR = 1.5
+"""A free spare replaces a device or node that stays this many times slower than its peers."""
 MIN_LOSS = 0.1
 """The share of the job's time that a slow rank must cost. Less is within the noise of sampling."""
 

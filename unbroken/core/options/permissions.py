@@ -9,7 +9,7 @@ from unbroken.core.options.settings import early_option
 
 
 class Permission(enum.Enum):
-    """One word of `if_changed`. docs/relaunch.md lists them."""
+    """One word of `if_changed`. docs/restarts.md lists them."""
 
     SETTINGS = "settings"
     DATA = "data"

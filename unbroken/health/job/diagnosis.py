@@ -19,6 +19,7 @@ from unbroken.health.remedies import CABLE
 
 MIN_DELAY_S = 0.02
 MIN_DELAY_SHARE = 0.25
+"""A rank is named as slow if it needs this much more time than the median."""
 SATURATED_PCT = 90
 SATURATED_DELAY_SHARE = 3.0
 """If most nodes have no idle CPU, scheduling alone can make one rank much slower than another."""

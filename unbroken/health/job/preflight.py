@@ -14,6 +14,7 @@ from unbroken.health.records import Finding
 
 RESULT_VARIABLE = "UNBROKEN_PREFLIGHT_FILE"
 MIN_SPEED_SHARE = 0.7
+"""A GPU below this share of the median speed fails the test."""
 MIN_CPU_SPEED_SHARE = 0.3
 """Two hardware threads of one core each run at about half speed."""
 

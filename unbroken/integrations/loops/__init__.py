@@ -2,7 +2,7 @@
 
 A trainer such as Lightning has callbacks, and an object that holds its progress. A plain script has
 neither: its progress is in local variables and iterators. This package adds the callbacks when
-Python compiles the script, and saves and restores those variables. docs/loops.md is the user's
+Python compiles the script, and saves and restores those variables. docs/attach.md is the user's
 view.
 
 Example

@@ -12,6 +12,7 @@ from collections.abc import Hashable
 from unbroken.core.limits import STEP_TIMEOUT_S
 
 FACTOR = 20.0
+"""A phase hangs if nothing arrives for this many times its longest earlier wait."""
 IDLE_FLOOR_S = 300.0
 """A reward or a tool may wait this long for a service, although it has never done so before."""
 

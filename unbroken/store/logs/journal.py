@@ -34,6 +34,7 @@ from unbroken.store.tiers.disk import DiskTier
 _MAGIC = "unbroken/journal"
 _BLOCK_BYTES = 1 << 20
 _MAX_WAITING_BYTES = 64 << 20
+"""A journal that cannot be written buffers this much. Commits then stop until the next start."""
 _EVENT_NAME = re.compile(rb'"type":"event","name":"([^"]*)"')
 
 

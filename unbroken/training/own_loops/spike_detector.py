@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 WARMUP = 16
+"""A start's first steps, which only teach the detector what is usual."""
 WINDOW = 128
 LEVEL_STEPS = 8
 NOISE_QUANTILE = 0.75

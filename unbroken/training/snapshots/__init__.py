@@ -18,5 +18,5 @@ reaps and passes on signals (`core/host/first_process.py`).
 
 Each rank also reduces its hashes to one number, which travels with the next step. The numbers
 cancel if the replicas agree. Otherwise `training/integrity` names the rank and rolls back
-(docs/bad-steps.md#silent-data-corruption).
+(docs/failures.md#silent-data-corruption).
 """

@@ -47,6 +47,7 @@ WAITING = (
 )
 
 WARN_AFTER_S = 15.0
+"""A set-up that has waited this long for another job's lock names it in a warning."""
 LOOK_S = 1.0
 MAX_IDLE_SHARE = 0.2
 """A process that uses more of a core than this is working, and does not wait for the lock."""

@@ -27,6 +27,7 @@ from unbroken.training.own_loops.identity import data, weights
 from unbroken.worker.start_reason import StartReason, start_reason
 
 RESTART_READING_S = 0.2
+"""How long a restart may read the data to compare it. Slower data is compared by samples."""
 
 _DATA_MESSAGES = {
     "edited": "the training data has changed in some rows",

@@ -2,7 +2,7 @@
 
 Start at `base.Policy`.
 
-Under the async and shadow policies (docs/run.md#recovery-policies), start at `Session.regroup`.
+Under the async and shadow policies (docs/python.md#recovery-policies), start at `Session.regroup`.
 `training/run_loop/policies/` repeats it until it succeeds. The decisions are in
 `core/order/deal.py`.
 
