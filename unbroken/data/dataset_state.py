@@ -11,7 +11,8 @@ other, so an attribute that cannot be saved takes some others with it:
 
 A cache is left to the script, and `CacheCheck` tests that it is one. So is a loaded shard, with
 what changes only along with it. Of all else that is left out, a snapshot has a fingerprint, and a
-restart names the attributes that differ.
+restart names the attributes that differ. It stops if one of them is large data or a transform that
+the script itself had changed, because no fetch brings that back.
 
 A fetch that opens a handle may change a setting too, as in `Client(self.options.pop("type"))`. Each
 process does that once, so such a fingerprint is compared after the restart has opened its handle.
@@ -112,7 +113,7 @@ class Losses:
     Attributes:
         attributes: They may not matter. For example, each new worker may set them up alike.
         refilled: The caches in which an entry has come back with another value.
-        mismatch: The findings about both sets.
+        mismatch: The findings about both sets, and about what surely matters.
     """
 
     def __init__(self) -> None:
@@ -130,6 +131,12 @@ class Losses:
             self.refilled |= new
             reason = f"{', '.join(_spell(new))} was filled again with other entries"
             self.mismatch.append(Finding.differed(reason, _ADVICE))
+
+    def add_certain(self, attributes: Collection[Name]) -> None:
+        """Add a finding about attributes that the script had set, and that are gone."""
+        if attributes:
+            reason = f"{', '.join(_spell(attributes))} could not be restored"
+            self.mismatch.append(Finding.lost(reason, _ADVICE))
 
 
 class DatasetState:
@@ -255,6 +262,8 @@ class DatasetState:
             elif outcome is _Outcome.NAMED:
                 digest = fingerprint(live.get(name), 0 if self._is_worker else MAX_BYTES)
                 stored.setdefault("fingerprints", {})[key, name] = digest
+                if self._is_needed(key, name):
+                    stored.setdefault("needed", []).append((key, name))
             elif outcome is _Outcome.REOPENED:
                 stored.setdefault("reopened", {})[key, name] = fingerprint(live[name], MAX_BYTES)
             elif outcome is _Outcome.CACHE:
@@ -321,7 +330,15 @@ class DatasetState:
         for key, name in stored.get("guards", ()) if has_gone_on else ():
             if key in self._objects and not self._settle_guard(key, name, stored):
                 lost.append((key, name))
-        self.losses.add(lost)
+        needed = [name for name in lost if name in stored.get("needed", ())]
+        self.losses.add_certain(needed)
+        self.losses.add(set(lost) - set(needed))
+
+    def _is_needed(self, key: str, name: str) -> bool:
+        """Return True for a transform or too much data, if the script has put it there."""
+        value = vars(self._objects[key]).get(name)
+        is_large = is_data(value) and not self._is_small(value, MAX_SCRIPT_BYTES)
+        return not self._is_fetched(key, name) and (is_large or callable(value))
 
     def _history_of(self, owner: Any) -> AttributeHistory:
         if not self._is_worker and id(owner) in _histories:

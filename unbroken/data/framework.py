@@ -8,8 +8,9 @@ those of its worker.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice, takewhile
+from operator import ne
 from typing import Any
 
 import torch
@@ -62,6 +63,7 @@ class FrameworkLoader(PositionedLoader):
         self._at_start: dict[str, Any] = {}
         self._workers: ResumableWorkers | None = None
         self._fetches: _Fetches | None = None
+        self._stream: _StreamCheck | None = None
         self._seeds_fetches = False
         # Accelerate's dispatcher takes several batches for one, and its stateful loader has an
         # iterator before the sampler is tracked.
@@ -81,6 +83,9 @@ class FrameworkLoader(PositionedLoader):
         elif not (self._reads_again and hasattr(base, "state_dict")):
             self._workers = ResumableWorkers(base)
             self._workers.attach()
+            if self._batches is None:
+                self._stream = _StreamCheck(other_samples(base), digest_of)
+                self._workers.on_batch = self._stream.fetched
         if self._workers is not None and self.inexact != STREAM:
             self.inexact = "" if getattr(base, "in_order", True) else UNORDERED
         if previous is not None and previous._seeds_fetches:
@@ -95,6 +100,8 @@ class FrameworkLoader(PositionedLoader):
             rounds = {} if self._reads_again else states.rounds
             latest = {"states": states.latest, "are_running": self._workers.are_running}
             state["workers"] = encode({"start": self._at_start, "rounds": rounds, "latest": latest})
+        if self._stream is not None:
+            state["digests"] = " ".join(self._stream.digests)
         return state
 
     def tolerate_errors(self) -> None:
@@ -105,8 +112,8 @@ class FrameworkLoader(PositionedLoader):
             self._workers.tolerates_errors = True
 
     def mismatch(self) -> list[Finding]:
-        hook = self._fetches or self._workers
-        return (hook.mismatch if hook is not None else []) + super().mismatch()
+        hooks = filter(None, (self._fetches, self._workers, self._stream))
+        return [finding for hook in hooks for finding in hook.mismatch] + super().mismatch()
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         super().restore(saved, is_resplit=is_resplit)
@@ -126,6 +133,8 @@ class FrameworkLoader(PositionedLoader):
             self._drop_first_iterator(number)
         if self._fetches is not None:
             self._fetches.begin()
+        if self._stream is not None:
+            self._stream.begin()
         if self._workers is not None:
             if restored is not None:
                 self._workers.load(**self._saved_workers(restored, number)["latest"])
@@ -151,6 +160,8 @@ class FrameworkLoader(PositionedLoader):
         if self._fetches is not None:
             record = None if self._is_resplit else saved.get("fetches")
             self._fetches.begin(record, self._catching_up(streams.read(), saved))
+        if self._stream is not None:
+            self._stream.begin(() if self._is_resplit else saved.get("digests", "").split())
         self.unskipped = skip - position
         self._skips_all = self._is_end(skip)
         super().enter(number, streams, saved, position)
@@ -331,6 +342,36 @@ class _Fetches:
             ):
                 self.mismatch = [other_samples(self._loader)]
         return batch
+
+
+class _StreamCheck:
+    """Notices that a stream's workers give other batches when a restart reads the epoch again.
+
+    WebDataset, for example, seeds its shuffle from the clock. Only batches 1, 2, 4, 8 and so on are
+    hashed, because the training waits for that.
+
+    Attributes:
+        digests: Of those batches of the current epoch.
+    """
+
+    def __init__(self, finding: Finding, digest_of: Callable[[Any], str]) -> None:
+        self._finding = finding
+        self._digest_of = digest_of
+        self.mismatch: list[Finding] = []
+        self.begin()
+
+    def begin(self, expected: Sequence[str] = ()) -> None:
+        """Start an epoch. `expected` are the `digests` of its first attempt."""
+        self._expected = expected
+        self._count = 0
+        self.digests: list[str] = []
+
+    def fetched(self, batch: Any) -> None:
+        self._count += 1
+        if self._count.bit_count() == 1:
+            self.digests.append(metered(self._digest_of)(batch))
+            if any(map(ne, self.digests, self._expected)):
+                self.mismatch = [self._finding]
 
 
 class _Observed:

@@ -192,6 +192,7 @@ class _Batches:
 
     def __init__(self, inner: Any, states: WorkerStates, losses: Losses) -> None:
         self._inner = inner
+        self.on_batch: Callable[[Any], None] = _ignore
         self.states = states
         self.losses = losses
         self._ends: list[_StreamEnd] = []
@@ -218,6 +219,7 @@ class _Batches:
             raise
         self._record_report(report)
         self.states.add(worker, state, ends_round=worker == self._inner._num_workers - 1)
+        self.on_batch(batch)
         return batch
 
     def _record_report(self, report: bytes) -> None:
@@ -267,6 +269,9 @@ class _Batches:
         self._inner._reset(loader)
 
 
+def _ignore(batch: Any) -> None: ...
+
+
 def _collect_stream_ends(iterator: Any, ends: list[_StreamEnd]) -> None:
     """Add the workers' last messages to `ends`, before torch's iterator drops them."""
     receive = weakref.WeakMethod(iterator._get_data)  # see `_Batches` on garbage cycles
@@ -301,6 +306,8 @@ class ResumableWorkers:
             loader._iterator.states if isinstance(loader._iterator, _Batches) else WorkerStates({})
         )
         self.before_start: Callable[[], None] = lambda: None
+        self.on_batch: Callable[[Any], None] = _ignore
+        """Gets each batch of the iteration that follows `begin`."""
         self._is_expected = self._were_running = False
         self.tolerates_errors = False
         """Whether workers deliver a `FailedBatch` instead of an exception."""
@@ -375,6 +382,8 @@ class ResumableWorkers:
             self._were_running = False
         self.drain()
         self.states.begin(position)
+        if isinstance(self.loader._iterator, _Batches):
+            self.loader._iterator.on_batch = self.on_batch
 
     def drain(self) -> None:
         """Bring `states.latest` up to date with the batches that persistent workers have
@@ -433,9 +442,11 @@ class ResumableWorkers:
         own = {name: getattr(loader, name) for name in overrides}
         vars(loader).update(overrides)  # DataLoader forbids assignment after construction
         try:
-            return _Batches(type(loader)._get_iterator(loader), self.states, self._losses)
+            batches = _Batches(type(loader)._get_iterator(loader), self.states, self._losses)
         finally:
             vars(loader).update(own)
+        batches.on_batch = self.on_batch
+        return batches
 
 
 def _draw_pipe_seed(generator: torch.Generator | None) -> torch.Generator:

@@ -221,6 +221,34 @@ def test_a_trainer_resumes_inside_and_between_later_epochs(
     assert "inexact" not in capsys.readouterr().err
 
 
+class SeededByTheClock(Rows):
+    def __init__(self, now):
+        self.shuffle = lambda: shuffled(now)
+
+    def __iter__(self):
+        return iter(self.shuffle())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize("train", [with_follow, with_lightning, with_trainer])
+def test_I38_a_stream_whose_workers_give_another_order_stops_the_resume(
+    directory, tmp_path, monkeypatch, train, is_persistent
+):
+    def weights(run, now, crash_after=None):
+        model = Model(crash_after)
+        workers = {"num_workers": 1, "persistent_workers": is_persistent}
+        train(model, DataLoader(SeededByTheClock(now), 4, **workers), run)
+        return model.layer.weight.tolist()
+
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(Crash):
+        weights(directory, 1, crash_after=8)
+    with pytest.raises(unbroken.Refused, match="did not repeat its samples"):
+        weights(directory, 2)
+    assert weights(directory, 1) == weights(None, 1)
+
+
 class Scaled(torch.utils.data.Dataset):
     def __init__(self):
         self.level = 1.0

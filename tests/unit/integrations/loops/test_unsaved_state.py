@@ -153,6 +153,29 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
     assert "optimizer could not be restored" in script.refusal() and not script.num_updates
 
 
+@pytest.mark.parametrize("value", ["torch.neg", "lambda row: -row"])
+def test_I38_a_transform_that_the_script_has_replaced_stops_the_resume(tmp_path, value):
+    text = f"""
+        class Rows(torch.utils.data.Dataset):
+            def __init__(self):
+                self.rows, self.transform = torch.randn(20, 8), lambda row: row
+            def __len__(self):
+                return 20
+            def __getitem__(self, index):
+                return self.transform(self.rows[index]) if index < 4 else self.rows[index]
+        loader, step = DataLoader(Rows(), 4), 0
+        for epoch in range(3):
+            for batch in loader:
+                update(batch)
+                step += 1
+                if step == 2:
+                    loader.dataset.transform = {value}
+    """
+    script = Script(tmp_path, text)
+    script.attached(fail_after=8)
+    assert "Rows.transform could not be restored" in script.refusal() and not script.num_updates
+
+
 REPLACING = """
 for step in range(30):
     if step == {at}:
