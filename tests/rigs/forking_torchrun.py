@@ -4,6 +4,7 @@ import os
 import runpy
 import sys
 
+import torch
 import transformers.trainer  # noqa: F401
 from torch.distributed.run import parse_args
 from torch.multiprocessing import start_processes
@@ -13,6 +14,8 @@ from tests.rigs.ports import reserve_port
 
 def be_rank(rank, args):
     os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
+    # After a fork, torch makes a new thread pool at its first use, and two threads may race there.
+    torch.set_num_threads(torch.get_num_threads())
     sys.argv = [args.training_script, *args.training_script_args]
     if args.module:
         runpy.run_module(args.training_script, run_name="__main__", alter_sys=True)

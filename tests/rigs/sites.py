@@ -41,8 +41,9 @@ def new_model(rate):
 
 
 def update(model, optimizer):
-    loss = model.weight.square().sum()
-    loss.backward()
+    """A backward pass would count for each job of this process that has a step in progress."""
+    loss = model.weight.detach().square().sum()
+    model.weight.grad = 2 * model.weight.detach()
     optimizer.step()
     optimizer.zero_grad()
     return loss
@@ -52,9 +53,7 @@ def update(model, optimizer):
 def plain_weight(rate, step):
     model, optimizer = new_model(rate)
     for _ in range(step):
-        # The loss of a backward pass would count as that of a job's step in progress.
-        model.weight.grad = 2 * model.weight.detach()
-        optimizer.step()
+        update(model, optimizer)
     return model.weight.tolist()
 
 

@@ -259,6 +259,8 @@ def megatron(folder, saves, loads):
     )
     flags += f" --exit-interval {OWN_CHECKPOINT}" if saves == "once" else ""
     flags += " --init-method-std 0" if os.environ.get("ZERO_WEIGHTS") else ""
+    # Without Apex, Megatron 0.21 cannot save its optimizer under torch 2.16.
+    flags += " --distributed-backend nccl --no-save-optim" if DEVICE == "cuda" else ""
     sys.argv[1:] = flags.split()
     os.chdir(folder)
     nets, build = [], GPTModel.__init__

@@ -5,6 +5,7 @@ From pass HOLD_AT on it waits for that killer, so that the job cannot end before
 Pass SLOW_PASS takes so long that the default settings must take a snapshot after its step.
 """
 
+import itertools
 import os
 import random
 import time
@@ -13,6 +14,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from tests.rigs.cuda.faults import strike_once
 from tests.rigs.device import init_process_group
 from tests.rigs.waiting import wait_until
 from tests.scripts import adapter_stacks
@@ -46,6 +48,9 @@ def main():
     adapter_stacks.on_forward.append(log_pass)
     if "PASSES_DIR" in os.environ:
         adapter_stacks.on_forward.append(show_pass)
+    if "FAULTS" in os.environ:
+        passes = itertools.count(1)
+        adapter_stacks.on_forward.append(lambda: strike_once(next(passes)))
     net = getattr(adapter_stacks, stack)(Path.cwd(), saves="regularly", loads=False)
     Path(f"weights-{os.environ['RANK']}.txt").write_text(adapter_stacks.digest_of(net))
     dist.barrier()

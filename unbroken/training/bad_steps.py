@@ -318,7 +318,7 @@ def _decided_by_launcher(after: int, skips: Sequence[Skip]) -> Skip | None:
     launch = tell(Ask())
     if launch is None or launch.bad_step <= after or covering(skips, launch.bad_step):
         return None
-    reason = "a kernel's assertion has failed twice"
+    reason = "a rank was aborted twice in it, before it could report an error"
     return Skip(first=launch.bad_step, last=launch.bad_step, reason=reason)
 
 

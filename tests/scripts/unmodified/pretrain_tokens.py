@@ -30,14 +30,15 @@ def datasets(sizes, vp_stage=None):
 
 
 def sum_losses(losses):
-    total, count = losses.float().sum(), torch.tensor(losses.numel(), dtype=torch.int)
+    total = losses.float().sum()
+    count = torch.tensor(losses.numel(), dtype=torch.int, device=total.device)
     return total, count, {"lm loss": torch.stack([total.detach(), count])}
 
 
 def forward(batches, model):
-    text = next(batches)["text"]
+    text = next(batches)["text"].cuda()
     tokens, labels = text[:, :-1], text[:, 1:].contiguous()
-    positions = torch.arange(tokens.shape[1]).expand_as(tokens)
+    positions = torch.arange(tokens.shape[1], device=text.device).expand_as(tokens)
     return model(tokens, positions, None, labels=labels), sum_losses
 
 

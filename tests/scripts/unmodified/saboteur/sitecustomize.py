@@ -342,6 +342,8 @@ PATCHES = {
     "torchtitan.trainer": in_torchtitan,
     "torchtitan.components.checkpointer.dcp": in_torchtitan_save,
 }
+if os.environ.get("TEST_DEVICE") == "cuda":
+    del PATCHES["torchtitan.tools.utils"]
 if "SABOTAGE_CUDA_ON_CPU" in os.environ:
     PATCHES["megatron.training.training"] = in_megatron
     PATCHES["megatron.core.dist_checkpointing.serialization"] = in_megatron_save
