@@ -119,6 +119,7 @@ def diagnose(ranks: Ranks, world_size: int) -> Diagnosis:
         _different_calls(ranks)
         or _deadlock(ranks)
         or _late_device(ranks)
+        or _device_left_behind(ranks)
         or _different_lines(ranks)
         or _unknown(ranks)
     )
@@ -291,6 +292,32 @@ def _late_device(ranks: Ranks) -> Diagnosis | None:
         f"The device of rank {rank} has not reached {_name(call)}",
         _line(call, ranks[rank]),
         waiting,
+    )
+
+
+def _device_left_behind(ranks: Ranks) -> Diagnosis | None:
+    """Find the only rank that still waits for a collective which all others have finished.
+
+    A small broadcast ends on its root as soon as the data is sent, even if a kernel that never ends
+    keeps the receiver's device from it.
+    """
+    pending = {rank: call for rank, one in ranks.items() if (call := _pending(one)) is not None}
+    if not pending or len(ranks) == 1:
+        return None
+    rank = min(pending, key=lambda one: pending[one].number)
+    call, others = pending[rank], {other: one for other, one in ranks.items() if other != rank}
+    if call.group.startswith("gloo") or not all(
+        _has_finished(one, call) for one in others.values()
+    ):
+        return None
+    opening = f"The device of rank {rank} has not finished {_name(call)}"
+    return _blame("device", [rank], opening, _line(call, ranks[rank]), others)
+
+
+def _has_finished(evidence: Evidence, call: Call) -> bool:
+    return any(
+        one.group == call.group and one.number - one.is_pending >= call.number
+        for one in evidence.calls
     )
 
 

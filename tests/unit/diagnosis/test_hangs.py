@@ -119,6 +119,13 @@ def in_read(**call):
             "and 2 wait for it in all_reduce.",
         ),
         (
+            seen(script(41), call=replace(pending(), number=8)),
+            seen(script(39), call=pending("broadcast")),
+            "device",
+            "The device of rank 1 has not finished broadcast of 20 Float at train.py:39. Ranks 0 "
+            "and 2 wait for it in all_reduce.",
+        ),
+        (
             in_read(),
             seen(script(30), reads_device=True, is_busy=True),
             "device",
