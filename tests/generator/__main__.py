@@ -139,7 +139,9 @@ def main():
         return 0
     commit = args.json and current_commit()
     with contextlib.ExitStack() as stack:
-        runner = stack.enter_context(Runner(args.keep, args.python, BUILD / "plain", args.cold))
+        has_gpus = "on_gpus" in programs[0].names
+        runner = Runner(args.keep, args.python, BUILD / "plain", args.cold, has_gpus)
+        stack.enter_context(runner)
         if args.upgrade:
             runner = stack.enter_context(
                 UpgradeRunner(args.keep, args.first_python, runner, args.cold)

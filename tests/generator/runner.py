@@ -17,7 +17,7 @@ from tests.generator.oracle import Outcome, Verdict, judge
 from tests.generator.person import PersonTrial
 from tests.generator.program import Program
 from tests.generator.trial import Trial
-from tests.rigs import warm_client
+from tests.rigs import cuda, warm_client
 from tests.rigs.warm_client import Process, Server, optional_imports
 
 HERE = Path(__file__).resolve().parent
@@ -77,12 +77,17 @@ class Runner(contextlib.ExitStack):
         keep: Gets a folder for each program that does not equal the plain command.
         cache: A folder for the plain commands' results.
         is_cold: Start every process as a user would, without the warm server's imports.
+        has_gpus: Give the programs emulated GPUs, which they share. The habit `on_gpus` needs them.
     """
 
-    def __init__(self, keep, python=sys.executable, cache=None, is_cold=False):
+    def __init__(self, keep, python=sys.executable, cache=None, is_cold=False, has_gpus=False):
         super().__init__()
         self.env = {name: os.environ[name] for name in ("PATH", "HOME")} | ENVIRONMENT
         self.env["SAVE_CPU"] = "" if is_cold else "1"
+        if has_gpus:
+            devices = self.enter_context(tempfile.TemporaryDirectory(prefix="gpus", dir="/dev/shm"))
+            variables = cuda.environment(devices, memory_mb=1 << 16)
+            self.env |= {name: value for name, value in variables.items() if value is not None}
         self._keep = Path(keep).resolve()
         self._python = Path(python).absolute()
         self._is_cold = is_cold

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import ChainDataset, DataLoader
 
 from unbroken.core.journal.inexact import Halt
 from unbroken.core.journal.records import EventRecord
@@ -32,7 +32,7 @@ def test_a_transform_that_is_needed_stops_the_resume():
 
 
 def test_a_streams_batches_have_their_stored_digests():
-    loader = DataLoader(IterableDataset(), num_workers=1)
+    loader = DataLoader(ChainDataset([]), num_workers=1)
     tracked = FrameworkLoader(loader, 0, 0, digest_of=content_digest)
     for number in range(5):
         tracked._stream.fetched(torch.tensor([number]))

@@ -190,7 +190,7 @@ habit(
             mark("save")
 
     arguments = TrainingArguments(
-        f"{out}/trainer", num_train_epochs=EPOCHS, learning_rate=<lr>, seed=seed, use_cpu=True,
+        f"{out}/trainer", num_train_epochs=EPOCHS, learning_rate=<lr>, seed=seed, use_cpu=<on_cpu>,
         save_strategy="epoch", save_total_limit=2, report_to=[], disable_tqdm=True,
     )
     rows = [{"batch": row} for row in data]
@@ -241,7 +241,7 @@ habit(
     callbacks = []
     <callbacks>
     lightning.Trainer(
-        max_epochs=EPOCHS, accelerator="cpu", devices=world, log_every_n_steps=2,
+        max_epochs=EPOCHS, accelerator="<accelerator>", devices=world, log_every_n_steps=2,
         logger=lightning.pytorch.loggers.CSVLogger(out),
         callbacks=callbacks, enable_progress_bar=False, enable_model_summary=False,
     ).fit(Net(), loader)
@@ -356,7 +356,7 @@ habit(
     needs="ranks own_loop",
     wrap="""
     if not torch.distributed.is_initialized():
-        torch.distributed.init_process_group("gloo")
+        torch.distributed.init_process_group("<backend>")
     net = torch.nn.parallel.DistributedDataParallel(model)
     """,
 )
