@@ -112,8 +112,8 @@ class FrameworkLoader(PositionedLoader):
             self._workers.tolerates_errors = True
 
     def mismatch(self) -> list[Finding]:
-        hooks = filter(None, (self._fetches, self._workers, self._stream))
-        return [finding for hook in hooks for finding in hook.mismatch] + super().mismatch()
+        hooks = self._fetches, self._workers, self._stream
+        return [one for hook in hooks if hook for one in hook.mismatch] + super().mismatch()
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         super().restore(saved, is_resplit=is_resplit)
