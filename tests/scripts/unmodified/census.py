@@ -63,7 +63,8 @@ def declared_values():
             owner = sys.modules[".".join(parts[: loaded[-1]])]
             for part in parts[loaded[-1] : -1]:
                 owner = getattr(owner, part, None)
-            found[target] = inspect.getattr_static(owner, parts[-1], None)
+            if owner is not None:  # or only its package is loaded
+                found[target] = inspect.getattr_static(owner, parts[-1], None)
     return found
 
 
