@@ -41,7 +41,7 @@ from unbroken.training.check_files import Contents, different_files, read_conten
 from unbroken.training.check_noise import beyond_noise
 from unbroken.training.own_loops.held.trial import first_held_difference
 from unbroken.training.session.trial_course import have_ranks_exited
-from unbroken.worker.job_files.check import ChangedFiles, watching_command
+from unbroken.worker.job_files.check import ChangedFiles, NeedsPrivileges, traced
 
 DEFAULT_STEPS = 8
 MAX_NAMED = 8
@@ -130,7 +130,23 @@ def check(
 
     Raises:
         CheckFailed: The script failed, saved nothing, or ended too early.
+        Refused: An attached program's files cannot be protected.
     """
+    try:
+        return _check(command, steps, say, scratch, needs_privileges=False)
+    except NeedsPrivileges as program:
+        say(f"starting again, in a slower way that lets the setuid program {program} work")
+    return _check(command, steps, say, scratch, needs_privileges=True)
+
+
+def _check(
+    command: Sequence[str],
+    steps: int | None,
+    say: Callable[[str], None],
+    scratch: str | None,
+    *,
+    needs_privileges: bool,
+) -> CheckResult:
     is_attached = any(word.partition("=")[0] == "--attach" for word in command)
     is_open_ended = is_attached and steps is None
     steps = steps or DEFAULT_STEPS
@@ -145,6 +161,7 @@ def check(
             is_open_ended=is_open_ended,
             # Outside `root`, so that the copies outlast an error in putting them back.
             files=f"{root}.files" if is_attached else "",
+            needs_privileges=needs_privileges,
         )
         trials = _Trials(command, replace(whole, copies=(whole.copy_at(whole.kill_step),)), say)
         if not is_attached:
@@ -253,6 +270,7 @@ class _Trials:
             last_step=last_step,
             cuts=tuple(self._course.cuts),
             files=whole.files,
+            needs_privileges=whole.needs_privileges,
         )
         if folder:
             _copy_stores(whole, trial)
@@ -307,10 +325,7 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
     a finished training.
     """
     environment = os.environ | _NO_TRACKERS | {TRIAL: msgspec.json.encode(trial).decode()}
-    with (
-        tempfile.TemporaryFile("w+", errors="replace") as errors,
-        watching_command(trial) as starter,
-    ):
+    with tempfile.TemporaryFile("w+", errors="replace") as errors:
         launch = [
             sys.executable,
             "-m",
@@ -321,14 +336,13 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
             "0",
             *command,
         ]
-        process = starter.submit(
-            subprocess.Popen,
-            launch,
+        process = subprocess.Popen(
+            traced(launch) if trial.files else launch,
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=errors,
-        ).result()
+        )
         clock = SystemClock()
         ranks_seen_s = clock.monotonic()
         is_left_waiting = False
@@ -348,6 +362,8 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
         finally:
             process.terminate()
             code = process.wait()
+        if trial.files:
+            ChangedFiles(trial.files).raise_if_ended(trial)
         has_failed = not _has_finished(trial) if is_left_waiting else bool(code)
         # After the last step, a parent may fail because we have ended its ranks.
         if has_failed and not Path(trial.end_file).exists():

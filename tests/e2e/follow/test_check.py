@@ -2,6 +2,7 @@
 
 import json
 import signal
+import subprocess
 from types import SimpleNamespace
 
 import pytest
@@ -35,6 +36,8 @@ open(sys.argv[1] + ".final", "w").close()
 @pytest.fixture(autouse=True)
 def warm_launches(monkeypatch):
     def start(command, env, stderr, **_):
+        if command[1] != "-m":  # an attached command, below its tracer
+            return subprocess.Popen(command, env=env, stderr=stderr)
         process = start_job(*command[4:], env=env)
         return SimpleNamespace(
             poll=process.poll,

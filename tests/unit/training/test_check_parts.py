@@ -1,19 +1,23 @@
 """How `unbroken check` gets to an epoch's end, and compares and puts back a program's files."""
 
+import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 
 from tests.rigs.scripts_in_process import Script
-from unbroken.core.launch.trial import PROGRESS, Trial
+from tests.rigs.warm import CHECKOUT
+from unbroken.core.errors import Refused
+from unbroken.core.launch.trial import PROGRESS, TRIAL, Trial
 from unbroken.training.check_files import different_files, read_contents
 from unbroken.training.session.trial_course import TrialCourse
-from unbroken.worker.job_files.check import ChangedFiles, watching_command
+from unbroken.worker.job_files.check import ChangedFiles, NeedsPrivileges, traced
 
 
 @pytest.mark.parametrize(
@@ -52,33 +56,39 @@ def test_a_cleared_folder_comes_back_and_only_caches_and_others_files_stay(tmp_p
     assert found == {"best": "earlier", "latest": "earlier", "cache": "new", "other": "theirs"}
 
 
-def test_only_the_trials_rows_leave_a_table_that_another_job_appends_to(tmp_path):
-    (tmp_path / "list").mkdir()
-    (table := tmp_path / "results.csv").write_text("epoch,loss\n0,1.0\n")
-    files = ChangedFiles(str(tmp_path / "list"))
-    for row, is_own in [(b"0,1.0\n", True), (b"7,0.2\n", False), (b"1,0.", True), (b"9\n", True)]:
-        with open(table, "ab") as file:
-            if is_own:
-                files.appended(str(table), file.tell(), row)
-            file.write(row)
-    files.put_back(keeps_caches=True, say=print)
-    assert table.read_text() == "epoch,loss\n0,1.0\n7,0.2\n"
-
-
 def files_below(folder):
     return {str(path): path.is_file() and path.read_bytes() for path in folder.rglob("*")}
 
 
-def run_as_trial(tmp_path, command):
+SANDBOX = [sys.executable, f"{CHECKOUT}/tests/scripts/without_seccomp.py"]
+needs_root = pytest.mark.skipif(os.geteuid(), reason="needs root")
+
+
+def run_as_trial(tmp_path, command, *, around=(), meanwhile=lambda: None, **facts):
+    """Return the command's output, and what the check says afterwards."""
     (tmp_path / "list").mkdir()
     trial = Trial(
-        directory=str(tmp_path / "trials/1"), kill_step=4, last_step=8, files=str(tmp_path / "list")
+        directory=str(tmp_path / "trials/1"),
+        kill_step=4,
+        last_step=8,
+        files=str(tmp_path / "list"),
+        **facts,
     )
-    with watching_command(trial) as starter:
-        starter.submit(subprocess.run, ["bash", "-ec", command], check=True).result()
+    done = subprocess.run(
+        [*around, *traced(["bash", "-ec", command])],
+        env=os.environ | {TRIAL: msgspec.json.encode(trial).decode()},
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    meanwhile()
     said = []
-    ChangedFiles(trial.files).put_back(keeps_caches=True, say=said.append)
-    return said
+    try:
+        ChangedFiles(trial.files).raise_if_ended(trial)
+        done.check_returncode()
+    finally:
+        ChangedFiles(trial.files).put_back(keeps_caches=True, say=said.append)
+    return done.stdout, said
 
 
 @pytest.fixture
@@ -91,8 +101,13 @@ def work(tmp_path, monkeypatch):
 
 
 NATIVE = "import sqlite3; sqlite3.connect('empty.db').execute('create table rows (one)')"
+WRITEV = "import os; os.writev(os.open('last.pt', os.O_WRONLY | os.O_APPEND), [b'a', b'b'])"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "around", [(), pytest.param(SANDBOX, marks=needs_root)], ids=["seccomp", "no seccomp"]
+)
 @pytest.mark.parametrize(
     "command",
     [
@@ -105,31 +120,73 @@ NATIVE = "import sqlite3; sqlite3.connect('empty.db').execute('create table rows
         "sed -i s/out/in/ out/deep/rows.csv; cd out; find . -name '*.pt' -delete",
         "ln -f last.pt out/best.pt; echo x > /dev/null",
         f'{sys.executable} -S -c "{NATIVE}"',
+        f'{sys.executable} -S -c "{WRITEV}"',
+        "echo row >> out/new.log; cat last.pt >> out/new.log",
+        "echo row >> last.pt; printf new | dd of=last.pt conv=notrunc",
     ],
 )
-def test_the_files_are_as_before_after_a_shell_or_native_code(tmp_path, work, command):
+def test_the_files_are_as_before_after_a_shell_or_native_code(tmp_path, work, command, around):
     Path("empty.db").touch()
     before = files_below(work)
-    run_as_trial(tmp_path, command)
+    run_as_trial(tmp_path, command, around=around)
     assert files_below(work) == before
 
 
-def test_rows_that_nobody_has_counted_are_kept_aside(tmp_path, work):
-    (said,) = run_as_trial(tmp_path, "echo row >> out/deep/rows.csv")
-    assert Path(said.rpartition(" ")[2]).read_text() == "row\n"
+@pytest.mark.long
+@pytest.mark.parametrize(("table", "old"), [("last.pt", "last.pt\n"), ("out/new.csv", "")])
+@pytest.mark.parametrize("cut", ["", "truncate -s -4 $t; echo row >> $t"], ids=["whole", "resumed"])
+def test_only_the_trials_rows_leave_a_table_that_another_job_appends_to(
+    tmp_path, work, table, old, cut
+):
+    def other_job():
+        with open(table, "a") as file:
+            file.write("theirs\n")
+
+    command = f"t={table}; printf 1, >> $t; echo 2 >> $t; echo row >> $t; {cut}"
+    _, (said,) = run_as_trial(tmp_path, command, meanwhile=other_job)
+    assert Path(table).read_text() == f"{old}theirs\n" and table in said
 
 
-def test_a_file_that_another_job_has_open_is_not_cut(tmp_path, work):
+@pytest.mark.long
+def test_an_updated_file_that_another_job_has_open_is_not_replaced(tmp_path, work):
     with open("last.pt", "a"):
-        (said,) = run_as_trial(tmp_path, "echo row >> last.pt")
-    assert "another process" in said and Path("last.pt").read_text() == "last.pt\nrow\n"
+        _, (said,) = run_as_trial(tmp_path, "printf next | dd of=last.pt conv=notrunc")
+    assert "another process" in said and Path("last.pt").read_text() == "next.pt\n"
 
 
-def test_a_command_fails_before_it_destroys_what_cannot_be_kept(tmp_path, work, monkeypatch):
-    monkeypatch.setattr("unbroken.worker.job_files.versions.keep_copy", lambda kept: False)
-    with pytest.raises(subprocess.CalledProcessError):
-        run_as_trial(tmp_path, "rm last.pt")
-    assert Path("last.pt").exists()
+@pytest.mark.long
+def test_a_command_is_ended_before_it_destroys_what_cannot_be_kept(tmp_path, work):
+    Path("last.pt").write_bytes(bytes(1 << 20))
+    with pytest.raises(Refused, match=r"last\.pt"):
+        run_as_trial(tmp_path, "rm last.pt", around=["prlimit", "--fsize=100000"])
+    assert Path("last.pt").stat().st_size == 1 << 20
+
+
+@pytest.mark.long
+def test_a_command_that_cannot_be_traced_is_not_started(tmp_path, work):
+    with pytest.raises(Refused, match="does not allow"):  # a process has only one tracer
+        run_as_trial(tmp_path, "mkdir ../trials", around=traced([]))
+    assert not (tmp_path / "trials").exists()
+
+
+@pytest.mark.long
+@needs_root
+def test_a_setuid_program_works_in_a_second_attempt_whose_files_are_put_back(tmp_path, work):
+    os.chown(shutil.copy(shutil.which("id"), "id"), 65534, -1)
+    os.chmod("id", 0o4755)
+    before, command = files_below(work), "cp last.pt out/best.pt; ./id -u; rm last.pt"
+    with pytest.raises(NeedsPrivileges):
+        run_as_trial(tmp_path, command)
+    assert run_as_trial(tmp_path, command, needs_privileges=True)[0] == "65534\n"
+    assert files_below(work) == before
+
+
+@pytest.mark.long
+def test_the_tracer_is_not_taken_for_a_debugger(tmp_path, work):
+    code = (
+        "import os, unbroken.core.host.os as host; print(host.process_facts(os.getppid()).tracer)"
+    )
+    assert run_as_trial(tmp_path, f'{sys.executable} -c "{code}"; true')[0] == "0\n"
 
 
 def test_long_epochs_are_cut_and_the_trial_ends_in_time(tmp_path, monkeypatch):

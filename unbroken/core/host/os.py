@@ -747,9 +747,10 @@ def process_facts(pid: int) -> ProcessFacts:
     try:
         with open(f"/proc/{pid}/status", encoding="ascii", errors="replace") as f:
             fields = dict(line.split(":", 1) for line in f if ":" in line)
-        return ProcessFacts(
-            fields["State"].split()[0], int(fields["TracerPid"]), int(fields["SigCgt"], 16)
-        )
+        tracer = int(fields["TracerPid"])
+        if tracer and pid != os.getpid() and tracer == process_facts(os.getpid()).tracer:
+            tracer = 0  # `unbroken check` traces the whole job, and is no debugger
+        return ProcessFacts(fields["State"].split()[0], tracer, int(fields["SigCgt"], 16))
     except (OSError, LookupError, ValueError):
         return ProcessFacts("", 0, 0)
 

@@ -54,6 +54,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         is_open_ended: Go on after `last_step`, as `trial_course` decides.
         cuts: The steps after which `--loops` ends an epoch early.
         files: The folder in which an attached program's changes to files are listed, or "".
+        needs_privileges: That program starts a setuid program.
     """
 
     directory: str
@@ -63,6 +64,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     is_open_ended: bool = False
     cuts: tuple[int, ...] = ()
     files: str = ""
+    needs_privileges: bool = False
 
     def copy_at(self, step: int) -> str:
         """Return where the folder is kept as it was after this step."""

@@ -59,7 +59,7 @@ In a worker:
     own_saves        notices the script's own checkpoints, so that the run takes one too
     own_checkpoints  guards the checkpoints of a loop that has no snapshots
     check            puts the files back after `unbroken check`
-    system_calls     shows `check` the writes of shells and native code
+    system_calls     traces a command, and shows `check` each of its writes
     keeper_client    tells the launcher where the training is
 
 In the launcher:

@@ -26,7 +26,6 @@ from msgspec import Struct
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.worker.job_files.check import note_appended
 from unbroken.worker.record.storage import Storage, decoded
 
 FIRST_RANK_SHARE_S = 1.5
@@ -203,7 +202,6 @@ class Tallies:
             with contextlib.suppress(OSError):
                 end = os.lseek(fd, 0, os.SEEK_CUR)
                 tally.add_span(end - num_bytes, end)
-                note_appended(path, end - num_bytes, data[:num_bytes])
             self._store()
             if path not in self._announced and len(self._announced) < MAX_URGENT:
                 self._announced.add(path)

@@ -21,6 +21,7 @@ import itertools
 import os
 import shutil
 import stat
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -454,10 +455,10 @@ def move_result_back(path: str) -> None:
         os.replace(_aside_name(path), path)
 
 
-def starts_with(path: str, prefix: str) -> bool:
-    """Return True if one file begins with all bytes of another."""
+def starts_with(path: str, prefix: str, size: int = sys.maxsize) -> bool:
+    """Return True if one file begins with all bytes of another, or with its first `size`."""
     with contextlib.suppress(OSError), open(path, "rb") as file, open(prefix, "rb") as start:
-        while block := start.read(BLOCK_BYTES):
+        while block := start.read(min(BLOCK_BYTES, size - start.tell())):
             if file.read(len(block)) != block:
                 return False
         return True

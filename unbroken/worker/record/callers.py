@@ -56,7 +56,7 @@ _WRAPPERS = (
 )
 
 _OWN_WRITER = "unbroken.worker.job_files.check."
-"""Its audit hook keeps copies in the middle of the job's calls."""
+"""Its audit hook writes its marks in the middle of the job's calls."""
 
 
 def job_caller(skipped: tuple[str, ...] = ()) -> FrameType | None:

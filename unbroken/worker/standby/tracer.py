@@ -32,13 +32,13 @@ POLL_S = 0.02
 ANSWER_S = 2.0
 """If the standby has not answered by then, the tracer names a held call itself."""
 
-_DETACH, _SYSCALL, _SEIZE, _INTERRUPT, _GET_SYSCALL_INFO = 17, 24, 0x4206, 0x4207, 0x420E
+DETACH, SYSCALL, SEIZE, INTERRUPT, _GET_SYSCALL_INFO = 17, 24, 0x4206, 0x4207, 0x420E
 _OPTIONS = 0x10001F  # TRACESYSGOOD, TRACEFORK, TRACEVFORK, TRACECLONE, TRACEEXEC and EXITKILL
-_EVENT_STOP = 128
-_SYSCALL_STOP = signal.SIGTRAP | 0x80
+EVENT_STOP = 128
+SYSCALL_STOP = signal.SIGTRAP | 0x80
 _SYSCALL_INFO = struct.Struct("B23x7Q")  # whether it is an entry, the number, and the arguments
 _ENTRY = 1
-_ALL_THREADS = 0x40000000
+ALL_THREADS = 0x40000000
 _AT_FDCWD = -100
 _PATH_MAX = 4096
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -168,21 +168,21 @@ class Tracer:
         signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGCHLD])
 
         # Without the options, a failure here leaves the standby alive.
-        _ptrace(_SEIZE, self._standby)
-        _ptrace(_INTERRUPT, self._standby)
-        _, status = os.waitpid(self._standby, _ALL_THREADS)
+        ptrace(SEIZE, self._standby)
+        ptrace(INTERRUPT, self._standby)
+        _, status = os.waitpid(self._standby, ALL_THREADS)
         self._read_call(self._standby)
-        _ptrace(_DETACH, self._standby, data=_signal_of(status))
+        ptrace(DETACH, self._standby, data=signal_of(status))
 
         for thread in map(int, os.listdir(f"/proc/{self._standby}/task")):
-            _ptrace(_SEIZE, thread, data=_OPTIONS)
-            _ptrace(_INTERRUPT, thread)
+            ptrace(SEIZE, thread, data=_OPTIONS)
+            ptrace(INTERRUPT, thread)
             self._threads.add(thread)
 
     def run(self) -> None:
         """Return when the standby has ended, or all its threads and children are released."""
         while not self._is_released:
-            thread, status = os.waitpid(-1, _ALL_THREADS | (os.WNOHANG if self._held else 0))
+            thread, status = os.waitpid(-1, ALL_THREADS | (os.WNOHANG if self._held else 0))
             if self._held and self._orders >= 0 and has_data(self._orders):
                 self._is_released = True
             if not thread:
@@ -192,7 +192,7 @@ class Tracer:
                 self._held.discard(thread)
                 if thread == self._standby:
                     return
-            elif status >> 16 == _EVENT_STOP and os.WSTOPSIG(status) != signal.SIGTRAP:
+            elif status >> 16 == EVENT_STOP and os.WSTOPSIG(status) != signal.SIGTRAP:
                 return  # the launcher would also end a standby that has got SIGSTOP
             else:
                 self._stopped(thread, status)
@@ -213,9 +213,9 @@ class Tracer:
 
     def _stopped(self, thread: int, status: int) -> None:
         self._threads.add(thread)
-        path = self._forbidden_path(thread) if os.WSTOPSIG(status) == _SYSCALL_STOP else ""
+        path = self._forbidden_path(thread) if os.WSTOPSIG(status) == SYSCALL_STOP else ""
         if not path:
-            _ptrace(_SYSCALL, thread, data=_signal_of(status))
+            ptrace(SYSCALL, thread, data=signal_of(status))
             return
         self._held.add(thread)
         if not self._first_held:
@@ -237,7 +237,7 @@ class Tracer:
         return ""
 
     def _read_call(self, thread: int) -> tuple[int, ...]:
-        _ptrace(_GET_SYSCALL_INFO, thread, _SYSCALL_INFO.size, ctypes.addressof(self._info))
+        ptrace(_GET_SYSCALL_INFO, thread, _SYSCALL_INFO.size, ctypes.addressof(self._info))
         return _SYSCALL_INFO.unpack(self._info)
 
     def _read_allowed(self) -> None:
@@ -250,12 +250,12 @@ class Tracer:
     def _detach(self) -> None:
         """Only a stopped thread can be detached. A new one stops by itself."""
         for thread in self._threads:
-            _ptrace(_DETACH if thread in self._held else _INTERRUPT, thread)
+            ptrace(DETACH if thread in self._held else INTERRUPT, thread)
         with contextlib.suppress(ChildProcessError):
             while True:
-                thread, status = os.waitpid(-1, _ALL_THREADS)
+                thread, status = os.waitpid(-1, ALL_THREADS)
                 if os.WIFSTOPPED(status):
-                    _ptrace(_DETACH, thread, data=_signal_of(status))
+                    ptrace(DETACH, thread, data=signal_of(status))
 
 
 def has_data(descriptor: int) -> bool:
@@ -268,7 +268,7 @@ def changes_of(thread: int, roles: list[str], arguments: list[int]) -> list[Chan
     given = dict(zip(roles, arguments, strict=False))
     flags = given.get("flags", WRITING)
     if "how" in given:
-        flags = int.from_bytes(_read_memory(thread, given["how"], 8), sys.byteorder)
+        flags = int.from_bytes(read_memory(thread, given["how"], 8), sys.byteorder)
     if not flags & WRITING or flags & os.O_TMPFILE == os.O_TMPFILE:
         return []
     changes = []
@@ -277,7 +277,7 @@ def changes_of(thread: int, roles: list[str], arguments: list[int]) -> list[Chan
         if role == "folder":
             folder = ctypes.c_int(argument).value
         elif role not in ("flags", "how", "text"):
-            path = os.fsdecode(_read_memory(thread, argument, _PATH_MAX).partition(b"\0")[0])
+            path = os.fsdecode(read_memory(thread, argument, _PATH_MAX).partition(b"\0")[0])
             if not os.path.isabs(path):
                 link = "cwd" if folder == _AT_FDCWD else f"fd/{folder}"
                 path = os.path.join(os.readlink(f"/proc/{thread}/{link}"), path)
@@ -285,7 +285,8 @@ def changes_of(thread: int, roles: list[str], arguments: list[int]) -> list[Chan
     return changes
 
 
-def _read_memory(thread: int, address: int, size: int) -> bytes:
+def read_memory(thread: int, address: int, size: int) -> bytes:
+    """Read from a traced thread. The result is shorter if its mapping ends before."""
     with open(f"/proc/{thread}/mem", "rb", buffering=0) as memory:
         return os.pread(memory.fileno(), size, address)
 
@@ -296,13 +297,14 @@ def _resolved(path: str) -> str:
     return os.path.join(os.path.realpath(folder or os.sep), name)
 
 
-def _signal_of(status: int) -> int:
+def signal_of(status: int) -> int:
     """Return the signal that a stopped thread was about to get, or 0."""
     number = os.WSTOPSIG(status)
-    return 0 if status >> 16 or number == _SYSCALL_STOP else number
+    return 0 if status >> 16 or number == SYSCALL_STOP else number
 
 
-def _ptrace(request: int, thread: int, address: int = 0, data: int = 0) -> None:
+def ptrace(request: int, thread: int, address: int = 0, data: int = 0) -> None:
+    """Make a request. Raises OSError, unless the thread has ended."""
     if _libc.ptrace(request, thread, address, data) < 0:
         code = ctypes.get_errno()
         if code != errno.ESRCH:  # a thread may end at any time
