@@ -104,12 +104,12 @@ def open(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Archive:
         ForeignFolder: It contains files but no run.
         NewerFormat: It was written by a newer version.
     """
-    await_last_writes()
     return open_lineage(*locate(named(url), check_lineage(lineage)))
 
 
 def open_lineage(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Archive:
     """Like `open`, for a folder and a lineage that have been located already."""
+    await_last_writes()
     tier = tier_at(url)
     with naming(name_of(tier)):
         return Archive(Repository.open(tier, check_lineage(lineage)), tier)

@@ -1,19 +1,96 @@
 """The last checkpoints that are still being written while a script goes on after its training.
 
-A script that then reads its run, as for an export, must not get an older step.
+A script that then reads its run, as for an export, must not get an older step. Nor must its child,
+such as `unbroken export`. Only the script can repeat a write that has met an outage, so the child
+asks it to wait, through a socket that is named after the script's pid.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
+import struct
+import threading
 from collections.abc import Callable
 
-AWAITED: dict[tuple[int, str], Callable[[], None]] = {}
+from unbroken.core.errors import GaveUp, describe
+
+_waits: dict[int, dict[str, Callable[[], None]]] = {}
 """What waits for each write, by process and run. A forked child inherits none."""
+
+_locks: dict[int, threading.RLock] = {}
+_CREDENTIALS = struct.Struct("iII")  # a peer's process, user and group
+
+
+def leave_write(run: str, wait: Callable[[], None]) -> None:
+    """Note a write that readers must `wait` for. Any thread may call that, one at a time."""
+    pid = os.getpid()
+    _waits.setdefault(pid, {})[run] = wait
+    if pid in _locks:
+        return
+    try:
+        listener = socket.socket(socket.AF_UNIX)
+        listener.bind(_address(pid))
+        listener.listen()
+    except OSError:  # no child could ask
+        wait()
+        return
+    _locks[pid] = threading.RLock()
+    threading.Thread(
+        target=_serve, args=(listener,), name="unbroken-last-write", daemon=True
+    ).start()
+
+
+def take_write_back(run: str) -> None:
+    """Undo `leave_write`, once no reader is waiting any more."""
+    with _locks.get(os.getpid(), contextlib.nullcontext()):
+        _waits.get(os.getpid(), {}).pop(run, None)
 
 
 def await_last_writes() -> None:
-    """Wait until this process's finished trainings are stored. Raises GaveUp if one cannot be."""
-    for (pid, _), wait in list(AWAITED.items()):
-        if pid == os.getpid():
+    """Wait until the finished trainings of this process and its ancestors are stored.
+
+    Raises GaveUp if one cannot be.
+    """
+    import psutil
+
+    _await_own()
+    ancestors = []
+    with contextlib.suppress(psutil.Error):
+        ancestors = psutil.Process().parents()
+    for ancestor in ancestors:
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as script:
+            script.connect(_address(ancestor.pid))
+            if _peer_of(script)[0] == ancestor.pid and (problem := script.recv(1 << 16)[1:]):
+                raise GaveUp(problem.decode(errors="replace"))
+
+
+def _await_own() -> None:
+    with _locks.get(os.getpid(), contextlib.nullcontext()):
+        for wait in list(_waits.get(os.getpid(), {}).values()):
             wait()
+
+
+def _serve(listener: socket.socket) -> None:
+    """Answer each child with one byte, followed by the problem if there is one."""
+    while True:
+        with listener.accept()[0] as child, contextlib.suppress(OSError):
+            if _peer_of(child)[1] not in (os.geteuid(), 0):
+                continue
+            problem = ""
+            try:
+                _await_own()
+            except Exception as error:  # noqa: BLE001  (the child raises it)
+                problem = describe(error)
+            child.sendall(b"." + problem.encode(errors="replace"), socket.MSG_NOSIGNAL)
+
+
+def _address(pid: int) -> str:
+    """Return an abstract address, which ends with its process. Containers may share a network."""
+    return f"\0unbroken-last-write-{os.stat('/proc/self/ns/pid').st_ino}-{pid}"
+
+
+def _peer_of(connection: socket.socket) -> tuple[int, ...]:
+    size = _CREDENTIALS.size
+    return _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))

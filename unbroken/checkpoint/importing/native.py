@@ -17,6 +17,7 @@ from unbroken.checkpoint.importing.deferred import DeferredTensor
 from unbroken.checkpoint.reference import chosen
 from unbroken.core.errors import Damaged, ForeignFolder, NoCheckpoint
 from unbroken.core.journal.records import CommitEntry, Loss, Piece
+from unbroken.core.last_writes import await_last_writes
 from unbroken.core.tensors.boxes import Box
 from unbroken.state import portable, tensors
 from unbroken.state.rebuild import raw
@@ -72,6 +73,7 @@ def read_own(
             f"{source}: names step {named}, and step {step} is asked for: give one of them"
         )
     wanted = step if named is None else named
+    await_last_writes()
     tier = DiskTier(directory)
     with naming(tier.root):
         try:

@@ -20,7 +20,7 @@ from functools import partial
 
 from unbroken.agent.client import AgentClient
 from unbroken.core.errors import GaveUp, SaveFailed
-from unbroken.core.last_writes import AWAITED
+from unbroken.core.last_writes import leave_write, take_write_back
 from unbroken.core.limits import COPY_WAIT_S, PERSIST_TIMEOUT_S, REMOVAL_WAIT_S
 from unbroken.core.log import logger, print_refusal
 from unbroken.core.options.settings import early_option
@@ -39,7 +39,7 @@ _waits: dict[tuple[int, str], Callable[[bool], None]] = {}
 
 def finish_last_write(run_key: str, *, is_exit: bool = False) -> None:
     """Call at the exit, and before this process opens the same run again."""
-    AWAITED.pop((os.getpid(), run_key), None)
+    take_write_back(run_key)
     if (wait := _waits.pop((os.getpid(), run_key), None)) is not None:
         wait(is_exit)
 
@@ -150,8 +150,8 @@ class Ending:
         self._connections.watchdog.stop()
         link, key = link.hand_off(), (os.getpid(), self._run_key)
         _waits[key] = partial(self._wait_at_exit, link)
-        AWAITED[key] = partial(self._wait_until_stored, link)
         atexit.register(exit_if_given_up, partial(finish_last_write, self._run_key, is_exit=True))
+        leave_write(self._run_key, partial(self._wait_until_stored, link))
 
     def _require_stored(self, link: AgentClient, timeout_s: float) -> None:
         """Raise GaveUp if the script's result cannot be stored.

@@ -4,6 +4,8 @@ never waits for a write.
 
 import logging
 import select
+import subprocess
+import sys
 import threading
 from types import SimpleNamespace
 
@@ -12,11 +14,13 @@ import torch
 from msgspec.structs import replace
 
 import unbroken
+from tests.rigs.waiting import wait_until
 from unbroken.agent import persist, write_gate
 from unbroken.agent.write_gate import WriteGate
-from unbroken.checkpoint.archive import open_lineage
 from unbroken.core.readable import wear
 from unbroken.planner.tuning import Observed, paced_interval_s
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.session import ending
 from unbroken.training.session.interval_tuner import IntervalTuner
 from unbroken.training.snapshots.memory_plan import MemoryPlan
@@ -77,7 +81,7 @@ class Job:
         return self.stored()
 
     def stored(self):
-        return sorted(one.step for one in open_lineage(self.folder).steps())
+        return sorted(one.step for one in Repository.open(DiskTier(self.folder)).visible())
 
 
 def _taking(outcome, seconds):
@@ -171,6 +175,22 @@ def test_a_script_that_opens_its_run_after_the_training_gets_the_last_step(tmp_p
     job.train(4)
     threading.Timer(0.2, job.held.clear).start()
     assert unbroken.open(job.folder).steps()[-1].step == 4
+    job.exit()
+
+
+@pytest.mark.matrix(quick=0)  # long, but with its agent in a thread
+def test_the_scripts_child_exports_the_last_step(tmp_path, monkeypatch):
+    job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[4])
+    is_awaited, wait = threading.Event(), ending.Ending._wait_until_stored
+    monkeypatch.setattr(
+        ending.Ending, "_wait_until_stored", lambda *args: (is_awaited.set(), wait(*args))
+    )
+    job.train(4)
+    command = [sys.executable, "-m", "unbroken", "export", job.folder, "--to", tmp_path / "out"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as child:
+        wait_until(lambda: is_awaited.is_set() or child.poll() is not None, "the child", 300)
+        job.held.clear()
+        assert "exported step 4" in child.stdout.read()
     job.exit()
 
 
