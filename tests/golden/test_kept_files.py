@@ -85,5 +85,17 @@ def test_the_stored_states_of_a_snapshot_and_the_files_of_lost_steps_are_read(tm
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"new.pt": "weights"}
 
 
+def test_the_stored_position_of_a_log_of_values_is_read(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    stored = json.loads(GOLDEN.with_name("lost_steps.json").read_text())["values"]
+    job = RecordedJob(tmp_path)
+    with job.start():
+        job.train()
+    job.snapshots[1, 1] = _DECODER.decode(bytes.fromhex(stored))
+    with job.start():
+        job.train(1)
+        assert job.files.logs.positions == {"values:0:logs": 4}
+
+
 if __name__ == "__main__":
     write()

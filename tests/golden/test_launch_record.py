@@ -18,7 +18,16 @@ import torch
 
 from tests.rigs.recorded import RecordedJob
 from unbroken.store.copies.launch_damage import has_changed_line
-from unbroken.worker.record.entries import Before, Closed, FileState, Line, Output, Placed, Removed
+from unbroken.worker.record.entries import (
+    Before,
+    Closed,
+    FileState,
+    Idle,
+    Line,
+    Output,
+    Placed,
+    Removed,
+)
 from unbroken.worker.record.storage import decoded
 
 GOLDEN = Path(__file__).with_name("launch_record_sealed.json")
@@ -95,6 +104,7 @@ def test_the_entries_that_came_after_the_first_release_are_read():
         Before("/out/new", 1, 4, 0, None),
         Before("/out/count", 1, 4, 1, FileState(0o100644, 1, 5, 7, digest="00ff")),
         Closed(is_finished=True),
+        Idle("/out/rows", 2, 0, 4, 6),
     ]
 
 

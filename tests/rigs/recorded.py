@@ -70,6 +70,7 @@ class RecordedJob:
             "rank": rank,
             "seed": name,
             "directory": directory,
+            "future_directory": "" if directory else str(self.run),
             "ask": self._ask,
             "allowed": permissions_in_force(),
         }

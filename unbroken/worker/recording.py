@@ -210,6 +210,7 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         seed=seed,
         copy=None if has_launcher_rank else _copy(),
         directory=directory if exists else awaited,
+        future_directory="" if exists else directory,
         must_find=bool(awaited),
         is_attached=attachment is not None,
         allowed=permissions_in_force(),

@@ -28,7 +28,7 @@ from typing import IO, Any, TextIO, cast
 from msgspec import Struct, structs
 
 from unbroken.worker.job_files.tallies import Tallies
-from unbroken.worker.record.entries import Appended, Entry, Opened, Rewritten, is_training
+from unbroken.worker.record.entries import Appended, Entry, Idle, Opened, Rewritten, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
 
@@ -43,6 +43,9 @@ MAX_WRITTEN_WHOLE = 64
 
 MAX_CUT_BYTES = 64 << 20
 """More than this is data, not the rows of repeated steps. It is left as it is."""
+
+VALUES = "values:"
+"""Begins the `Length.path` of a log that is measured in values, such as TensorBoard's."""
 
 
 class Length(Struct, frozen=True, array_like=True):
@@ -85,7 +88,7 @@ class _Log:
 
     @property
     def is_exclusive(self) -> bool:
-        """True if the log is open with mode "w". Such a writer cannot share it with another job."""
+        """True if the log is open with mode "w". Such a writer expects no other one."""
         return any("w" in file.mode and not file.closed for file in list(self.files))
 
     def flush(self) -> list[int]:
@@ -139,7 +142,7 @@ class Logs:
             self._read(line.entry)
         self._own_earlier = {entry.path for entry in history.entries(Appended, rank=storage.rank)}
         self._rewritten = {entry.path: entry.step for entry in history.entries(Rewritten)}
-        self.tallies = Tallies(storage, self._own_earlier)
+        self.tallies = Tallies(storage, self._own_earlier, history.entries(Idle, rank=storage.rank))
         self._before_set_up: dict[str, tuple[int, int]] = {}
         """The size and the tally of each log when repeated code opened it."""
         self.binary_files = _Log()
@@ -148,6 +151,8 @@ class Logs:
         self._is_read: set[str] = set()
         self.cut: dict[str, str] = {}
         """For each log that has lost the rows of repeated steps, where they are."""
+        self.positions: dict[str, int] = {}
+        """The lengths of the logs of `VALUES`, which `attach/log_files.py` continues."""
         self._reopened_later: set[str] = set()
         """The logs that were open at the snapshot, and that the restart has not opened yet."""
 
@@ -284,7 +289,9 @@ class Logs:
         self.binary_files.flush()
         with contextlib.suppress(Exception):  # a shell may have sent it to a file
             sys.stdout.flush()
-        lengths = []
+        lengths = [
+            Length(name, 0, size, False, False) for name, size in self.positions.copy().items()
+        ]
         for path, log in list(self._logs.items()):
             positions = log.flush()
             is_wanted = log.is_recent or len(self._logs) <= MAX_LOGS
@@ -293,6 +300,8 @@ class Logs:
                 _status(path) if positions or (is_wanted and log.recorded_section >= 0) else None
             )
             if found is None:  # written whole, removed or idle
+                if not is_wanted and log.recorded_section >= 0:
+                    self.tallies.put_aside(path)
                 self._forget(path)
                 continue
             if positions and log.recorded_section != section:
@@ -315,6 +324,7 @@ class Logs:
             repeats_steps: If False, only the lines of this set-up are cut.
         """
         self._is_replaying = False
+        self.positions = {one.path: one.size for one in saved if one.path.startswith(VALUES)}
         lengths = {length.path: length for length in saved if length.inode or length.size}
         for path in {*self._own_earlier, *self._before_set_up, *self._to_write_anew}:
             log = self._logs.get(path) or _Log(recorded_section=0)
@@ -324,9 +334,8 @@ class Logs:
                     self.tallies.begin(path, 0, 0)
                 continue
             length = lengths.get(path)
-            is_exclusive = log.is_exclusive or path in self._to_write_anew
             # Bytes below `floor` may be another writer's. The repeated rows begin at `start`.
-            floor = 0 if is_exclusive else self.tallies.own_from(path, found.st_size)
+            floor = 0 if path in self._to_write_anew else self.tallies.own_from(path, found.st_size)
             size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
             later = [entry.offset for entry in self._earlier[path] if entry.section > section]
             offsets = list(later)
@@ -351,7 +360,7 @@ class Logs:
             found = _status(path)
             self.tallies.begin(path, found.st_size if found else 0, floor)
             if 0 < before_set_up - start <= MAX_CUT_BYTES:
-                self.tallies.expect(path, start, before_set_up)
+                self.tallies.expect(path, start, before_set_up, is_exclusive=log.is_exclusive)
             _seek_end(log)
         self._before_set_up.clear()
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import Counter
+from collections.abc import Callable, Iterable
 
 from msgspec import structs
 
@@ -137,6 +138,17 @@ class Outputs:
                 f"WARNING: the job has created {MAX_OUTPUTS:,} files and folders. A restart's "
                 "set-up will see any further ones"
             )
+
+    def note_open(self, paths: Callable[[], Iterable[str]], section: int) -> None:
+        """Record a new folder such as `out/3` as the training's, if a file in it is open.
+
+        The file may be all that the folder holds, and must not make it look like a cache.
+        """
+        new = [path for path, output in self._own.items() if output.is_folder]
+        if numbered_folders := [path for path in new if is_of_kind(path, Kind.OF_ONE_LAUNCH)]:
+            in_use = set(map(os.path.dirname, paths()))
+            folders = (path for path in numbered_folders if os.path.realpath(path) in in_use)
+            self._storage.add(*(Output(path, section, True, True) for path in folders))
 
     def is_own(self, path: str) -> bool:
         """Return True if the job has written all of this file."""

@@ -28,6 +28,7 @@ from unbroken.patching.phase import ProcessPhase
 from unbroken.worker.attached_link import Continuing, HandedOver, Overwriting, Repeating, Updating
 from unbroken.worker.job_files.background import BackgroundSaves
 from unbroken.worker.job_files.classify import Kind, is_of_kind, parents
+from unbroken.worker.job_files.known_files import open_for_writing
 from unbroken.worker.job_files.locks import Locks
 from unbroken.worker.job_files.logs import Length, Logs
 from unbroken.worker.job_files.outputs import Outputs
@@ -290,7 +291,8 @@ class JobFiles:
         if record.storage.is_paused or self._unprotected_section is not None:
             return False
         if is_training(record.section):  # a new file is undone with its step
-            return not is_native and os.path.exists(path) and self.unfinished.begin(path)
+            is_rewrite = not is_native and os.path.exists(path)
+            return is_rewrite and self.unfinished.begin(path, is_set_up=False)
         may_be_cache = self._is_surely_in_set_up and not self.is_replaying
         new = list(filter(self.outputs.is_new_folder, parents(path))) if may_be_cache else []
         is_new_log = is_of_kind(path, Kind.DESCRIPTION) and not (new or os.path.exists(path))
@@ -475,6 +477,7 @@ class JobFiles:
         self.locks.is_cut_short = True
         if self.record.has_outputs:
             self.background.watch()
+            self.outputs.note_open(lambda: open_for_writing([os.getpid()]), self.record.section)
         self.undo.reads.clear()
         self.unfinished.end_all()
         if self.record.section > self._last_section:  # the interrupted code has run again

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import math
 import os
 import threading
 from collections.abc import Iterable
@@ -26,6 +25,7 @@ from msgspec import Struct
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.worker.record.entries import Idle
 from unbroken.worker.record.storage import Storage, decoded
 
 FIRST_RANK_SHARE_S = 1.5
@@ -37,9 +37,6 @@ MAX_URGENT = 64
 
 MAX_SPANS = 32
 """How many of its newest ranges a tally keeps."""
-
-LAG_SHARES = 3
-"""A lost node's last writes may be missing from that copy for so many of these periods."""
 
 
 class Tally(Struct, array_like=True):
@@ -88,9 +85,10 @@ class Tallies:
     Args:
         storage: Where they are stored.
         earlier: The logs that the earlier starts of this rank have written.
+        idle: The tallies that those starts have `put_aside`, oldest first.
     """
 
-    def __init__(self, storage: Storage, earlier: set[str]) -> None:
+    def __init__(self, storage: Storage, earlier: set[str], idle: Iterable[Idle]) -> None:
         self._storage = storage
         self._pid = os.getpid()
         self._clock = SystemClock()
@@ -102,14 +100,14 @@ class Tallies:
         self._logs = self._stored.logs
         self._lagging = set(self._logs)
         """The logs whose tally may lack the earlier start's last writes."""
-        self._lagged_until_s = -math.inf
-        if not self._stored.is_exact:
-            self._lagged_until_s = self._stored.time_s + LAG_SHARES * self._period_s
-        self._uncounted = set(filter(_is_in_folder, earlier - self._logs.keys()))
+        self._idle = {one.path: one for one in idle if one.path not in self._logs}
+        self._uncounted = set(filter(_is_in_folder, earlier - {*self._logs, *self._idle}))
         """The logs without a tally, because the node was lost before it had shared one."""
         self._announced: set[str] = set()
         self.expected: dict[str, bytearray] = {}
         """For each log, the rank's own rows that were not cut, and are due to come again."""
+        self._expected_end: dict[str, int] = {}
+        """The offset at which those rows end."""
 
     def count(self, path: str, file: IO[Any], size: int, *, appends: bool) -> None:
         """Count what is written through a file that has just been opened with this size."""
@@ -132,6 +130,12 @@ class Tallies:
     def forget(self, path: str) -> None:
         """Stop counting a file that is no log."""
         self._logs.pop(path, None)
+
+    def put_aside(self, path: str) -> None:
+        """Move an idle log's tally to the launch record, because each write stores all others."""
+        if (tally := self._logs.pop(path, None)) is not None:
+            self._idle[path] = Idle(path, tally.base, tally.floor, tally.num_bytes, tally.end)
+            self._storage.add(self._idle[path])
 
     def own_from(self, path: str, size: int) -> int:
         """Return the offset from which all bytes of a file with this size are the job's."""
@@ -158,16 +162,17 @@ class Tallies:
         self._logs[path] = Tally(size, min(floor, size), end=size, spans=spans)
         self._store()
 
-    def expect(self, path: str, start: int, end: int) -> None:
+    def expect(self, path: str, start: int, end: int, *, is_exclusive: bool) -> None:
         """Remember this rank's rows between two offsets, which were not cut and will come again.
 
-        Call after `begin`.
+        Call after `begin`. With `is_exclusive`, any row there may be this rank's.
         """
+        spans = [(start, end)] if is_exclusive else self._logs[path].spans_within(start, end)
         with contextlib.suppress(OSError), open(path, "rb") as file:
             self.expected[path] = bytearray().join(
-                os.pread(file.fileno(), last - first, first)
-                for first, last in self._logs[path].spans_within(start, end)
+                os.pread(file.fileno(), last - first, first) for first, last in spans
             )
+        self._expected_end[path] = spans[-1][1] if spans else -1
 
     def share_final(self) -> None:
         """Copy the tallies to the run folder as exact. Call when a training ends in good order."""
@@ -175,22 +180,30 @@ class Tallies:
         if self._logs:
             self._share()
 
-    def _is_there_already(self, path: str, data: bytes) -> bool:
-        """Return True if a write repeats the next expected rows, and so must be left out.
+    def _num_there_already(self, path: str, fd: int, data: bytes) -> int:
+        """Return how many bytes at the start of a write repeat the expected rows.
 
-        A part of a row is always written. So is everything from the first write that differs.
+        A part of a row is written again, unless the file ends with it. So is everything from the
+        first row that differs.
         """
         rows = self.expected.pop(path, bytearray())
-        if os.getpid() != self._pid or not (data.endswith(b"\n") and rows.startswith(data)):
-            return False
-        del rows[: len(data)]
-        self.expected[path] = rows
-        return True
+        differences = (
+            at for at, (old, new) in enumerate(zip(rows, data, strict=False)) if old != new
+        )
+        same = len(data) if rows.startswith(data) else next(differences, len(rows))
+        if os.getpid() != self._pid:
+            return 0
+        is_torn_end = same == len(rows) and os.fstat(fd).st_size == self._expected_end.get(path)
+        same = same if is_torn_end else data.rfind(b"\n", 0, same) + 1
+        if same == len(data):
+            del rows[:same]
+            self.expected[path] = rows
+        return same
 
     def _write(self, path: str, fd: int, data: Any) -> int:
         """Replaces the `write` of a log's raw file, and counts its bytes."""
-        if path in self.expected and self._is_there_already(path, bytes(data)):
-            return len(data)
+        if path in self.expected and (same := self._num_there_already(path, fd, bytes(data))):
+            return same  # the buffer calls again with the rest
         try:
             num_bytes = os.write(fd, data)
         except OSError as error:  # the job's own, which must not be diagnosed as ours
@@ -209,12 +222,13 @@ class Tallies:
         return num_bytes
 
     def _catch_up(self, path: str) -> None:
-        """Add the last writes of the earlier start, if it was the file's only writer until then.
+        """Note the uncounted end of a log whose only writer the earlier start was until then.
 
-        A kill may come between a write and its count, and a lost node's counts lag by seconds. Any
-        other end of the file may be another job's. So the end is cut only in the second case, and
-        otherwise compared with the repeated rows.
+        A kill may come between a write and its count, and a lost node's counts lag by seconds. But
+        that end may be another job's too. So it is never cut, only compared with the repeated rows.
         """
+        if (idle := self._idle.pop(path, None)) is not None:
+            self._logs[path] = Tally(idle.base, idle.floor, idle.num_bytes, idle.end)
         tally = self._logs.get(path)
         if tally is None or path not in self._lagging:
             return
@@ -222,11 +236,8 @@ class Tallies:
             status = os.stat(path)
             self._lagging.discard(path)
             was_alone = tally.base + tally.num_bytes == tally.end
-            if not was_alone or status.st_size < tally.end or not _is_in_folder(path):
-                return
-            tally.add_span(tally.end, status.st_size)
-            if status.st_mtime <= self._lagged_until_s:
-                tally.num_bytes = status.st_size - tally.base
+            if was_alone and status.st_size >= tally.end and _is_in_folder(path):
+                tally.add_span(tally.end, status.st_size)
 
     def _store(self) -> None:
         """Store the tallies on this node, and wake the thread that shares them."""
@@ -258,11 +269,10 @@ class Tallies:
     def _read(self, ranks: Iterable[int] | None) -> dict[int, _Stored]:
         """Return the newest counts of these ranks, or of all. This node's copy misses no write."""
         newest: dict[int, _Stored] = {}
-        for rank, data, is_private in self._storage.read_tallies(ranks):
+        for rank, data in self._storage.read_tallies(ranks):
             stored = next(decoded(data.partition(b"\n")[0], _Stored), None)
             if stored is not None and (rank not in newest or stored.time_s > newest[rank].time_s):
                 newest[rank] = stored
-                stored.is_exact |= is_private
         return newest
 
 

@@ -5,7 +5,7 @@ the restart would take them for the whole. So a process lists each file from its
 closing, with a copy of the previous version if there is one. The next start of that program on this
 host puts the previous versions back, and moves the new files aside until it has made them again.
 
-The node may be lost with that list. So the new files are listed in the run folder too, for the
+The node may be lost with that list. So a set-up's files are listed in the run folder too, for the
 process that takes this rank on another host.
 
 A cache may also be a folder. The files in a new folder therefore stay on the list of a training
@@ -69,7 +69,7 @@ class UnfinishedWrites:
         self.in_new_folders: dict[str, set[str]] = {}
         self._displaced: Displaced | None = None
 
-    def begin(self, path: str, new_folder: str = "") -> bool:
+    def begin(self, path: str, new_folder: str = "", *, is_set_up: bool = True) -> bool:
         """List a file that is about to be created or emptied. Returns False if it is not listed.
 
         An existing file is listed only if it is small enough to copy.
@@ -78,6 +78,7 @@ class UnfinishedWrites:
             path: The file.
             new_folder: The outermost folder above it that this set-up has created, if that may be a
                 cache.
+            is_set_up: False in a step, which must not wait for a copy in the run folder.
         """
         status = status_of(path)
         if self._store is None:
@@ -98,7 +99,8 @@ class UnfinishedWrites:
         elif path not in store.files:
             if not 0 < status.st_size <= SMALL_BYTES or os.path.islink(path):
                 return False
-            store.add_copy(store.describe(path, status))
+            for one in self._lists_to_add_to() if is_set_up else [store]:
+                one.add_copy(one.describe(path, status))
         self._open.add(path)
         return True
 
@@ -106,12 +108,15 @@ class UnfinishedWrites:
     def _lists(self) -> list[VersionStore]:
         return [one for one in (self._store, self._in_run_folder) if one is not None]
 
-    def _note_absent(self, paths: set[str]) -> None:
+    def _lists_to_add_to(self) -> list[VersionStore]:
         if self._in_run_folder is not None and not self._has_listed_there:
             self._has_listed_there = True
             with contextlib.suppress(OSError):  # the run may not exist yet
                 os.makedirs(os.path.dirname(self._in_run_folder.folder), exist_ok=True)
-        for listed in self._lists:
+        return self._lists
+
+    def _note_absent(self, paths: set[str]) -> None:
+        for listed in self._lists_to_add_to():
             listed.note_absent(paths)
 
     def end_on_close(self, path: str, file: IO[Any]) -> None:
@@ -205,10 +210,12 @@ class UnfinishedWrites:
                 if int(pid) == self._pid or not is_alive(int(pid)):
                     self._undo(VersionStore(folder), store, is_recent=launch == self._launch)
         for folder in glob.glob(f"{glob.escape(store)}@*@*"):
-            _, host, pid = folder.rsplit("@", 2)
+            _, host, process = folder.rsplit("@", 2)
+            launch, _, pid = process.rpartition("-")
             if host != hostname() or int(pid) == self._pid or not is_alive(int(pid)):
-                self._undo(VersionStore(folder), store, is_recent=False)
-        self._in_run_folder = VersionStore(f"{store}@{hostname()}@{self._pid}", is_lasting=True)
+                self._undo(VersionStore(folder), store, is_recent=launch == self._launch)
+        own = f"{store}@{hostname()}@{self._launch}-{self._pid}"
+        self._in_run_folder = VersionStore(own, is_lasting=True)
 
     def _undo(self, listed: VersionStore, store: str, *, is_recent: bool) -> None:
         """Take back the writes on one list. With `is_recent`, it is from this launch."""

@@ -317,6 +317,8 @@ class Writes:
         )
         if was_hidden:
             self._files.show_to_other_ranks(path)
+        if is_folder and not self._record.section and is_of_kind(path, Kind.OF_ONE_LAUNCH):
+            self._record.share_set_up()
 
     def _output_path(self, file: Any) -> str:
         """Return the absolute path, or "" if this process records no outputs, as in a fork."""

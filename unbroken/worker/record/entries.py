@@ -164,6 +164,16 @@ class Appended(_Entry, frozen=True):
     in_background: bool = False
 
 
+class Idle(_Entry, frozen=True):
+    """A rank has stopped following one of very many logs. The other fields are its `Tally`."""
+
+    path: str
+    base: int
+    floor: int
+    num_bytes: int
+    end: int
+
+
 class Rewritten(_Entry, frozen=True):
     """Training has written a log anew, as for a new column.
 
@@ -189,6 +199,7 @@ Entry = (
     | Polled
     | Output
     | Appended
+    | Idle
     | Rewritten
     | Timestamp
     | Removed

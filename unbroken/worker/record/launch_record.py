@@ -23,6 +23,7 @@ from unbroken.core.options.permissions import (
     allowing,
 )
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.scheduler.scheduler_job import launch_of_job
 from unbroken.worker.attached_link import Answer, Request
 from unbroken.worker.record.entries import Closed, Input, Line, Opened, Placed, Started, is_training
 from unbroken.worker.record.history import History
@@ -60,6 +61,7 @@ class Process:
         seed: For the unseeded generators, unless the run has one already.
         copy: The index of its command among the copies that a platform has started.
         directory: The folder of an existing run that the process is expected to open, or "".
+        future_directory: The folder of `--attach`, if it has no run yet.
         must_find: An earlier attempt has opened that run, so its record must be readable.
         is_attached: The program knows nothing of restarts, so its outputs are recorded too.
         is_standby, is_helper: Neither a hot standby nor a child of `multiprocessing` adds to the
@@ -85,6 +87,7 @@ class Process:
     seed: str
     copy: int | None = None
     directory: str = ""
+    future_directory: str = ""
     must_find: bool = False
     is_attached: bool = False
     is_standby: bool = False
@@ -133,6 +136,7 @@ class LaunchRecord:
         )
         self._inside = threading.local()
         self._directory = ""
+        self._has_shared_set_up = False
         self.is_other_training = False
         self.parent_reads = Reads()
         self._opened: list[str] = []
@@ -230,8 +234,8 @@ class LaunchRecord:
 
     def _read_history(self, directory: str, private: list[Line]) -> None:
         shared = []
-        if directory:
-            self.storage.use_run(directory)
+        if directory or self._may_move_before_run:
+            self.storage.use_run(directory or self.process.future_directory)
             self._directory = directory
             with (
                 contextlib.nullcontext()
@@ -249,9 +253,36 @@ class LaunchRecord:
                 and line.entry.slurm_job == self.process.slurm_job
             ]
             self.process.launch = starts[0].launch if starts else self.process.launch
+        if not directory:  # a person's launch repeats no set-up that has never trained
+            starts_by_round = {
+                one.round: one.entry for one in lines if isinstance(one.entry, Started)
+            }
+            lines = [
+                line
+                for line in lines
+                if (line.round, line.rank) in in_private
+                or getattr(starts_by_round.get(line.round), "launch", "") == self.process.launch
+            ]
         self.history = History(
             lines, self.process.launch, "" if self.storage.is_paused else self.storage.round
         )
+
+    @property
+    def _may_move_before_run(self) -> bool:
+        """True if no run exists yet, and another launcher may continue this launch."""
+        process = self.process
+        may_move = process.slurm_job or process.has_other_nodes or launch_of_job()
+        return bool(process.future_directory and may_move)
+
+    def share_set_up(self) -> None:
+        """Let a requeued job find the record, although the run does not exist yet.
+
+        Call when the first set-up has named a folder after the time, or has numbered it.
+        """
+        if self._may_move_before_run and not self._has_shared_set_up:
+            self._has_shared_set_up = self.process.is_training_program()
+            if self._has_shared_set_up and not self.storage.rank:
+                self.storage.share(needs_run=False)
 
     def _differs_from_last_launch(self) -> bool:
         history = self.history

@@ -144,18 +144,18 @@ class Storage:
                 return bytes(contents[version])
         return None
 
-    def read_tallies(self, ranks: Iterable[int] | None) -> Iterator[tuple[int, bytes, bool]]:
-        """Yield the rank and the content of each copy, and whether it is this node's."""
+    def read_tallies(self, ranks: Iterable[int] | None) -> Iterator[tuple[int, bytes]]:
+        """Yield the rank and the content of each copy."""
         names = [f"{rank:06d}{_TALLIES}" for rank in ranks or ()]
         for pattern in names or [f"*{_TALLIES}"]:
             for private in self._private.glob(pattern):
-                yield int(private.stem), private.read_bytes(), True
+                yield int(private.stem), private.read_bytes()
         if self._tier is None:
             return
         with contextlib.suppress(OSError, UnbrokenError):
             paths = [f"{self._prefix}/{name}" for name in names] or self._tier.list(self._prefix)
             for path in [path for path in paths if path.endswith(_TALLIES)][:MAX_RANKS_READ]:
-                yield int(Path(path).stem), self._read(path), False
+                yield int(Path(path).stem), self._read(path)
 
     def _read(self, path: str) -> bytes:
         with contextlib.suppress(FileNotFoundError):
@@ -271,7 +271,7 @@ class Storage:
             if not (self._is_share_due and self._has_sharer.acquire(blocking=False)):
                 return
 
-    def share(self) -> None:
+    def share(self, *, needs_run: bool = True) -> None:
         """Copy the new entries of this round to the run folder.
 
         After a failure, the next call tries again.
@@ -293,7 +293,8 @@ class Storage:
                 [line for line in decoded(data, Line) if line.round == self.round]
             )
             if lines:
-                self._tier.size(RUN)  # a folder that was removed or unmounted is not created again
+                if needs_run:  # a folder that was removed or unmounted is not created again
+                    self._tier.size(RUN)
                 self._share_contents(self._tier, lines)
                 sealed = (msgspec.Raw(sealed_line(msgspec.json.encode(line))) for line in lines)
                 self._tier.append(self._shared_path(self.rank, JOURNAL), encoded(sealed))

@@ -460,21 +460,35 @@ def test_older_results_that_the_first_set_up_has_moved_away_are_kept(job):
     assert files("out") == {"out/model": b"new"} and named(job) == {b"last week's"}
 
 
-@pytest.mark.parametrize(("later_s", "rows"), [(0, b"1\n"), (60, b"1\n2\n3\n")])
-def test_after_a_lost_node_only_rows_from_its_last_seconds_count_as_the_jobs(job, later_s, rows):
+@pytest.mark.parametrize("mode", ["a", "w"])
+def test_after_a_lost_node_no_row_is_cut_that_it_has_not_counted(job, mode):
     shared = job.run / ".launch/train/000000.tallies"
-    with job.start():
-        os.mkdir("out")
+    os.mkdir("out")
+    with job.start(), open("out/rows", mode) as log:
         job.train()
         for step in job.steps(3):
-            append("out/rows", step)
+            print(step, file=log, flush=True)
             if step == 2:
                 lagging = (job.record.process.private / shared.name).read_bytes()
     shared.write_bytes(lagging)
-    os.utime("out/rows", (0, os.path.getmtime("out/rows") + later_s))
-    with job.start(node="spare"):
+    append("out/rows", "of another job")
+    with job.start(node="spare"), open("out/rows", mode) as log:
         job.train(1)
-    assert files() == {"out/rows": rows}
+        for step in job.steps(4):
+            print(step, file=log)
+    assert files() == {"out/rows": b"1\n2\n3\nof another job\n4\n"}
+
+
+def test_a_buffer_that_a_lost_node_has_torn_is_completed(job):
+    for first, node in ((0, "a"), (1, "spare")):
+        with job.start(node=node), open("rows", "w") as log:
+            job.train(first)
+            if first:
+                log.write("row 2\nrow 3\nrow 4\n")
+            else:
+                list(job.steps(1))
+                os.write(log.fileno(), b"row 2\nro")
+    assert files() == {"rows": b"row 2\nrow 3\nrow 4\n"}
 
 
 @pytest.mark.parametrize("has_counts", [True, False])
@@ -557,6 +571,18 @@ def test_a_file_that_a_lost_node_was_writing_is_moved_aside_on_another(tmp_path,
     assert (rows.exists(), done.exists()) == (False, True)
 
 
+@pytest.mark.parametrize(("launch", "left"), [("first", "old"), ("second", "n")])
+def test_a_file_that_a_lost_nodes_set_up_has_torn_is_put_back(job, monkeypatch, launch, left):
+    Path("tokens").write_text("old")
+    with monkeypatch.context() as lost_node:
+        lost_node.setattr("unbroken.worker.job_files.unfinished.hostname", lambda: "lost")
+        with job.start():
+            file = open("tokens", "w")  # noqa: SIM115
+            os.write(file.fileno(), b"n")
+    with file, job.start(node="spare", launch=launch):
+        assert Path("tokens").read_text() == left
+
+
 def test_a_kill_between_a_row_and_its_count_leaves_it_once(job):
     with job.start():
         os.mkdir("out")
@@ -571,13 +597,14 @@ def test_a_kill_between_a_row_and_its_count_leaves_it_once(job):
     assert files() == {"out/rows": b"1\n2\n3\n4\n"}
 
 
-def test_a_log_that_the_script_empties_and_keeps_open_is_cut_without_any_counts(job):
+def test_a_log_that_the_script_empties_and_keeps_open_has_each_step_once_without_counts(job):
     for first, node in ((0, "a"), (1, "spare")):
         with job.start(node=node), open("rows", "w") as file:
             job.train(first)
             for step in job.steps(3):
-                os.write(file.fileno(), b"%d" % step)
-    assert files() == {"rows": b"123"}
+                print(step, file=file)
+        (job.run / ".launch/train/000000.tallies").unlink()
+    assert files() == {"rows": b"1\n2\n3\n"}
 
 
 def test_a_spare_does_not_undo_what_the_running_job_does_while_it_starts(job):
@@ -723,6 +750,14 @@ def test_files_beyond_the_number_of_copies_are_kept_as_links(job, monkeypatch):
     before = files()
     clears_and_trains(job, 4, 4)
     assert files() == before
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_finished_trainings_files_beyond_the_number_of_copies_are_kept(job, monkeypatch, use):
+    monkeypatch.setattr(versions, "MAX_COPIES", 0)
+    folds(job, (0, 0, 0), 1, use=USES[use])
+    folds(job, (2, 2, 1), 2, use=USES[use])
+    assert [files()[f"model-{n}"] for n in range(3)] == [b"fold %d step 2" % n for n in range(3)]
 
 
 def test_a_restart_stops_if_there_are_too_many_files_to_keep(job, monkeypatch):

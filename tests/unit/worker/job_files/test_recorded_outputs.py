@@ -364,3 +364,35 @@ def test_each_of_more_logs_than_the_limit_has_each_step_once(job, monkeypatch):
                 for number in range(10):
                     append(f"rows-{number}", step)
     assert [text.split() for text in files().values()] == [list("12345")] * 10
+
+
+@pytest.mark.parametrize("folder", ["out", "."])
+def test_idle_logs_beyond_the_limit_have_each_step_once(job, monkeypatch, folder):
+    monkeypatch.setattr("unbroken.worker.job_files.logs.MAX_LOGS", 2)
+    os.mkdir("out")
+    for first, last in ((0, 7), (2, 8)):
+        with job.start():
+            job.train(first)
+            for step in job.steps(last):
+                append(f"{folder}/rows-{step % 4}", step)
+    assert sorted(files().values()) == [f"{step}\n{step + 4}\n" for step in range(1, 5)]
+
+
+def test_a_numbered_folder_with_only_an_open_binary_file_is_taken_again(job):
+    for first, last in ((0, 2), (2, 4)):
+        with job.start():
+            os.makedirs(out := f"out/{len(glob.glob('out/*'))}", exist_ok=True)
+            with open(f"{out}/values.bin", "wb", buffering=0):
+                job.train(first)
+                list(job.steps(last))
+    assert os.listdir("out") == ["0"]
+
+
+@pytest.mark.parametrize(("slurm_job", "folders"), [("7", ["0"]), ("8", ["0", "1"])])
+def test_a_job_that_is_requeued_in_its_first_set_up_gets_its_folder_again(job, slurm_job, folders):
+    for launch, number in (("first", "7"), ("second", slurm_job)):
+        how = {"slurm_job": number, "is_requeued": launch != "first"}
+        with job.start(launch=launch, node=launch, is_training_program=lambda: True, **how):
+            os.makedirs(out := f"out/{len(glob.glob('out/*'))}", exist_ok=True)
+            job.record.call(Path(out, "metrics.db").touch)
+    assert sorted(os.listdir("out")) == folders
