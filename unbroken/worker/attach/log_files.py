@@ -8,11 +8,12 @@ through a link with a later one.
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import functools
 import io
 import os
-from collections.abc import Hashable, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -23,10 +24,11 @@ from unbroken.core.launch.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
-from unbroken.worker.attach.logged_values import LoggedValues
+from unbroken.worker.attach.logged_values import Entry, LoggedValues
 from unbroken.worker.attach.remembered import choice, only_choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.job_files.current import job_files, put_back_log, show_output
+from unbroken.worker.job_files.logs import VALUES
 from unbroken.worker.job_files.phase import REPEATED_CODE
 from unbroken.worker.standby.parking import parking
 
@@ -38,8 +40,24 @@ _LOGGED = "_unbroken_logged"
 _IS_STALE = "_unbroken_is_stale"
 """A hot standby has read the writer's file, and the job has gone on logging since."""
 
-_WITHOUT_STEP = None
-"""The series of the summaries that may have had no step, which their file stores as 0."""
+
+@contextlib.contextmanager
+def _following(logged: LoggedValues, path: str) -> Iterator[None]:
+    """Tell a log where the job has resumed, and afterwards tell the snapshots its position."""
+    if (files := job_files()) is not None and not files.is_replaying:
+        logged.resume_at(_position(path))
+    yield
+    if files is not None:
+        files.logs.positions[_name_of(path)] = logged.position
+
+
+def _position(path: str) -> int:
+    files = job_files()
+    return 0 if files is None else files.logs.positions.get(_name_of(path), 0)
+
+
+def _name_of(path: str) -> str:
+    return f"{VALUES}{own_rank()}:{without_time(path)}"
 
 
 def patch_csv_logger(module: ModuleType) -> None:
@@ -96,7 +114,7 @@ def _patch_csv_writer(writer_class: Any) -> None:
             _logs.call(lambda: _read_csv(writer))
         logged = getattr(writer, _LOGGED, None)
         row = {**metrics_dict, "step": step}
-        if not (logged and _logs.call(lambda: logged.is_repeat(*_row_entry(row)))):
+        if logged is None or not _logs.call(lambda: _has_row(writer, row)):
             log_metrics(writer, metrics_dict, step)
             # A kill would lose the rows in memory, and their steps are not repeated.
             if logged is not None:
@@ -108,6 +126,12 @@ def _patch_csv_writer(writer_class: Any) -> None:
         _check_log_dir_exists=_check_log_dir_exists,
         log_metrics=log_new_metrics,
     )
+
+
+def _has_row(writer: Any, row: Mapping[str, Any]) -> bool:
+    logged: LoggedValues = getattr(writer, _LOGGED)
+    with _following(logged, writer.metrics_file_path):
+        return logged.is_repeat(*_row_entry(row))
 
 
 def _continue_csv(writer: Any) -> bool:
@@ -144,7 +168,7 @@ def _read_csv(writer: Any) -> bool:
     return True
 
 
-def _row_entry(row: Mapping[str, Any]) -> tuple[Hashable, int, Hashable]:
+def _row_entry(row: Mapping[str, Any]) -> Entry:
     """Return a row's columns, its step, and its values as the file has them."""
     values = {name: one.item() if hasattr(one, "item") else one for name, one in row.items()}
     step = values.pop("step", None)
@@ -172,16 +196,20 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
     if not hasattr(writer, _LOGGED):
         _remember_rank(writer)
         setattr(writer, _LOGGED, _earlier_events(os.fspath(writer.get_logdir()), event_class))
-    logged = getattr(writer, _LOGGED)
-    if not (logged and summary.value):
+    logged: LoggedValues = getattr(writer, _LOGGED)
+    if not summary.value:
         return False
-    if step is None:
+    with _following(logged, os.fspath(writer.get_logdir())):
+        if step is not None:
+            values = [(one.tag, int(step), one.simple_value) for one in summary.value]
+            return all([logged.is_repeat(*one) for one in values])
         # In a training, an equal value may be that of a new step.
         files = job_files()
         is_repeated = files is not None and files.phase in REPEATED_CODE
-        return is_repeated and logged.has(_WITHOUT_STEP, 0, digest(summary.SerializeToString()))
-    repeats = [logged.is_repeat(one.tag, int(step), one.simple_value) for one in summary.value]
-    return all(repeats)
+        if is_repeated and digest(summary.SerializeToString()) in logged.without_step:
+            return True
+        logged.count_new(len(summary.value))
+        return False
 
 
 def _remember_rank(writer: Any) -> None:
@@ -210,14 +238,14 @@ def _earlier_events(folder: str, event_class: Any) -> LoggedValues:
     paths = [path for path in sorted(Path(folder).glob("*tfevents*")) if path.is_file()]
     if made.earlier is None:
         made.keep([path.name for path in paths if _has_summaries(path, event_class)])
-        return logged
+        return LoggedValues(_position(folder))  # a script may make a writer for each epoch
     ours = [
         path for path in paths if not (path.name in made.earlier or _is_from_another_rank(path))
     ]
     for data, _ in (record for path in ours for record in tf_records(str(path), None)):
         event = event_class.FromString(data)
         if event.step == 0 and event.summary.value:
-            logged.add(_WITHOUT_STEP, 0, digest(event.summary.SerializeToString()))
+            logged.without_step.add(digest(event.summary.SerializeToString()))
         for value in event.summary.value:
             logged.add(value.tag, event.step, value.simple_value)
     return logged

@@ -5,46 +5,77 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable
 
+Entry = tuple[Hashable, int, Hashable]
+"""A series, a step and a value."""
+
 
 class LoggedValues:
     """What earlier starts have written to one log, by series (such as a tag) and step.
 
     A value whose step is there already is usually a repeat, even if noise has changed it. But a
-    script may count its steps from 0 in each epoch. So nothing is a repeat any more once the log's
-    last value has come again, or a series has gone past its last step, has begun again, or has a
-    new value at a step that it reuses.
+    script may count its steps from 0 in each epoch. So only the values after the snapshot can come
+    again. Nothing is a repeat any more once the log's last value has come again, or a series has
+    gone past its last step, has begun again, or has a new value at a step that it reuses.
+
+    Attributes:
+        position: How many of the log's values belong to the code that has run. A snapshot holds it.
+        without_step: The digests of the values that may have had no step.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, position: int = 0) -> None:
+        self.position = self._length = position
+        self.without_step: set[Hashable] = set()
+        self._entries: list[Entry] = []
         self._values: defaultdict[Hashable, dict[int, set[Hashable]]] = defaultdict(dict)
         self._reusing_steps: set[Hashable] = set()
         self._last_step: dict[Hashable, int] = {}
-        self._end: tuple[Hashable, int, Hashable] | None = None
-
-    def __bool__(self) -> bool:
-        return bool(self._values)
+        self._at_snapshot: dict[Hashable, Entry] = {}
+        self._end: Entry | None = None
 
     def add(self, series: Hashable, step: int, value: Hashable) -> None:
         """Take in a value of an earlier start. Call in the order of the log."""
         self._end = series, step, value
+        self._entries.append(self._end)
+        self._length += 1
         if step in self._values[series]:
             self._reusing_steps.add(series)
         self._values[series].setdefault(step, set()).add(value)
 
-    def has(self, series: Hashable, step: int, value: Hashable) -> bool:
-        """Return True if an earlier start has logged this very value."""
-        return value in self._values.get(series, {}).get(step, ())
+    def resume_at(self, position: int) -> None:
+        """Go on from a snapshot's `position`. Only the first call has an effect."""
+        entries, self._entries = self._entries, []
+        if not entries:
+            return
+        self._values.clear()
+        self._last_step.clear()
+        # A trainer logs some values again when it resumes, such as its hyperparameters.
+        self._at_snapshot = {entry[0]: entry for entry in entries[:position]}
+        for series, step, value in entries[position:]:
+            self._values[series].setdefault(step, set()).add(value)
+        self.position = position if self._values else self._length
+
+    def count_new(self, num_values: int) -> None:
+        """Note values that are written without a call of `is_repeat`."""
+        self._length += num_values
+        if not self._values:
+            self.position = self._length
 
     def is_repeat(self, series: Hashable, step: int, value: Hashable) -> bool:
         """Return True if an earlier start has logged this. Call for each value, in order."""
+        is_repeat = self._matches(series, step, value)
+        self.position += is_repeat
+        is_repeat |= self._at_snapshot.pop(series, None) == (series, step, value)
+        self.count_new(not is_repeat)
+        return is_repeat
+
+    def _matches(self, series: Hashable, step: int, value: Hashable) -> bool:
         if not (steps := self._values.get(series)):
             return False
-        if step not in steps:
-            is_past = step > max(steps)
-        elif series in self._reusing_steps:
-            is_past = value not in steps[step]
+        if series in self._reusing_steps:
+            is_past = value not in steps[step] if step in steps else step > max(steps)
         else:
-            is_past = step < self._last_step.get(series, step)
+            has_begun_again = step < self._last_step.get(series, step)
+            is_past = has_begun_again or (step not in steps and step > max(steps))
         self._last_step[series] = step
         if is_past or (series, step, value) == self._end:
             self._values.clear()

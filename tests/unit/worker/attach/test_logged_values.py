@@ -1,7 +1,16 @@
 """Which values of a restart count as logged already."""
 
-import pytest
+import csv
+from pathlib import Path
+from types import SimpleNamespace
 
+import pytest
+from lightning.fabric.loggers.csv_logs import _ExperimentWriter
+from torch.utils.tensorboard import summary, writer
+
+from tests.rigs.recorded import RecordedJob
+from unbroken.loggers.recordio import tf_records
+from unbroken.worker.attach import log_files
 from unbroken.worker.attach.logged_values import LoggedValues
 
 
@@ -26,3 +35,64 @@ def test_a_script_that_counts_from_0_in_each_epoch_loses_no_value(resumed_at, ki
 def test_a_repeated_step_is_logged_once_although_noise_has_changed_it():
     values = [("loss", step, 1.0) for step in range(9)]
     assert [step for _, step, _ in after_restart(values, 2, 6, noise=1e-6)] == list(range(9))
+
+
+def test_values_after_a_lost_buffer_are_not_taken_for_those_of_the_epoch_before():
+    logged = LoggedValues()
+    for step in range(4):
+        logged.add("loss", step, 1.0)
+    logged.resume_at(6)
+    assert not any(logged.is_repeat("loss", step, 0.5) for step in (2, 3, 0))
+    assert logged.position == 7
+
+
+class CsvLog:
+    def __init__(self, folder):
+        kind = type("Writer", (_ExperimentWriter,), {})
+        log_files._patch_csv_writer(kind)
+        self._writer = kind(folder)
+
+    def log(self, step, value):
+        self._writer.log_metrics({"loss": value}, step)
+
+    def close(self):
+        with open(self._writer.metrics_file_path) as file:
+            return [(int(row["step"]), float(row["loss"])) for row in csv.DictReader(file)]
+
+
+class EventLog:
+    def __init__(self, folder):
+        kind = type("Writer", (writer.FileWriter,), {})
+        log_files.patch_tensorboard(SimpleNamespace(FileWriter=kind, event_pb2=writer.event_pb2))
+        self._writer = kind(folder)
+
+    def log(self, step, value):
+        self._writer.add_summary(summary.scalar("loss", value), step)
+
+    def close(self):
+        self._writer.close()
+        paths = sorted(Path(self._writer.get_logdir()).iterdir())
+        records = [data for path in paths for data, _ in tf_records(str(path), None)]
+        events = map(writer.event_pb2.Event.FromString, records)
+        return [(event.step, one.simple_value) for event in events for one in event.summary.value]
+
+
+@pytest.mark.parametrize("kind", [CsvLog, EventLog])
+@pytest.mark.parametrize(
+    "starts", [[(0, 4), (4, 12)], [(0, 4), (2, 12)], [(0, 3), (1, 4), (4, 7), (5, 12)]], ids=str
+)
+def test_a_log_that_is_resumed_around_its_first_epochs_end_has_each_value_once(
+    tmp_path, monkeypatch, kind, starts
+):
+    monkeypatch.chdir(tmp_path)
+    job = RecordedJob(tmp_path)
+    for first, last in starts:
+        made = SimpleNamespace(earlier=[] if first else None, keep=bool)
+        monkeypatch.setattr(log_files, "choice", lambda *_, made=made: made)
+        with job.start():
+            log = kind("logs")
+            job.train(first)
+            for step in job.steps(last):
+                log.log((step - 1) % 4, step)
+            found = log.close()
+    assert found == [(step % 4, step + 1) for step in range(12)]
