@@ -36,6 +36,7 @@ _SERIALISED = (".distcp", ".pkl", ".pickle", ".npz", ".keras", ".h5", ".msgpack"
 _OF_ONE_STEP = re.compile(r"/(checkpoint-|step-|iter_)\d+$|(epoch|step)=\d[^/]*\.ckpt$")
 _OF_STEP_0 = re.compile(r"(?i)(step|iter|epoch)[-_=]?0+(\.ckpt|\.pth?)?$|/checkpoint-0$")
 _LOCK = re.compile(r"(?i)(^|[/._-])(lock|lck|lockdir|lockfile|lock\.d|mutex)$")
+_LOCK_CHARACTERS = len("/lockfile")  # the search would otherwise try each of a path's positions
 _NUMBER = re.compile(r"\d+")
 
 
@@ -101,7 +102,7 @@ _RULES: dict[Kind, Callable[[str], object]] = {
     Kind.OF_ONE_LAUNCH: lambda path: (
         path[-1:].isdigit() or without_time(name := os.path.basename(path)) != name
     ),
-    Kind.LOCK: _LOCK.search,
+    Kind.LOCK: lambda path: _LOCK.search(path, max(0, len(path) - _LOCK_CHARACTERS)),
     Kind.STREAM: lambda path: path.endswith((".bin", ".h5", ".msgpack", ".pkl", ".tar")),
 }
 

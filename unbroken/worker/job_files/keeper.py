@@ -169,7 +169,8 @@ class FileKeeper:
         only_linked = [
             path
             for path in found
-            if path not in files.logs and any(map(files.is_from_steps, (path, *parents(path))))
+            if path not in files.logs
+            if files.is_from_steps(path) or files.is_in_folder_from_steps(path)
         ]
         failed = backup.add(map(_with_digest, _described(backup, found, files)), only_linked)
         if is_strict and (results := [kept.path for kept in failed if kept.is_result]):
@@ -336,7 +337,9 @@ class FileKeeper:
         self._join_closed(())
         self.drop_large_links()
         if is_finished:  # only small, overwritten versions stay, for a later launch of the command
-            for kept in self._training_versions():
+            for kept in (
+                one for store in self._training_outputs.values() for one in store.copied()
+            ):
                 if kept.size > SMALL_BYTES or kept.is_at(kept.path):
                     remove(kept.copy)
         for backup in self._training_outputs.values():
@@ -439,8 +442,7 @@ class FileKeeper:
         training.
         """
         for kept in self._training_versions():
-            status = status_of(kept.copy)
-            if kept.size <= SMALL_BYTES or status is None:
+            if kept.size <= SMALL_BYTES or (status := status_of(kept.copy)) is None:
                 continue
             if status.st_nlink > 1 or not kept.is_own or not self._has_room_for(kept):
                 remove(kept.copy)

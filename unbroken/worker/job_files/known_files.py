@@ -44,6 +44,7 @@ class KnownFiles:
         self.is_complete = True
         self._outputs: dict[str, set[Output]] = {}
         self._working: set[str] = set()
+        self._in_steps_folder: dict[str, bool] = {}
         self._since_s = math.inf
 
     def add(
@@ -63,6 +64,7 @@ class KnownFiles:
         """
         self.streams.update(itertools.filterfalse(_is_in_run, streams))
         self._working.update(working_folders)
+        self._in_steps_folder.clear()
         self._since_s = min(self._since_s, launched_s or math.inf)
         real: dict[str, str] = {}
 
@@ -86,13 +88,20 @@ class KnownFiles:
         """Return True if the job has written this file after its first set-up."""
         if path in self.streams or path in self.logs:
             return True
-        if any(output.section for output in self._outputs.get(path, ())):
-            return True
-        return any(self.is_from_steps(parent) for parent in parents(path))
+        is_recorded = path in self._outputs and any(one.section for one in self._outputs[path])
+        return is_recorded or self.is_in_folder_from_steps(path)
+
+    def is_in_folder_from_steps(self, path: str) -> bool:
+        """Return True if a folder above this path `is_from_steps`."""
+        folder = path.rpartition(os.sep)[0]
+        if folder not in self._in_steps_folder:
+            self._in_steps_folder[folder] = any(map(self.is_from_steps, parents(path)))
+        return self._in_steps_folder[folder]
 
     def is_from_steps(self, path: str) -> bool:
         """Return True if only training has created this path, so no set-up overwrites it."""
-        outputs = self._outputs.get(path, ())
+        if not (outputs := self._outputs.get(path)):
+            return False
         is_created = any(not output.existed for output in outputs)
         return is_created and all(is_training(output.section) for output in outputs)
 
@@ -111,7 +120,7 @@ class KnownFiles:
         for path, status in candidates:
             is_file = stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
             # A lock that is released during the set-up must not be put back after it.
-            is_lock = is_of_kind(path, Kind.LOCK) and status.st_size <= MAX_LOCK_BYTES
+            is_lock = status.st_size <= MAX_LOCK_BYTES and is_of_kind(path, Kind.LOCK)
             if is_file and not is_lock and status.st_ctime >= since_s - CLOCK_SKEW_S:
                 found[path] = status
             if len(found) >= MAX_FILES:
@@ -142,7 +151,7 @@ class KnownFiles:
             for path in _listed(folder):
                 if path in seen or (status := status_of(path)) is None:
                     continue
-                if not self.is_result(path) and status.st_ctime < self._since_s - CLOCK_SKEW_S:
+                if status.st_ctime < self._since_s - CLOCK_SKEW_S and not self.is_result(path):
                     continue
                 if not stat.S_ISDIR(status.st_mode):
                     yield path, status
@@ -200,7 +209,8 @@ def _listed(folder: str) -> list[str]:
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
         names = {entry.name for entry in itertools.islice(entries, MAX_FILES)}
         if not names.issuperset(_OF_A_RUN):
-            return [os.path.join(folder, name) for name in names if ".unbroken-kept" not in name]
+            inside = os.path.join(folder, "")
+            return [inside + name for name in names if ".unbroken-kept" not in name]
     return []
 
 

@@ -162,7 +162,7 @@ class VersionStore:
 
     def describe(self, path: str, status: os.stat_result, **facts: Any) -> Kept:
         """Return the entry for a file's present version, without keeping it yet."""
-        copy = os.path.join(self._place_for(path, status), _name_of(path))
+        copy = f"{self._place_for(path, status)}/{_name_of(path)}"
         return Kept(path, copy, status.st_size, status.st_mtime_ns, status.st_ino, **facts)
 
     def note(self, files: Collection[Kept]) -> None:
@@ -203,7 +203,7 @@ class VersionStore:
             files: Their entries, from `describe`.
             only_linked: The paths that nothing is expected to overwrite, and that need no copy.
         """
-        files = sorted(files, key=lambda kept: kept.size)
+        files = sorted(files, key=lambda kept: (kept.size, kept.inode))  # inodes lie in order
         self.note(files)
         prefers_link = set(only_linked)
         spare = spare_bytes(self.folder)
@@ -247,6 +247,12 @@ class VersionStore:
         if status := status_of(kept.copy):
             self.note([replace(kept, size=status.st_size, mtime_ns=status.st_mtime_ns, sample="")])
 
+    def copied(self) -> list[Kept]:
+        """Return the versions that have a copy or a link. A lasting store may have few."""
+        places = {self.folder, *self._side_folders()}
+        found = {path for place in places for path in below(place)}
+        return [kept for kept in self.files.values() if kept.copy in found]
+
     def remove_empty_folders(self) -> None:
         """Remove the side folders that hold nothing any more."""
         for place in self._side_folders():
@@ -254,7 +260,7 @@ class VersionStore:
             remove_if_empty(os.path.dirname(place))
 
     def _side_folders(self) -> set[str]:
-        return {os.path.dirname(kept.copy) for kept in self.files.values()} - {self.folder}
+        return {kept.copy.rpartition(os.sep)[0] for kept in self.files.values()} - {self.folder}
 
     def remove(self) -> None:
         """Delete the backup. The index goes last, because it names the other folders."""
@@ -271,7 +277,7 @@ class VersionStore:
             self._places[self._mount_of(self.folder)] = self.folder
         if self._is_lasting and status.st_size <= SMALL_BYTES:
             return self.folder
-        mount = self._mount_of(os.path.dirname(path))
+        mount = self._mount_of(path.rpartition(os.sep)[0] or os.sep)
         if mount not in self._places:
             self._places[mount] = self._side_folder(path, mount) or self.folder
         return self._places[mount]
