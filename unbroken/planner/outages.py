@@ -20,6 +20,9 @@ from unbroken.planner.tables import Row, read_rows
 
 MIN_MASS_DRAIN = 8
 
+MAX_ROWS_OF_NODE = 10_000
+"""That is one an hour for over a year. Such a node flaps, or the column names no nodes."""
+
 _REASONS = (
     "reason",
     "cause",
@@ -76,6 +79,12 @@ def read_outages(path: str, text: str, max_rows: int) -> Trace:
             raise ValueError(
                 f"{path}: no row has the state DOWN, DRAIN or FAIL; remove the state column to "
                 "count every row"
+            )
+    for node, count in Counter(row.cells.get("node", "") for row in rows).most_common(1):
+        if count > MAX_ROWS_OF_NODE:
+            raise ValueError(
+                f"{path}: the node {node[:80]!r} has {count:,} rows, and the limit is "
+                f"{MAX_ROWS_OF_NODE:,}; leave that node out, or use a shorter period"
             )
     to_time = date_parser(row.cells.get(column, "") for row in rows for column in ("start", "end"))
     with contextlib.suppress(ValueError):

@@ -13,6 +13,8 @@ from typer.testing import CliRunner
 
 import unbroken
 from unbroken.cli.app import app
+from unbroken.cluster.flags import command as launch_command
+from unbroken.cluster.flags.command import UsageError
 from unbroken.core.journal.records import Best
 from unbroken.core.log import logger
 from unbroken.core.options.intervals import to_seconds, to_steps
@@ -124,6 +126,16 @@ def test_a_key_with_thousands_of_dots_is_refused(tmp_path: Path, line: str, part
     (tmp_path / "a.toml").write_text("[run]\n" + line % ".".join([part] * 20_000))
     with pytest.raises(ValueError, match=r"a\.toml:2: a key has more than 16 dots"):
         read_file(str(tmp_path / "a.toml"))
+
+
+def test_a_bad_settings_file_is_refused_before_torch_is_needed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "a.toml").write_text("[" + " " * 20_000 + "launch]\nunknown = 1")
+    monkeypatch.setenv("UNBROKEN_CONFIG", str(tmp_path / "a.toml"))
+    monkeypatch.setattr(launch_command, "distributed", None)
+    with pytest.raises(UsageError, match=r"a\.toml:2: \[launch\] has no 'unknown'"):
+        launch_command.parse([__file__], str(tmp_path))
 
 
 def test_markup_and_escape_characters_are_printed_literally(

@@ -4,6 +4,7 @@ import pytest
 
 from unbroken.planner import hostlists
 from unbroken.planner.hostlists import expand_hosts
+from unbroken.planner.outages import read_outages
 
 
 def test_a_list_with_thousands_of_ranges_is_refused_at_the_second(monkeypatch):
@@ -18,3 +19,9 @@ def test_a_name_longer_than_any_host_name_is_refused():
     assert len(expand_hosts("n" * 250 + "[1-3]")) == 3
     with pytest.raises(ValueError, match="255 characters"):
         expand_hosts("n" * 20_000 + "[1-100000]")
+
+
+def test_a_trace_with_over_10_000_outages_of_one_node_is_refused_before_its_dates_are_read():
+    table = "node,start,end\n" + "n1,no date,no date\n" * 10_001
+    with pytest.raises(ValueError, match="'n1' has 10,001 rows"):
+        read_outages("trace.csv", table, 100_000)

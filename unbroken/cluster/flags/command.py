@@ -35,7 +35,14 @@ from unbroken.core.options.policy_options import (
     policy_options,
 )
 from unbroken.core.options.policy_options import SETTINGS as POLICY_SETTINGS
-from unbroken.core.options.settings import Found, early_option, find_file, gather, read_file
+from unbroken.core.options.settings import (
+    Found,
+    early_option,
+    find_file,
+    gather,
+    read_file,
+    section_of,
+)
 from unbroken.core.ports import whole_environment
 from unbroken.core.restarts.devices import VARIABLES, Devices, visible
 from unbroken.core.restarts.restart_policy import Options
@@ -262,6 +269,11 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
     Raises:
         UsageError: A flag or a setting is invalid.
     """
+    try:  # before the import of torch, which takes seconds
+        if not {"-h", "--help"}.intersection(argv):
+            section_of(LAUNCH, read_file(find_file()))
+    except ValueError as error:
+        _with_own_flags(bare_parser()).error(str(error))
     needs_torchrun = _needs_torchrun(argv)
     made = parser() if needs_torchrun else _with_own_flags(bare_parser())
     args = made.parse_args(list(argv))

@@ -256,7 +256,7 @@ def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) ->
     Raises ValueError or TypeError for a bad value.
     """
     _require_known(table, given)
-    section = _section(table, file)
+    section = section_of(table, file)
     found = {}
     for setting in table.settings:
         if setting.name in given and (
@@ -338,7 +338,7 @@ def _require_known(table: Table, given: Mapping[str, Any]) -> None:
         )
 
 
-def _section(table: Table, file: SettingsFile | None) -> Mapping[str, Any]:
+def section_of(table: Table, file: SettingsFile | None) -> Mapping[str, Any]:
     """Return the table's section. Raise ValueError for unknown sections and keys."""
     if file is None:
         return {}
