@@ -47,7 +47,7 @@ class Step:
 
     Attributes:
         name: Differs between steps, and after a requeue.
-        tasks: The number of tasks on each node.
+        nodes, tasks: The name of each node, and its number of tasks.
         node: This node's index in `tasks`.
         local_task: This task's index on its node.
         variable: Lists `gpus`, the GPUs that this task sees.
@@ -58,7 +58,7 @@ class Step:
     """
 
     name: str
-    first_node: str
+    nodes: tuple[str, ...]
     tasks: tuple[int, ...]
     node: int
     local_task: int
@@ -86,12 +86,17 @@ class Step:
         """
         return self.tasks if self.is_bound or len(set(self.tasks)) > 1 else (1,) * len(self.tasks)
 
-    def first_address(self) -> str:
-        """Return the address at which the tasks reach the first node."""
-        return _address_of(self.first_node) if len(self.tasks) > 1 else "127.0.0.1"
+    @property
+    def task(self) -> int:
+        """This task's number, counted node by node."""
+        return sum(self.tasks[: self.node]) + self.local_task
+
+    def address(self, node: int) -> str:
+        """Return the address at which the tasks reach a node."""
+        return _address_of(self.nodes[node]) if len(self.tasks) > 1 else "127.0.0.1"
 
     def port(self, number: int = 0) -> int:
-        """Return one of the step's ports on its first node."""
+        """Return one of the step's ports. The first is the leader's, and each task has one."""
         return PORTS[(int(text_digest(self.name), 16) + number) % len(PORTS)]
 
 
@@ -114,7 +119,7 @@ def current_step(env: Mapping[str, str]) -> Step | None:
         restarts = env.get("SLURM_RESTART_COUNT", "0")
         step = Step(
             name=f"slurm-{env['SLURM_JOB_ID']}.{env['SLURM_STEP_ID']}.{restarts}",
-            first_node=names[0],
+            nodes=tuple(names),
             tasks=tuple(int(count) for count, times in counts for _ in range(int(times or 1))),
             node=_position(names, env),
             local_task=int(env["SLURM_LOCALID"]),
@@ -127,6 +132,8 @@ def current_step(env: Mapping[str, str]) -> Step | None:
             node_gpus=int(env.get("SLURM_GPUS_ON_NODE") or 0),
             is_wrapped=env.get("SLURM_TASK_PID", "") not in ("", str(os.getpid())),
         )
+        if not names:
+            raise ValueError("SLURM_STEP_NODELIST is empty")
         if not 0 <= step.local_task < step.tasks[step.node]:
             raise ValueError("SLURM_LOCALID exceeds SLURM_STEP_TASKS_PER_NODE")
     except (LookupError, ValueError) as error:
@@ -228,7 +235,7 @@ def fill_flags(
             args.rdzv_id if "rdzv_id" in given else step.name,
         )
         args.node_rank = sum(launchers[: step.node]) + step.local_task % launchers[step.node]
-        args.master_addr = step.first_address()
+        args.master_addr = step.address(0)
         args.master_port = args.master_port or step.port()
         args.rdzv_conf = f"is_host={args.node_rank == 0},{args.rdzv_conf}".rstrip(",")
     return step

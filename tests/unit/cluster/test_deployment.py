@@ -30,7 +30,7 @@ def test_a_nodes_index_is_its_place_in_the_list(monkeypatch, hosts, own, node_id
     step = slurm.current_step(
         env | {"SLURM_STEP_NODELIST": hosts, "SLURMD_NODENAME": own, "SLURM_NODEID": str(node_id)}
     )
-    assert (step.first_node, step.node) == (first, position)
+    assert (step.nodes[0], step.node) == (first, position)
 
 
 def pod_specs(tree):

@@ -4,8 +4,7 @@ Each task starts its workers as a job of its own. A worker that opens a run wait
 anything. The first two tasks to get there decide for all. If they name the same run, the second is
 refused, because a run has one writer. A sweep may expect that and take another folder, so only if
 the refusal ends the script do all tasks start again as one job. In every other case they continue,
-also if they cannot reach each other. They meet at a `TCPStore` on the first task, which holds no
-secret and no command.
+also if they cannot reach each other. They talk through a `TaskBoard`.
 """
 
 from __future__ import annotations
@@ -13,29 +12,24 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from unbroken.cluster.launcher.signals import Interrupted
+from unbroken.cluster.launcher.task_board import MAX_POLLS_PER_S, TaskBoard
 from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.mailbox import ERRORS
 from unbroken.cluster.leader.meeting import JobOfOne
-from unbroken.cluster.leader.roles import serve
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.slurm import TASK_TIMEOUT_S, Step
-from unbroken.compat.torchrun import distributed
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.host.hosts import Timeouts
 from unbroken.core.ports import Clock, SystemClock
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.restart_policy import Options
-from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.25
 _TOGETHER, _APART = "together", "apart"
@@ -65,7 +59,7 @@ class TaskVote:
         self._has_ended = threading.Event()
         self._has_failed = threading.Event()
         self._is_decided = threading.Event()
-        self._thread = StoreThread(self._run, name="task-vote")
+        self._thread = threading.Thread(target=self._run, name="task-vote", daemon=True)
 
     def start(self) -> None:
         """Make workers wait when they open a run."""
@@ -85,86 +79,57 @@ class TaskVote:
         """Tell the others that this task will open no run."""
         self._has_ended.set()
         if self._thread.is_alive() and not self.is_one_job:
-            # The others would log an error if the store vanished before they have read it.
-            self._thread.join(4 * POLL_S)
+            self._thread.join(4 * POLL_S)  # the others have yet to fetch that
 
     def _run(self) -> None:
-        with contextlib.suppress(*ERRORS):
-            try:
-                store = self._connect()
-                self.is_one_job = self._decide(store) == _TOGETHER
-            finally:
-                if not self.is_one_job:
-                    self._launch.refused = b""
-                    self._launch.is_undecided = False
-                self._is_decided.set()
-            informed, deadline_s = (
-                store.add("informed", 1),
-                self._clock.monotonic() + TASK_TIMEOUT_S,
-            )
-            while (
-                self._step.is_first
-                and informed < sum(self._step.tasks)
-                and self._clock.monotonic() < deadline_s
-            ):
-                self._clock.sleep(POLL_S)
-                informed = store.add("informed", 0)
+        board = None
+        try:
+            with contextlib.suppress(*ERRORS):
+                board = TaskBoard(self._step, "vote", self._timeouts, self._clock)
+                self.is_one_job = self._decide(board) == _TOGETHER
+        finally:
+            if not self.is_one_job:
+                self._launch.refused = b""
+                self._launch.is_undecided = False
+            self._is_decided.set()
+        if board is not None:
+            board.close(self._clock.monotonic() + TASK_TIMEOUT_S)
 
-    def _connect(self) -> Any:
-        host, port = self._step.first_address(), self._step.port(1)
+    def _decide(self, board: TaskBoard) -> str:
         if self._step.is_first:
-            return distributed().PrefixStore(self._step.name, serve(host, port, self._timeouts))
-        while True:
-            # The store may have started since, and the others wait until they hear of the end.
-            is_last_attempt = self._has_ended.is_set()
-            try:
-                # TCPStore would log each attempt.
-                socket.create_connection((host, port), self._timeouts.suspect_s).close()
-                break
-            except OSError:
-                if is_last_attempt or self._is_late():
-                    raise
-                self._has_ended.wait(POLL_S)
-        return distributed().PrefixStore(
-            self._step.name,
-            distributed().TCPStore(
-                host, port, wait_for_workers=False, timeout=timedelta(seconds=self._timeouts.node_s)
-            ),
-        )
-
-    def _decide(self, store: Any) -> str:
-        def propose(result: str) -> str:
-            return str(store.compare_set("result", "", result).decode())
-
-        if store.compare_set("command", "", self._command).decode() != self._command:
-            return propose(_APART)
-        turn, run = 0, ""
+            board.post("command", self._command)
+        run, has_proof = "", False
         with contextlib.ExitStack() as stack:
-            while not store.check(["result"]):
-                if not turn and self._wanted:
-                    turn, run = store.add("opened", 1), os.fsdecode(self._wanted[0])
-                    if turn == 1:
-                        store.set("run", text_digest(run))
-                    elif turn == 2 and store.get("run").decode() != text_digest(run):
-                        return propose(_APART)
-                    elif turn == 2:
-                        store.set(
-                            "proof", stack.enter_context(proof_of_sharing(run.partition("\0")[0]))
-                        )
-                if turn == 1 and store.check(["proof"]) and not store.check(["shared"]):
-                    if not os.path.exists(store.get("proof") or b"/"):
-                        return propose(_APART)
-                    store.set("shared", "")
-                if turn == 2 and store.check(["shared"]):
+            while True:
+                board.refresh()
+                if board["result"] or board["command"].value not in ("", self._command):
+                    return board.propose(_APART)
+                if self._wanted and not run:
+                    run = os.fsdecode(self._wanted[0])
+                    board.post("opened", text_digest(run))
+                first_two = [task for task, _ in board["opened"].first]
+                turn = first_two.index(self._step.task) + 1 if self._step.task in first_two else 0
+                if turn == 2 and board["opened"].value != text_digest(run):
+                    return board.propose(_APART)
+                if turn == 2 and not has_proof:
+                    has_proof = True
+                    board.post(
+                        "proof", stack.enter_context(proof_of_sharing(run.partition("\0")[0]))
+                    )
+                if turn == 1 and board["proof"] and not has_proof:
+                    if not os.path.exists(board["proof"].value or "/"):
+                        return board.propose(_APART)
+                    has_proof = True
+                    board.post("shared")
+                if turn == 2 and board["shared"]:
                     stack.close()
                     if result := self._refuse(run):
-                        return propose(result)
-                if turn and (self._is_late() or store.add("ended", 0) == sum(self._step.tasks) - 1):
-                    return propose(_APART)
-                if self._has_ended.wait(POLL_S):
-                    store.add("ended", 1)
-                    return propose(_APART) if self._step.is_first or turn == 2 else _APART
-            return propose(_APART)
+                        return board.propose(result)
+                if run and (self._is_late() or len(board["ended"]) == board.num_tasks - 1):
+                    return board.propose(_APART)
+                if self._has_ended.wait(max(POLL_S, board.num_tasks / MAX_POLLS_PER_S)):
+                    board.post("ended")
+                    return board.propose(_APART) if self._step.is_first or turn == 2 else _APART
 
     def _refuse(self, run: str) -> str:
         """Refuse `run` to this task's workers.

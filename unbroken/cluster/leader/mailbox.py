@@ -6,6 +6,10 @@ bytes per round, but only its own entry and the sizes of the nodes. A few *deput
 list, and only they can succeed the leader.
 
 Values are signed (see `signatures`). One that a stranger has replaced or deleted is written again.
+
+The secret of a crashed launch stays in the run folder, so its values could be written into the next
+launch's store. Each signature therefore covers the id of the store's host, which is new in each
+launch. A follower asks for that id, and the answer's signature covers the follower's own new id.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.leader.job_state import JobState, Leader, Member, NodeState
-from unbroken.cluster.leader.signatures import Signer
+from unbroken.cluster.leader.signatures import Signer, sender_of
 from unbroken.core.codec.digest import digest
 from unbroken.core.protocol.many_keys import get_many, has_all, set_many
 
@@ -38,6 +42,7 @@ _MEMBERS = "unbroken/members"
 _SEATS = "unbroken/seats"
 _BEATS = "unbroken/beats"
 _CLAIM = "unbroken/claim"
+_ASKING, _HOST = "unbroken/asking", "unbroken/host"
 
 _decode_state = msgspec.json.Decoder(NodeState).decode
 
@@ -45,10 +50,10 @@ _decode_state = msgspec.json.Decoder(NodeState).decode
 class _Mailbox:
     """A connection to a store, through which only signed values pass."""
 
-    def __init__(self, store: Any, signer: Signer) -> None:
+    def __init__(self, store: Any, signer: Signer, host: str) -> None:
         self._store = store
         self._signer = signer
-        self._port = store.port
+        self._host = host
 
     def _read_now(self, key: str) -> bytes:
         """Return a raw value in one round trip. `get` takes two, and waits for a missing key."""
@@ -56,13 +61,13 @@ class _Mailbox:
 
     def _set(self, values: dict[str, bytes]) -> dict[str, bytes]:
         signed = {
-            key: self._signer.sign(f"{self._port}/{key}", value) for key, value in values.items()
+            key: self._signer.sign(f"{self._host}/{key}", value) for key, value in values.items()
         }
         set_many(self._store, signed)
         return signed
 
     def _verify(self, key: str, value: bytes) -> bytes | None:
-        return self._signer.verify(f"{self._port}/{key}", value, adopt=key == _JOB)
+        return self._signer.verify(f"{self._host}/{key}", value, adopt=key == _JOB)
 
 
 def _seating(job: JobState) -> dict[str, bytes]:
@@ -84,7 +89,7 @@ class LeaderMailbox(_Mailbox):
     """The end of the launcher that hosts the store."""
 
     def __init__(self, store: Any, signer: Signer) -> None:
-        super().__init__(store, signer)
+        super().__init__(store, signer, signer.launcher)
         self._ids = b""
         self._beats: dict[str, bytes | None] = {}
         self._states: dict[str, tuple[bytes, NodeState]] = {}  # each with its digest
@@ -109,6 +114,15 @@ class LeaderMailbox(_Mailbox):
             values[_JOB] = msgspec.json.encode(replace(job, members=()))
         self._job, self._written = job, (name, self._set(values)[_JOB])
         self._store.set(VERSION, _digest(self._written[1]))
+
+    def answer(self) -> None:
+        """Tell the launchers that have asked who hosts this store. Call periodically."""
+        if names := set(self._read_now(_ASKING).decode(errors="replace").split()):
+            self._store.set(_ASKING, "")  # one that is missed asks again
+            keys = [f"{_HOST}/{name}" for name in names]
+            set_many(
+                self._store, {key: self._signer.sign(key, self._host.encode()) for key in keys}
+            )
 
     def claimant(self, run_id: str) -> Leader | None:
         """Return the launcher that has told this one that it leads the job, if any."""
@@ -172,7 +186,7 @@ class FollowerMailbox(_Mailbox):
     """The end of the launcher with the id `launcher`, at another launcher's store."""
 
     def __init__(self, store: Any, signer: Signer, launcher: str) -> None:
-        super().__init__(store, signer)
+        super().__init__(store, signer, "")
         self._id = launcher
         self._seat = f"{_SEATS}/{launcher}"
         self._version = b""
@@ -187,6 +201,8 @@ class FollowerMailbox(_Mailbox):
 
         While a new one is being written, or is forged, that is the previous one, or None.
         """
+        if not self._knows_host():
+            return None
         version = self._read_now(VERSION)
         if version != self._version and (job := self._read()) is not None:
             self._job = job
@@ -197,7 +213,7 @@ class FollowerMailbox(_Mailbox):
     def send(self, state: NodeState) -> None:
         """Write this launcher's state, if it has changed."""
         sent = self.sent if self._signed_with == self._signer.name else None
-        if state == sent:
+        if state == sent or not self._knows_host():
             return
         self._signed_with = self._signer.name
         values = {}
@@ -212,7 +228,17 @@ class FollowerMailbox(_Mailbox):
 
     def claim(self, run_id: str, leader: Leader) -> None:
         """Tell the host of the store that `leader` leads the job."""
+        self._host = sender_of(self._read_now(_JOB))  # if that is forged, the claim is ignored
         self._set({f"{_CLAIM}/{run_id}": msgspec.json.encode(leader)})
+
+    def _knows_host(self) -> bool:
+        """Return False, and ask, until the store's host has answered."""
+        if not self._host:
+            key = f"{_HOST}/{self._id}"
+            self._host = (self._signer.verify(key, self._read_now(key)) or b"").decode()
+        if not self._host:
+            self._store.append(_ASKING, f" {self._id} ")
+        return bool(self._host)
 
     def _read(self, *, as_deputy: bool = False) -> JobState | None:
         keys = [_JOB, _SIZES, self._seat, *[_MEMBERS] * as_deputy]

@@ -61,8 +61,12 @@ class Rendezvous(Meeting):
         self._lease_finder = LeaseFinder(endpoint, attached)
         self._has_warned = self._lacks_secret = False
         self._store: Any = None
+        self._signpost: LeaderMailbox | None = None
+        """While another launcher leads, it names that one in this launcher's store."""
         self._news = threading.Event()
         self._elector = StoreThread(self._keep_electing, name="election")
+        self._secret_news = threading.Event()
+        self._signing = StoreThread(self._keep_signing, name="signing")
 
     @property
     def error(self) -> str:
@@ -97,6 +101,7 @@ class Rendezvous(Meeting):
                 self._election.leader = self._candidate()
         self._take_role()
         self._elector.start()
+        self._signing.start()
 
     def job(self) -> JobState | None:
         with contextlib.suppress(BlockingIOError):
@@ -130,6 +135,7 @@ class Rendezvous(Meeting):
     def notify(self) -> None:
         """Wake the launcher and the election."""
         self._news.set()
+        self._secret_news.set()
         with contextlib.suppress(BlockingIOError):
             os.write(self._notify, b"\0")
 
@@ -137,12 +143,13 @@ class Rendezvous(Meeting):
         """Leave the job. The leader first gives the others time to read how it ended."""
         self.publish(status="left")
         self._news.set()
+        self._secret_news.set()
         # A silent leader would not hear it, and the agents need the rest of the grace period.
         role = self._role
         heard_s = role.heard_s if role.job is not None or self._last is None else self._last_s
         is_silent = self.clock.monotonic() - heard_s > self._timeouts.suspect_s
         is_cut_off = is_silent and isinstance(role, FollowerRole)
-        for thread in (self._elector,) if is_cut_off else (self._elector, role.thread):
+        for thread in (self._elector, self._signing, *([] if is_cut_off else [role.thread])):
             if thread.is_alive():
                 thread.join(2 * self._timeouts.suspect_s)
         self._role.stop()
@@ -163,6 +170,7 @@ class Rendezvous(Meeting):
     def _take_role(self) -> None:
         leader, old = self._election.leader, self._role
         old.stop()
+        self._signpost = None
         if isinstance(old, LeaderRole):
             old.thread.join(self._timeouts.suspect_s)
         if self._election.is_leader:
@@ -191,6 +199,7 @@ class Rendezvous(Meeting):
             if self._store is not None:
                 mailbox = LeaderMailbox(self._store, self.signer)
                 mailbox.announce(JobState(phase="moved", leader=leader))
+                self._signpost = mailbox
         self._role = role
         role.thread.start()
         self.notify()
@@ -201,7 +210,6 @@ class Rendezvous(Meeting):
     def _keep_electing(self) -> None:
         while self.node.status != "left" and not _has_ended(self._role.job):
             self._news.clear()
-            self._share_secret()
             self._elect(self._role, self.clock.monotonic())
             self._news.wait(BEAT_S)
         self._look_for([])
@@ -209,18 +217,29 @@ class Rendezvous(Meeting):
             with contextlib.suppress(UnbrokenError, *ERRORS):
                 self._lease.clear()
 
+    def _keep_signing(self) -> None:
+        """Apart from the election, because a forged value can name a secret that never appears."""
+        while self.node.status != "left" and not _has_ended(self._role.job):
+            self._secret_news.clear()
+            self._share_secret()
+            if (signpost := self._signpost) is not None:
+                with contextlib.suppress(*ERRORS):
+                    signpost.answer()
+            self._secret_news.wait(BEAT_S)
+
     def _share_secret(self) -> None:
         """Read the secret that another launcher signs with, or as the first leader, make one."""
         signer, job = self.signer, self._role.job or self._last
         if not (folder := self._attached or (job.run if job else "")):
             return
+        wanted = signer.wanted
         try:
             if self._election.is_leader and not signer.name:
                 signer.create(folder)
             elif signer.wanted:
                 signer.fetch(folder, self.clock)
         except (UnbrokenError, ImportError, *ERRORS) as error:
-            if job is None and isinstance(error, Refused):
+            if job is None and isinstance(error, Refused) and signer.wanted in ("", wanted):
                 self._refusal = JobState(
                     phase="ended", exit_code=error.exit_code, reason=str(error)
                 )

@@ -155,6 +155,7 @@ class LeaderRole(Role):
                     )
                     self.missed = membership.missed
                     self._mailbox.announce(job := replace(job, leader=self.leader))
+                    self._mailbox.answer()
                     self._heard(job)
                     self._pause()
             if launcher.node.is_leaving:  # let the others read that this was planned

@@ -24,6 +24,11 @@ _VALUE = re.compile(rb"(\S*) (\w+) (\d{1,18}) (\w*) (.*)", re.DOTALL)
 """The secret's name, the sender, the sender's count of values, the signature and the payload."""
 
 
+def sender_of(value: bytes) -> str:
+    """Return the launcher that a value claims to be from, or ""."""
+    return parts[2].decode() if (parts := _VALUE.fullmatch(value)) else ""
+
+
 class Signer:
     """One launcher's secrets, and what it remembers of the other launchers' signatures.
 
@@ -31,17 +36,17 @@ class Signer:
     be signed. A key that was read in that time needs a signature from its first signed value on.
 
     Args:
-        launcher: This launcher's id.
         is_required: Accept no unsigned value, even before a secret is known.
 
     Attributes:
+        launcher: This launcher's id, which no earlier launch has had.
         name: The file of the secret with which this launcher signs, or "".
         wanted: The file of a secret that another launcher has used, until `fetch` reads it.
     """
 
     def __init__(self, launcher: str, *, is_required: bool = False) -> None:
         self.name = self.wanted = ""
-        self._launcher = launcher
+        self.launcher = launcher
         self._is_required = is_required
         self._count = itertools.count(1)
         self._secrets: dict[str, bytes] = {}
@@ -66,7 +71,7 @@ class Signer:
             self._secrets[name] = read_secret(folder, name, clock)
             self._folder = folder
         finally:
-            self.wanted = ""
+            self.wanted = "" if self.wanted == name else self.wanted
 
     def remove_files(self, *, is_job_over: bool) -> None:
         """Delete the secrets that no launcher needs, so that no later job accepts their values."""
@@ -78,7 +83,7 @@ class Signer:
     def sign(self, address: str, payload: bytes) -> bytes:
         """Return the value to write at `address`, which names a store and a key."""
         name = self.name
-        header = f"{name} {self._launcher} {next(self._count)}".encode()
+        header = f"{name} {self.launcher} {next(self._count)}".encode()
         return b" ".join((header, self._signature(name, address, header, payload), payload))
 
     def verify(self, address: str, value: bytes, *, adopt: bool = False) -> bytes | None:

@@ -109,6 +109,7 @@ class Exchange:
     Attributes:
         store: With several ranks, a key-value store for messages outside collectives. Renewed with
             each connection.
+        token: A random text that only the ranks know, because it has never been in the store.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class Exchange:
         self.device = device
         self._connection = Connection([])
         self.store: Any = None
+        self.token = ""
         self._is_light = is_light
         self._device_bytes = 0
         self._interface: str | None = None  # for Gloo, beside an accelerator's backend

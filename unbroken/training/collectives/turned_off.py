@@ -1,6 +1,7 @@
 """The notice that a rank leaves in the store when a bug has turned unbroken off there (I23).
 
-With it, the other ranks can tell their next failed collective from a lost rank.
+With it, the other ranks can tell their next failed collective from a lost rank. Its key has the
+exchange's token, because a forged notice would keep the job from saving its last step.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def has_turned_off(exchange: Exchange) -> bool:
 
     def look() -> None:
         with contextlib.suppress(RuntimeError):
-            found.append(exchange.store.check([_NOTICE]))
+            found.append(exchange.store.check([_NOTICE + exchange.token]))
 
     if exchange.store is not None:
         thread = StoreThread(look, name="unbroken-notice")
@@ -36,4 +37,4 @@ def has_turned_off(exchange: Exchange) -> bool:
 
 def post_notice(exchange: Exchange) -> bool:
     """Call before the group is dropped. Returns True on the first rank that does."""
-    return exchange.store is None or bool(exchange.store.add(_NOTICE, 1) == 1)
+    return exchange.store is None or bool(exchange.store.add(_NOTICE + exchange.token, 1) == 1)

@@ -16,7 +16,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.interpreter.optional_part import OptionalPart
 from unbroken.core.journal.once import check_key
 from unbroken.core.options.policy_options import policy_in_force
-from unbroken.core.ports import Clock
+from unbroken.core.ports import Clock, SystemNonces
 from unbroken.core.protocol.messages import Plan
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.store.heads import Head
@@ -136,7 +136,9 @@ class RunContext:
         directory = agree_on_folder(self.settings.directory, exchange)
         self.change_settings(directory=directory)
         head = on_rank_0(exchange, lambda: self._head or self._choose_head(directory))
-        self.use_branch(exchange.share(head or Head(), Head)[0])
+        own = head or Head(), SystemNonces().nonce()
+        head, exchange.token = exchange.share(own, tuple[Head, str])[0]
+        self.use_branch(head)
         self.use_group(exchange)
 
     def _choose_head(self, directory: str) -> Head:

@@ -23,7 +23,7 @@ from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined
 from unbroken.core.errors import StepLost
 from unbroken.core.log import logger
 from unbroken.core.order.deal import NO_STATE, Report, View, donors, survivors
-from unbroken.core.ports import environment, set_environment
+from unbroken.core.ports import SystemNonces, environment, set_environment
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed, renew_world
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Owed
@@ -267,6 +267,8 @@ class Membership:
             len(ranks),
         )
         self._result(self._start(lambda: exchange.connect("group")))
+        nonce = SystemNonces().nonce()
+        exchange.token = self._result(self._start(lambda: exchange.share(nonce, str)))[0]
         before = context.exchange
         context.use_group(exchange)
         before.abandon()

@@ -1,4 +1,4 @@
-"""The decision whether the tasks of a Slurm step are a sweep or one job, with real stores and
+"""The decision whether the tasks of a Slurm step are a sweep or one job, with real sockets and
 threads in place of workers.
 """
 
@@ -6,13 +6,15 @@ import contextlib
 import os
 import secrets
 import socket
+import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tests.rigs.waiting import wait_until
-from unbroken.cluster.launcher import task_vote
+from unbroken.cluster.launcher import task_board, task_vote
+from unbroken.cluster.launcher.attached_tasks import AttachedTasks
 from unbroken.cluster.launcher.task_vote import TaskVote
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.slurm import Step
@@ -27,7 +29,7 @@ PATIENT = Timeouts(600)
 def step_of(name, number):
     return Step(
         name=name,
-        first_node="",
+        nodes=("",),
         tasks=(3,),
         node=0,
         local_task=number,
@@ -38,10 +40,12 @@ def step_of(name, number):
 
 
 def name_with_a_free_port():
-    """A step's port follows from its name, and the stores of earlier tests may still listen."""
+    """A step's ports follow from its name, and the tasks of earlier tests may still listen."""
     while True:
         name = secrets.token_hex(8)
-        with contextlib.suppress(OSError), listen("127.0.0.1", step_of(name, 0).port(1)):
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            for number in (1, 2, 3):
+                stack.enter_context(listen("127.0.0.1", step_of(name, 0).port(number)))
             return name
 
 
@@ -58,7 +62,8 @@ def refused(*votes):
 @pytest.fixture
 def tasks(tmp_path, runtime, monkeypatch):
     """Start a task of a step of three. `run` is the folder and lineage that its worker opens."""
-    monkeypatch.setattr(task_vote, "POLL_S", 0.01)
+    for module in (task_vote, task_board):
+        monkeypatch.setattr(module, "POLL_S", 0.01)
     name, votes, closing = name_with_a_free_port(), [], contextlib.ExitStack()
 
     def start(number, run=None, argv=("train.py",), timeouts=PATIENT):
@@ -78,8 +83,8 @@ def tasks(tmp_path, runtime, monkeypatch):
     closing.close()
 
 
-def wait_for_store(vote):
-    """A task that ends before the store listens cannot tell the others, which then wait for their
+def wait_for_port(vote):
+    """A task that ends before the first listens cannot tell the others, which then wait for their
     timeout.
     """
 
@@ -87,7 +92,7 @@ def wait_for_store(vote):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", vote._step.port(1))) == 0
 
-    wait_until(is_listening, "the store", 60)
+    wait_until(is_listening, "the port", 60)
 
 
 def results(*votes):
@@ -166,30 +171,55 @@ def test_different_arguments_decide_before_any_run_is_opened(tasks):
 def test_a_task_does_not_wait_for_tasks_that_have_ended(tasks, tmp_path, ended):
     last = min({0, 1, 2} - set(ended))
     votes = [tasks(number, (tmp_path, "main") if number == last else None) for number in range(3)]
-    wait_for_store(votes[0])
+    wait_for_port(votes[0])
     for number in ended:
         votes[number].close()
     assert results(votes[last]) == [False]
 
 
-def test_a_task_that_ends_before_it_has_connected_tries_once_more(tasks, tmp_path, monkeypatch):
-    connect, refused, has_ended = socket.create_connection, set(), threading.Event()
+def test_the_first_task_hears_of_an_end_although_its_first_attempts_fail(
+    tasks, tmp_path, monkeypatch
+):
+    connect, is_reachable = socket.create_connection, threading.Event()
 
-    def refuse_once(*args):
-        if (thread := threading.current_thread()).name != "task-vote" or thread in refused:
-            return connect(*args)
-        refused.add(thread)
-        has_ended.wait()
-        raise ConnectionRefusedError
+    def refuse_at_first(address, *args):
+        if not is_reachable.is_set() and address[1] != first._step.port(1):
+            raise ConnectionRefusedError
+        return connect(address, *args)
 
-    monkeypatch.setattr(socket, "create_connection", refuse_once)
-    first, others = tasks(0, (tmp_path, "main")), [tasks(1), tasks(2)]
-    wait_until(lambda: len(refused) == 2, "the first attempts", 60)
-    wait_for_store(first)
-    for vote in others:
+    wait_for_port(first := tasks(0, (tmp_path, "main")))
+    monkeypatch.setattr(socket, "create_connection", refuse_at_first)
+    for vote in (tasks(1), tasks(2)):
         vote.close()
-    has_ended.set()
+    is_reachable.set()
     assert results(first) == [False]
+
+
+def test_a_stranger_cannot_make_a_sweep_one_job(tasks, tmp_path):
+    wait_for_port(first := tasks(0))
+    step = first._step
+    # What `TCPStore.set` sends: its greeting, and then a key and a value with their lengths.
+    parts = f"/{step.name}/result".encode(), b"together"
+    request = struct.pack("<BIB", 0, 0x3C85F7CE, 1)
+    request += b"".join(struct.pack("<Q", len(part)) + part for part in parts)
+    with socket.create_connection(("127.0.0.1", step.port(1))) as stranger:
+        stranger.sendall(request + b'{"result": "together"}')
+        others = [tasks(number, (tmp_path / str(number), "main")) for number in (1, 2)]
+        assert results(first, *others) == [False] * 3
+
+
+@pytest.mark.parametrize(("folders", "is_one_job"), [("aaa", True), ("aab", False), ("baa", False)])
+def test_attached_tasks_are_one_job_if_all_name_one_folder(tmp_path, folders, is_one_job):
+    name, said = name_with_a_free_port(), []
+
+    def decide(number):
+        folder = str(tmp_path / folders[number])
+        task = AttachedTasks(step_of(name, number), ["train.py"], folder, PATIENT, SystemClock())
+        return task.are_one_job(said.append)
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(decide, range(3))) == [is_one_job] * 3
+    assert not said and not os.listdir(tmp_path)
 
 
 @pytest.mark.long

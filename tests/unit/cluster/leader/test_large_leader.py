@@ -36,11 +36,14 @@ def leader_at(store):
 
 
 def follower_at(store, name):
-    return mailbox.FollowerMailbox(store, Signer(name), name)
+    follower = mailbox.FollowerMailbox(store, Signer(name), name)
+    follower.job()
+    leader_at(store).answer()
+    return follower
 
 
 def with_methods(store, **replaced):
-    names = ("port", "set", "check", "compare_set", "multi_get", "multi_set")
+    names = ("set", "check", "compare_set", "multi_get", "multi_set")
     return SimpleNamespace(**{name: getattr(store, name) for name in names} | replaced)
 
 

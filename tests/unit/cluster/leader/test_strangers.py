@@ -34,6 +34,8 @@ def ends(store, tmp_path):
     leader, follower = LeaderMailbox(store, signers[0]), FollowerMailbox(store, signers[1], "a")
     leader.announce(RUNNING)
     assert follower.job() is None
+    leader.answer()
+    assert follower.job() is None
     signers[1].fetch(str(tmp_path), SystemClock())
     assert follower.job() == RUNNING
     follower.send(STATE)
@@ -44,13 +46,15 @@ def ends(store, tmp_path):
 @pytest.mark.parametrize("has_own_secret", [False, True])
 def test_forged_values_are_ignored(store, ends, tmp_path, has_own_secret):
     leader, follower = ends
-    stranger = Signer("a")
+    stranger = Signer("leader")
     if has_own_secret:
         stranger.create(str(tmp_path / "elsewhere"))
-    LeaderMailbox(store, stranger).announce(JobState(phase="ended"))
-    FollowerMailbox(store, stranger, "a").send(replace(STATE, signal=15))
-    FollowerMailbox(store, stranger, "b").send(replace(STATE, id="b"))
     FollowerMailbox(store, stranger, "b").claim("none", Leader(id="b"))
+    LeaderMailbox(store, stranger).announce(JobState(phase="ended"))
+    for state in (replace(STATE, signal=15), replace(STATE, id="b")):
+        forger = FollowerMailbox(store, stranger, state.id)
+        forger._host = "leader"
+        forger.send(state)
     assert (follower.job(), leader.changed_states(), leader.claimant("none")) == (RUNNING, [], None)
 
 
@@ -62,6 +66,22 @@ def test_an_old_value_cannot_be_written_again(store, ends):
     assert follower.job() == later and leader.changed_states()
     store.multi_set(list(old), list(old.values()))
     assert follower.job() == later and not leader.changed_states()
+
+
+def test_the_values_of_a_crashed_launch_steer_no_later_one(store, ends, tmp_path):
+    ends[0].announce(JobState(phase="ended"))
+    ends[1].claim("none", Leader(id="a"))
+    crashed = {key: store.get(key) for key in store.list_keys()}
+    signers = Signer("next", is_required=True), Signer("b", is_required=True)
+    signers[0].create(str(tmp_path))
+    leader, follower = LeaderMailbox(store, signers[0]), FollowerMailbox(store, signers[1], "b")
+    for _ in range(3):
+        leader.announce(RUNNING)
+        store.multi_set(list(crashed), list(crashed.values()))
+        assert not (follower.job() or leader.changed_states() or leader.claimant("none"))
+        for signer in (one for one in signers if one.wanted):
+            signer.fetch(str(tmp_path), SystemClock())
+        leader.answer()
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b"\xff 1 2 3 4", None])
