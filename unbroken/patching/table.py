@@ -996,7 +996,7 @@ TRIAL_EVALUATIONS = Declaration(
 TRIAL_FILES = Declaration(
     Feature.COMMAND,
     "sys.addaudithook",
-    "Let `unbroken check` put back the files that its trial has changed.",
+    "Mark the outputs that a resume of `unbroken check` must repeat.",
     ALWAYS,
     is_permanent=True,
     registered_in="worker/job_files/check",
@@ -1005,8 +1005,8 @@ TRIAL_FILES = Declaration(
 TRIAL_SYSTEM_CALLS = Declaration(
     Feature.COMMAND,
     "prctl",
-    "Start a trial of `unbroken check` under a seccomp filter, which shows the writes of shells "
-    "and native code.",
+    "Start a trial of `unbroken check` under a seccomp filter, so that its tracer sees only the "
+    "calls that change files.",
     ALWAYS,
     is_permanent=True,
     registered_in="worker/job_files/system_calls",
