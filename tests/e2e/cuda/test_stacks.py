@@ -24,7 +24,7 @@ pytestmark = [
 ]
 
 TORCHRUN = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
-ALARMS = "bug in unbroken|not protected|inexact|not finalized"
+ALARMS = "bug in unbroken|not protected|inexact|finalize\\(\\) raised"
 
 
 @pytest.mark.parametrize("stack", ["lightning", "accelerate", "follow", "megatron", "torchtitan"])
@@ -69,6 +69,11 @@ def test_a_policy_of_run_ends_with_the_bits_of_one_rank(tmp_path, gpus, undistur
     job = run_with(tmp_path, env, 3, f"--policy={policy}")
     assert unbroken.open(job.run).certify(undisturbed).grade == "exact", job.errors
     assert not re.search(ALARMS, job.errors), job.errors
+
+
+def test_a_healthy_run_gets_no_warning_from_nccl(tmp_path, gpus):
+    errors = run_with(tmp_path, gpus(), 2).errors
+    assert "Finished" in errors and "ProcessGroupNCCL" not in errors, errors
 
 
 def test_a_spare_takes_the_place_of_a_lost_node(tmp_path, gpus):

@@ -19,6 +19,7 @@ differently:
 
 from __future__ import annotations
 
+import ctypes
 import datetime
 import threading
 from collections.abc import Callable
@@ -50,11 +51,6 @@ If the peer simply finished first, the last collective completes meanwhile.
 ABORT_WAIT_S = 5.0
 _DROPPED = "dropped"
 _UNUSED_TAG = 1 << 20
-
-_failed_groups: list[Any] = []
-"""Kept alive, because their destructor would wait for torch's watchdog, which sleeps for a minute
-after an error.
-"""
 
 
 class Connection:
@@ -115,7 +111,6 @@ class MonitoredConnection(Connection):
     def check(self) -> None:
         for group in self.groups:
             if error := error_of(group):
-                _failed_groups.append(group)
                 self.drop(f"the backend reported {error}")
 
     def drop(self, reason: str = "") -> None:
@@ -160,10 +155,13 @@ class MonitoredConnection(Connection):
 
 
 def _abort(group: Any) -> None:
+    """Abort a group, which frees its buffers, and never destroy it.
+
+    After an error, the destructor waits a minute for torch's watchdog. From torch 2.15, it also
+    warns of a leak, and a `shutdown()` before it prints a stack trace.
+    """
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
     group.abort()
-    # The NCCL backend of torch 2.15 warns of a leak unless the group is also shut down.
-    if type(group).__name__ == "ProcessGroupNCCL2":
-        group.shutdown()
 
 
 def new_group(
