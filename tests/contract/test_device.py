@@ -7,6 +7,7 @@ How to run this on a device of yours is in CONTRIBUTING.md.
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import shutil
 import subprocess
@@ -20,6 +21,7 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
 
 import unbroken
 from tests.rigs.device import Waits
@@ -29,6 +31,7 @@ from tests.rigs.paths import ROOT
 from tests.rigs.standin.install import install
 from tests.rigs.tiny_run import Tiny, commits, open_run, samples
 from tests.rigs.torture_runs import launch, reference
+from unbroken.data.plain import PlainLoader
 from unbroken.state.environment import kernel_settings, versions
 from unbroken.state.finite import fault_of
 from unbroken.state.rng import RngState
@@ -99,6 +102,27 @@ def test_I7_a_unit_has_random_numbers_of_its_own_on_its_own_device(
     assert drawn() == own[1]
     after = [torch.get_device_module(device).get_rng_state(other.device) for other in others]
     assert all(map(torch.equal, before, after)), "the streams of other devices are not ours"
+
+
+def test_a_loader_that_resumes_in_mid_epoch_leaves_the_devices_generator_alone(device):
+    def loader():
+        rows = list(range(8))
+        return PlainLoader(DataLoader(rows, sampler=DistributedSampler(rows, 1, 0)), str)
+
+    torch.rand(1, device=device)
+    streams, first = RngState(0, device), loader()
+    batches = first.iterate(0, 0, streams)
+    for _ in range(3):
+        next(batches)
+        torch.rand(1, device=device)
+    position, generators = copy.deepcopy(first.state()), streams.read()
+    expected = next(batches)[0].item(), torch.rand(1, device=device).item()
+
+    second = loader()
+    second.restore(position, is_resplit=False)
+    streams.write(generators)
+    batches = second.iterate(0, 3, streams)
+    assert (next(batches)[0].item(), torch.rand(1, device=device).item()) == expected
 
 
 def test_a_generator_that_the_user_holds_goes_on_where_it_was(

@@ -13,7 +13,6 @@ from itertools import islice, takewhile
 from operator import ne
 from typing import Any
 
-import torch
 from torch.utils.data import DataLoader
 
 from unbroken.core.interpreter.meter import metered, unmetered_next
@@ -23,7 +22,7 @@ from unbroken.data.draw_log import DrawLog
 from unbroken.data.positioned import STREAM, PositionedLoader, other_samples, with_live_host
 from unbroken.data.workers import ResumableWorkers
 from unbroken.state.packing import decode, encode
-from unbroken.state.rng import RngState
+from unbroken.state.rng import HostRngState, RngState
 
 UNORDERED = (
     "the loader's workers deliver batches as they become ready (in_order=False), so a restart may "
@@ -244,7 +243,7 @@ class FrameworkLoader(PositionedLoader):
         self, streams_then: dict[str, Any], saved: Mapping[str, Any]
     ) -> Callable[[], None]:
         def catch_up() -> None:
-            RngState(0, torch.device("cpu")).write(streams_then)
+            HostRngState().write(streams_then)
             if self._batches is None:
                 self.restore_objects(saved)
 
@@ -267,7 +266,7 @@ class _Fetches:
         self._stride = batches_per_fetch
         self._digest_of = digest_of
         self.mismatch: list[Finding] = []
-        self._host = RngState(0, torch.device("cpu"))
+        self._host = HostRngState()
         self._saved: Mapping[str, Any] = {}
         self._catch_up: Callable[[], None] | None = None
         self._is_expected = self.has_caught_up = False

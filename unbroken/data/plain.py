@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import count, islice
 from typing import Any, NamedTuple
 
-import torch
 from torch.utils.data import DataLoader
 
 from unbroken.core.journal.inexact import Finding
@@ -18,7 +17,7 @@ from unbroken.data.positioned import PositionedLoader, other_samples
 from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.split import SplitChange
 from unbroken.data.workers import ResumableWorkers
-from unbroken.state.rng import RngState
+from unbroken.state.rng import HostRngState, RngState
 
 _END = object()
 
@@ -51,7 +50,7 @@ class PlainLoader:
         self._loader = loader
         self._digest_of = digest_of
         self._position = PositionedLoader(loader, seed=None, rank=0)
-        self._host = RngState(0, torch.device("cpu"))
+        self._host = HostRngState()
 
         # Workers have generators of their own. Those of an iterable dataset matter only if they
         # outlive an epoch.

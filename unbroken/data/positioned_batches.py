@@ -41,7 +41,7 @@ from unbroken.data.kept_batch import DealtBatchSampler
 from unbroken.data.order_state import Numbers, OrderState
 from unbroken.data.source import seed_streams
 from unbroken.state.packing import fingerprint_of
-from unbroken.state.rng import RngState
+from unbroken.state.rng import HostRngState
 
 MAX_DRAWS = 64
 """For a sampler that uses the global generators during an epoch, their state is saved for this many
@@ -115,7 +115,7 @@ class PositionedBatches(BatchSampler):
         """Whether iterators pass on the `state_dict` of the sampler's own."""
         self._replayed: Iterator[Any] | None = None
         self._stream = f"fetch/{rank}"
-        self._globals = RngState(0, torch.device("cpu"))
+        self._globals = HostRngState()
         self._is_custom = any(
             not type(one).__module__.startswith(("torch.", "accelerate."))
             for one in order.samplers.values()

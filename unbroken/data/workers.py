@@ -41,7 +41,7 @@ from unbroken.data.worker_copies import Assigned, WorkerCopies
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.state.packing import decode, encode
-from unbroken.state.rng import RngState
+from unbroken.state.rng import HostRngState, RngState
 
 _EPOCH_NAMES = ("epoch", "_epoch")
 
@@ -73,7 +73,7 @@ class _InWorker:
         info: Any = get_worker_info()
         return (
             info.id,
-            RngState(0, torch.device("cpu")),
+            HostRngState(),
             OrderState(
                 SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate), is_worker=True
             ),

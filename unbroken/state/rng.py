@@ -58,6 +58,14 @@ class _OtherGpus:
         return found
 
 
+class _NoGpus(_OtherGpus):
+    def read(self) -> dict[str, torch.Tensor]:
+        return {}
+
+    def write(self, states: dict[str, torch.Tensor]) -> None:
+        pass
+
+
 _Raw = tuple[Any, Any, torch.Tensor, torch.Tensor | None, dict[str, torch.Tensor]]
 
 
@@ -210,6 +218,18 @@ class RngState:
         word = rank_seed(self.seed, generation, rank, "numpy")
         np.random.seed([word & 0xFFFFFFFF, word >> 32])
         seed_torch(rank_seed(self.seed, generation, rank, "torch"), self.device)
+
+
+class HostRngState(RngState):
+    """The generators from which a loader draws.
+
+    A loader that goes back to an earlier fetch must leave those of the GPUs alone, because the
+    model has drawn from them since.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(0, torch.device("cpu"))
+        self._gpus = _NoGpus(self.device)
 
 
 def seed_torch(seed: int, device: torch.device) -> None:

@@ -34,7 +34,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-import torch
 from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
@@ -59,7 +58,7 @@ from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 from unbroken.state.discovery.origins import library_attributes
 from unbroken.state.generators import KINDS
-from unbroken.state.rng import RngState
+from unbroken.state.rng import HostRngState, RngState
 from unbroken.training.own_loops.batch_digest import content_digest, thinned
 from unbroken.worker.attach.wrapping import process_rank
 
@@ -142,7 +141,7 @@ class LoaderRegistry:
     """
 
     def __init__(self) -> None:
-        self.streams = RngState(0, torch.device("cpu"))
+        self.streams = HostRngState()
         self.is_quiet = False
         self.active_cursors: list[ReadingCursor] = []
         self.trackers: dict[int, LoaderTracker] = {}
@@ -557,7 +556,7 @@ class _RemainingBatches:
         return next(self._rest)
 
 
-class _SharedRngState(RngState):
+class _SharedRngState(HostRngState):
     """An `RngState` whose `read` always returns the same dict, updated in place.
 
     A positioner reads the global random generators when its pass is entered, and writes that state
@@ -565,8 +564,8 @@ class _SharedRngState(RngState):
     between. So `Pass` refreshes the dict before each fetch, and the write-back loses no draw.
     """
 
-    def __init__(self, streams: RngState) -> None:
-        super().__init__(streams.seed, streams.device)
+    def __init__(self) -> None:
+        super().__init__()
         self._shared = super().read()
 
     def read(self) -> dict[str, Any]:
@@ -595,7 +594,7 @@ class PassReplay:
         self._tracker = tracker
         self.saved = saved
         self._num_skipped = max(0, saved["fetched"] - 1) if is_direct else 0
-        self.streams = _SharedRngState(tracker.loaders.streams)
+        self.streams = _SharedRngState()
         self.batches = tracker.enter(saved, self._num_skipped, self.streams)
         self._chain = ""
         self._loaded = 0

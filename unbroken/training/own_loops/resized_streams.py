@@ -6,9 +6,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
-
-from unbroken.state.rng import RngState
+from unbroken.state.rng import HostRngState, RngState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.own_loops.batch_digest import content_digest
 from unbroken.training.own_loops.own_data import broadcast_state
@@ -19,7 +17,7 @@ def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
 
     A sampler may draw the order for all from them.
     """
-    host = RngState(0, torch.device("cpu"))
+    host = HostRngState()
     seeds = exchange.share(content_digest(seeded["torch"]["cpu"]), str)
     of_rank_0 = broadcast_state(host.read(), exchange)
     if seeds[exchange.rank] == seeds[0]:
@@ -40,7 +38,9 @@ def reseed_like(
         streams.start_anew(generation, digests.index(digests[exchange.rank]))
         return streams.read()
 
-    of_torch = {device: anew(state)["torch"][device] for device, state in seeded["torch"].items()}
+    # Each is a collective, and only some ranks may have touched a further GPU.
+    devices = sorted(seeded["torch"].keys() - {"gpus"})
+    of_torch = {device: anew(seeded["torch"][device])["torch"][device] for device in devices}
     streams.write(
         {name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch}
     )
