@@ -1,12 +1,16 @@
 """A small job on GPUs: `gpu_job.py LAYOUT [FAULT]`. Rank 0 prints a digest of its weights.
 
-The fault strikes the last rank in step 7. All but "label" and "kill" need the emulator.
+The fault strikes the last rank in step 7. All but "label" and "kill" need the emulator. With
+COUNTED_STEPS, it trains so many steps, and also prints the emulator's counts for the median one.
 """
 
+import builtins
 import ctypes
 import hashlib
+import itertools
 import os
 import signal
+import statistics
 import sys
 import time
 
@@ -16,7 +20,9 @@ from torch.distributed.fsdp import fully_shard
 
 layout, fault = [*sys.argv[1:], ""][:2]
 rank, world_size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
-BATCH, STEPS, FAULTY_STEP = 4, 12, 7
+is_counting = "COUNTED_STEPS" in os.environ
+BATCH, STEPS, FAULTY_STEP = 4, int(os.environ.get("COUNTED_STEPS", "12")), 7
+builtins.counts = []  # out of a snapshot's reach
 is_watchdog_first = "WAIT_FOR_WATCHDOG" in os.environ
 ILLEGAL_ADDRESS, UNCORRECTABLE_ECC = 700, 214
 
@@ -51,6 +57,9 @@ class Net(nn.Module):
 
 
 def before_step(step):
+    if is_counting:
+        ctypes.CDLL(None).emulator_counts(found := (ctypes.c_int64 * 4)())
+        builtins.counts.append(list(found))
     is_first_start = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0"
     if is_first_start and "UNBROKEN_LAUNCHER_PID" in os.environ:
         time.sleep(float(os.environ.get("STEP_S", "0")))
@@ -96,7 +105,11 @@ def train_with_trainer(model, rows):
             before_step(state.global_step + 1)
 
     options = {}
-    if layout == "trainer_fsdp2":
+    if layout == "trainer_lora":
+        import peft
+
+        model = peft.inject_adapter_in_model(peft.LoraConfig(target_modules=["0", "2"]), model)
+    elif layout == "trainer_fsdp2":
         options = {"fsdp": True, "fsdp_config": {"version": 2, "auto_wrap_policy": "NO_WRAP"}}
     elif layout.startswith("trainer_zero"):
         automatic = ("train_micro_batch_size_per_gpu", "gradient_clipping", "train_batch_size")
@@ -134,5 +147,11 @@ weights = [
 digest = hashlib.sha256(b"".join(one.detach().cpu().numpy().tobytes() for one in weights))
 if rank == 0:
     print("weights", digest.hexdigest(), flush=True)
+if rank == 0 and is_counting:
+    steps = [
+        [after - before for before, after in itertools.pairwise(totals)]
+        for totals in zip(*builtins.counts, strict=True)
+    ]
+    print("counts", *map(statistics.median_low, steps), flush=True)
 if world_size > 1:
     torch.distributed.destroy_process_group()
