@@ -18,6 +18,7 @@ import griffe
 import typer.main
 from typer.core import TyperGroup
 
+import unbroken
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import _with_own_flags, bare_parser
 
@@ -100,6 +101,8 @@ def entry(title: str, thing: griffe.Object, members: str = "", level: int = 3) -
     found += [] if thing.is_module else paragraphs(thing.docstring)
     for name, member in thing.all_members.items() if thing.is_class or thing.is_module else ():
         is_public = not (name.startswith("_") or name in UNLISTED or member.is_imported)
+        if thing.is_module:  # its members are shown as those of the package
+            is_public = name in unbroken.__all__
         if (name in members.split() if members else is_public) and member.docstring:
             owner = "unbroken" if thing.is_module else thing.name
             found += entry(f"{owner}.{name}", member, level=level + thing.is_class)

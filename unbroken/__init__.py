@@ -15,8 +15,6 @@ if sys.version_info < (3, 10):  # noqa: UP036
         "newer"
     )
 
-from unbroken import _aliases
-
 if TYPE_CHECKING:
     from unbroken.checkpoint.archive import import_checkpoint as import_checkpoint
     from unbroken.checkpoint.archive import open as open
@@ -51,8 +49,6 @@ if TYPE_CHECKING:
     from unbroken.training.run_loop.run import Run as Run
 
 __version__ = "0.6.0"
-
-_aliases.install()
 
 _HOME = {
     "Run": "unbroken.training.run_loop.run",
@@ -98,8 +94,6 @@ __all__ = sorted(_HOME)  # noqa: PLE0605  (the table above is the one list of pu
 def __getattr__(name: str) -> Any:
     from importlib import import_module
 
-    if name in _aliases.MOVED:
-        return import_module(f"unbroken.{name}")
     if name not in _HOME:
         raise AttributeError(f"module 'unbroken' has no attribute {name!r}")
     if _HOME[name].startswith(("unbroken.training", "unbroken.data", "unbroken.integrations")):

@@ -43,18 +43,6 @@ from unbroken.web.watcher import Options, Watcher
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTED = re.findall(r"^<!-- (unbroken[\w.]*)", (ROOT / "docs/api.md").read_text(), re.MULTILINE)
-DOCUMENTED_BEFORE = [
-    *(
-        f"unbroken.integrations.dcp_memory.{name}"
-        for name in ("save", "load", "load_with", "latest", "wait")
-    ),
-    "unbroken.training.own_loops.follow.FollowedRun",
-    "unbroken.training.follow.FollowedRun",
-    "unbroken.training.controls.Controls",
-    "unbroken.training.step.micro.Batch",
-    "unbroken.training.step.micro.Micro",
-    "unbroken.training.manual_update.OwnUpdate",
-]
 NEED_ENGINES = ("deepspeed", "megatron", "torchtitan")
 
 
@@ -100,9 +88,7 @@ def signatures(name):
 
 def test_signatures(pinned):
     names = [
-        name
-        for name in DOCUMENTED + DOCUMENTED_BEFORE
-        if not any(f".{engine}" in name for engine in NEED_ENGINES)
+        name for name in DOCUMENTED if not any(f".{engine}" in name for engine in NEED_ENGINES)
     ]
     pinned.check("signatures", (fact for name in names for fact in signatures(name)))
 

@@ -8,7 +8,7 @@ FOLDER = Path(__file__).parents[1] / "golden" / "interface"
 
 
 class Pinned:
-    """With `adds` (pytest --pin), new facts are added to the files. Nothing ever removes one."""
+    """With `adds` (pytest --pin), new facts are added to the files."""
 
     def __init__(self, adds):
         self._adds = adds

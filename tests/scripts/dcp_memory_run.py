@@ -24,8 +24,8 @@ from torch.distributed.fsdp import fully_shard
 
 from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.core import ports
-from unbroken.integrations import dcp_memory
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
+from unbroken.integrations.dcp import memory as dcp_memory
 
 STEPS = 6
 

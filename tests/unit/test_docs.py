@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import builtins
 import inspect
+import pkgutil
 import re
 import tomllib
 from collections.abc import Iterator
@@ -415,3 +416,12 @@ def test_the_release_workflow_has_every_area() -> None:
     assert (
         re.findall(r"^ +- (\w+)$", text_of(".github/workflows/long-tests.yml"), re.M) == all_areas()
     )
+
+
+def test_each_heading_of_the_reference_can_be_imported():
+    page = (ROOT / "docs/api.md").read_text()
+    names = re.findall(r"^### `(unbroken\.[\w.]+)`", page, re.MULTILINE)
+    assert len(names) > 40
+    for name in names:
+        if not re.search("deepspeed|megatron|torchtitan", name):  # `make test` lacks these
+            assert pkgutil.resolve_name(name)

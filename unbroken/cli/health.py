@@ -189,7 +189,6 @@ def train(
     model: Annotated[
         Path, typer.Option(metavar="FILE", help="Where to write the model.")
     ] = DEFAULT_MODEL,
-    out: Annotated[Path | None, typer.Option(hidden=True, help="The same as --model.")] = None,
     lead: Annotated[
         str, typer.Option(metavar="TIME", help="How long before a failure the alarm should come.")
     ] = "30min",
@@ -232,7 +231,7 @@ def train(
             data = load_dataset(telemetry, failures, time_unit.value if time_unit else None)
             trained = learning.train(data, threshold, lead_s + MODEL_WINDOW_S, lead_s)
             score = learning.evaluate(trained, data)
-        trained.save(model := out or model)
+        trained.save(model)
         if not as_json:
             console().print(
                 f"Wrote {model}. It raises an alarm from a risk of {threshold:.1%}. On the "

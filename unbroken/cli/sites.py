@@ -52,9 +52,6 @@ def replicate(
     watch: Annotated[
         bool, typer.Option("--watch", help="Keep copying new checkpoints, and retry after outages.")
     ] = False,
-    follow: Annotated[
-        bool, typer.Option("--follow", hidden=True, help="The same as --watch.")
-    ] = False,
     interval: Annotated[
         str, typer.Option(metavar="TIME", help="With --watch: time between polls.")
     ] = "2s",
@@ -110,7 +107,7 @@ def replicate(
         replica = open_replica(*sites, lineage, keep=keep, keep_as=keep_as, spool=spool)
         previous = None
         with showing_progress("Copying", as_json) as display:
-            lags = replica.follow(interval_s) if watch or follow else [replica.sync()]
+            lags = replica.follow(interval_s) if watch else [replica.sync()]
             for lag in lags:
                 progress.begin("Waiting for the next checkpoint")
                 if lag != previous:

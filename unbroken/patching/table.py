@@ -115,15 +115,6 @@ DEATH_WITH_PARENT = Declaration(
     registered_in="core/host/os",
 )
 
-OLD_IMPORT_PATHS = Declaration(
-    Feature.WORKER,
-    "sys.meta_path",
-    "Resolve the names of unbroken's own modules that have moved. It answers for no other name.",
-    ALWAYS,
-    is_permanent=True,
-    registered_in="_aliases",
-)
-
 # The fork server
 
 IMPORT_LOG = Declaration(

@@ -72,8 +72,7 @@ class WatchdogClient:
         self._fd = fds[0]
         self.heartbeat.attach(self._fd)
         heed_watchdog(self._fd)
-        if fds[1:]:  # an agent of an earlier release sends only the page
-            self._sampler = _Sampler(socket.socket(fileno=fds[1]), self._probe)
+        self._sampler = _Sampler(socket.socket(fileno=fds[1]), self._probe)
         if self._probe is None:
             hold_aborts()
 

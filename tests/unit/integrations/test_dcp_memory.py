@@ -17,8 +17,9 @@ from tests.rigs.tiny_run import commits, flip, place_of
 from tests.rigs.waiting import kill, wait_until
 from unbroken.core.errors import CheckpointWarning, NoCheckpoint, Refused, SaveFailed
 from unbroken.core.protocol.messages import Status, StatusReply
-from unbroken.integrations import dcp_memory, dcp_session
 from unbroken.integrations.dcp import StorageReader, StorageWriter, latest
+from unbroken.integrations.dcp import memory as dcp_memory
+from unbroken.integrations.dcp import session as dcp_session
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 

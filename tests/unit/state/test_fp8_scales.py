@@ -14,9 +14,9 @@ from typing import NamedTuple
 import pytest
 import torch
 from torch import nn
-from unbroken.integrations.megatron_state import ModuleState
 
 import unbroken
+from unbroken.integrations.megatron.state import ModuleState
 from unbroken.state.fp8_scales import OPT_IN_VARIABLE, allow_loading
 from unbroken.state.megatron.views import BlockWeights
 

@@ -15,7 +15,7 @@ LAG = "lag"
 """Names a worker's note, and the entry in the agent's status."""
 
 LagCause = Literal["cost", "pinning", "no_slot", "failed", "step_records"]
-"""Only workers of earlier releases report "pinning"."""
+"""Only the journals of earlier releases hold "pinning"."""
 
 
 class Lag(Struct, frozen=True, kw_only=True):

@@ -141,7 +141,6 @@ class Failure(Struct, frozen=True, kw_only=True):
         way_out: If there is a suspect, how a person can go on.
         steps_down, takes_back: The part that later starts leave out, or have again.
         move, culprit, follows_data, skips: See `restart_policy.Verdict`.
-        simplifies: Always False. It is a key of the released JSON output.
     """
 
     at_s: float
@@ -172,7 +171,6 @@ class Failure(Struct, frozen=True, kw_only=True):
     culprit: HardwarePart | None = None
     skips: bool = False
     way_out: str = ""
-    simplifies: bool = False
     moment: Moment = ""
     follows_data: bool = False
     is_cut_off: bool = False

@@ -1,8 +1,8 @@
 """Memory snapshots for `torch.distributed.checkpoint` (DCP).
 
-    dcp_memory.load(state, "checkpoints")               # in place of dcp.load; returns None in a
+    memory.load(state, "checkpoints")  # in place of dcp.load; returns None in a
                                                         # new folder
-    dcp_memory.save(state, "checkpoints", step=100)     # in place of dcp.save; returns before the
+    memory.save(state, "checkpoints", step=100)  # in place of dcp.save; returns before the
                                                         # checkpoint is durable
 
 A save copies each rank's share into the memory of its node agent, which outlives the workers and

@@ -92,7 +92,7 @@ def save_checkpoint(
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
         memory: Return after a memory snapshot, and write in the background. See
-            `unbroken.integrations.dcp_memory.save`.
+            `unbroken.integrations.dcp.memory.save`.
 
     Raises:
         Refused: The engine offloads optimizer state to NVMe or has AutoEP layers.

@@ -60,7 +60,7 @@ def save(
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
         memory: Return after a memory snapshot, and write in the background. See
-            `unbroken.integrations.dcp_memory.save`.
+            `unbroken.integrations.dcp.memory.save`.
 
     Raises:
         CheckpointException: See `unbroken.integrations.dcp.StorageWriter`.
@@ -97,7 +97,7 @@ def load(
 
     Raises:
         CheckpointException: See `unbroken.integrations.dcp.StorageReader`.
-        NoCheckpoint: With `memory`, there is nothing to load. Check with `dcp_memory.latest` first.
+        NoCheckpoint: With `memory`, there is nothing to load. Check with `dcp.memory.latest` first.
     """
     step = checked_step(step)
     utils.force_all_tensors_to_non_fp8(sharded_state_dict)
@@ -126,7 +126,7 @@ def _read(wanted: dict[str, Any], url: Url, step: int | None, *, memory: bool) -
         torch_load(state, storage_reader=StorageReader(url, step), planner=planner)
     elif dcp_memory.load(state, url, step, planner=planner) is None:
         raise NoCheckpoint(
-            f"nothing was ever saved in {url}. Check with dcp_memory.latest() before loading"
+            f"nothing was ever saved in {url}. Check with dcp.memory.latest() before loading"
         )
     common: Any = state.pop(_COMMON)
     parts = {key: by_torch._unwrap_pyt_sharded_tensor(value) for key, value in state.items()}
