@@ -1,9 +1,7 @@
 """Memory snapshots for `torch.distributed.checkpoint` (DCP).
 
-    memory.load(state, "checkpoints")  # in place of dcp.load; returns None in a
-                                                        # new folder
-    memory.save(state, "checkpoints", step=100)  # in place of dcp.save; returns before the
-                                                        # checkpoint is durable
+    memory.load(state, "checkpoints")            # for dcp.load; returns None in a new folder
+    memory.save(state, "checkpoints", step=100)  # for dcp.save; returns before it is durable
 
 A save copies each rank's share into the memory of its node agent, which outlives the workers and
 writes an ordinary DCP checkpoint in the background. Call every function on all ranks of the default

@@ -51,7 +51,6 @@ class Reserve:
         self._keys = row_keys(device)
         # The streams in which DDP's hooks wait come from the pool of normal priority.
         self._stream = torch.Stream(device, priority=_HIGH_PRIORITY)
-        self._stream.wait_stream(torch.accelerator.current_stream(device))
         with on_stream(self._stream), torch.inference_mode(False):
             self._block = torch.empty(BLOCK_BYTES, dtype=torch.uint8, device=device)
             self._products = torch.empty(
