@@ -10,10 +10,12 @@ import torch
 
 from tests.rigs import trailed_job
 from tests.rigs.device_kinds import ACCELERATORS, or_skipped
+from unbroken.core.ports import arm
 from unbroken.snapshot.capture.device_copy import BackgroundCopy, DeviceCopy
 from unbroken.snapshot.capture.streams import follow_training
 from unbroken.snapshot.slots import checksum
 from unbroken.state.tree import flatten
+from unbroken.training.rescue.boundary import Boundary
 
 pytestmark = pytest.mark.usefixtures("runtime")
 
@@ -63,23 +65,23 @@ def test_a_failed_copy_ends_only_after_its_kernels(device, monkeypatch):
 
 
 def test_the_time_of_a_background_copy_includes_its_fingerprints(device):
-    slept, found, copied = queue_sleep(), [], threading.Event()
-    follow_training(device)
+    found, copied = [], threading.Event()
     copied.set()
+    BackgroundCopy(0, device, lambda: None, copied).result.result()  # the first one imports much
+    slept = queue_sleep()
+    follow_training(device)
     BackgroundCopy(0, device, lambda: found.append(slept.query()), copied).result.result()
     assert found == [True]
 
 
 @pytest.mark.filterwarnings("ignore:step . was interrupted")
-def test_a_trailing_snapshot_waits_for_the_last_kernel_of_its_step(device, directory):
-    def write_late(job, step):
-        kept = job.weight.detach().clone()
-        with torch.no_grad():
-            job.weight.zero_()
-            queue_sleep()
-            job.weight.copy_(kept)
-        job.release()
-
-    trailed_job.train(directory, fail_in=6, after=write_late, device=device)
-    assert trailed_job.captured(directory)[:5] == [0, 1, 2, 3, 4]
+def test_a_trailing_snapshot_waits_for_the_clones_of_its_boundary(
+    device, directory, monkeypatch, request
+):
+    keep, slept, found = Boundary.keep, [], []
+    monkeypatch.setattr(Boundary, "keep", lambda self: slept.append(queue_sleep()) or keep(self))
+    arm("trail.copied", lambda: found.append(slept[-1].query()))
+    request.addfinalizer(lambda: arm("trail.copied", None))
+    trailed_job.train(directory, fail_in=6, after=lambda job, _: job.release(), device=device)
+    assert len(found) >= 4 and all(found)
     assert trailed_job.train(directory, device=device) == (5, trailed_job.plain(device))

@@ -1,6 +1,6 @@
 """A small job on GPUs: `gpu_job.py LAYOUT [FAULT]`. Rank 0 prints a digest of its weights.
 
-The fault strikes the last rank in step 7. All but "label" and "kill" need the emulator. With
+The fault strikes the last rank in step 7. All but "label" and the kills need the emulator. With
 COUNTED_STEPS, it trains so many steps, and also prints the emulator's counts for the median one.
 """
 
@@ -29,7 +29,9 @@ ILLEGAL_ADDRESS, UNCORRECTABLE_ECC = 700, 214
 
 def strike():
     emulator = ctypes.CDLL(None)
-    if fault == "kill":
+    if fault == "late_kill":
+        time.sleep(3)  # the other ranks' hosts run ahead meanwhile
+    if fault.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
     elif fault == "illegal":
         emulator.emulator_fail(ILLEGAL_ADDRESS)
