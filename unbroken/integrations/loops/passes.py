@@ -141,7 +141,7 @@ class LoaderRegistry:
     """
 
     def __init__(self) -> None:
-        self.streams = HostRngState()
+        self.streams: RngState = HostRngState()
         self.is_quiet = False
         self.active_cursors: list[ReadingCursor] = []
         self.trackers: dict[int, LoaderTracker] = {}
@@ -556,7 +556,7 @@ class _RemainingBatches:
         return next(self._rest)
 
 
-class _SharedRngState(HostRngState):
+class _SharedRngState(RngState):
     """An `RngState` whose `read` always returns the same dict, updated in place.
 
     A positioner reads the global random generators when its pass is entered, and writes that state
@@ -564,8 +564,8 @@ class _SharedRngState(HostRngState):
     between. So `Pass` refreshes the dict before each fetch, and the write-back loses no draw.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, streams: RngState) -> None:
+        super().__init__(streams.seed, streams.device)
         self._shared = super().read()
 
     def read(self) -> dict[str, Any]:
@@ -594,7 +594,7 @@ class PassReplay:
         self._tracker = tracker
         self.saved = saved
         self._num_skipped = max(0, saved["fetched"] - 1) if is_direct else 0
-        self.streams = _SharedRngState()
+        self.streams = _SharedRngState(tracker.loaders.streams)
         self.batches = tracker.enter(saved, self._num_skipped, self.streams)
         self._chain = ""
         self._loaded = 0
