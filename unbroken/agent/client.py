@@ -38,6 +38,7 @@ from unbroken.core.protocol.messages import (
     Verdict,
     Welcome,
 )
+from unbroken.core.readable.amounts import abbreviate
 
 MAX_STEPS_NAMED = 64
 """Limit on the failed checkpoints listed in a warning. The rest are counted."""
@@ -418,15 +419,9 @@ class AgentClient:
         if self.failures and aloud:
             # One may have been tried more than once.
             failed = list(dict.fromkeys(failure.step for failure in self.failures))
-            steps = ", ".join(map(str, failed[:MAX_STEPS_NAMED]))
-            more = (
-                f" and {len(failed) - MAX_STEPS_NAMED} more"
-                if len(failed) > MAX_STEPS_NAMED
-                else ""
-            )
+            steps = abbreviate(failed, MAX_STEPS_NAMED)
             logger.warning(
-                f"checkpoints that were not saved: steps {steps}{more} (first: "
-                f"{self.failures[0].text})"
+                f"checkpoints that were not saved: steps {steps} (first: {self.failures[0].text})"
             )
 
     def hand_off(self) -> AgentClient:

@@ -21,6 +21,7 @@ from unbroken.core.host.os import yield_to_others
 from unbroken.core.journal.events import DAMAGED
 from unbroken.core.journal.records import CommitEntry, EventRecord
 from unbroken.core.ports import Clock, Nonces, Tier
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.store import paths
 from unbroken.store.logs.log import key_of
 from unbroken.store.packs.packs import audit_pack
@@ -54,7 +55,7 @@ class Finding:
     steps: tuple[int, ...]
 
     def __str__(self) -> str:
-        steps = ", ".join(map(str, self.steps[:8])) + (" ..." if len(self.steps) > 8 else "")
+        steps = abbreviate(self.steps, 8)
         return f"{self.path}: {self.reason}; needed by the checkpoints of steps {steps}"
 
     def event(self, at_step: int) -> EventRecord:

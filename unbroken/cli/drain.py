@@ -22,6 +22,7 @@ from unbroken.cli.output import (
 )
 from unbroken.cli.progress import showing_progress
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.core.readable.amounts import abbreviate
 
 if TYPE_CHECKING:
     from unbroken.health.drains import Drain, Launcher
@@ -142,11 +143,7 @@ def _resolve(
         and re.fullmatch(r"\w[\w.-]{0,240}", text, re.ASCII)
     ):
         return text
-    known = (
-        f"Its nodes are {', '.join(names[:MAX_NAMED])}{' and more' * (len(names) > MAX_NAMED)}."
-        if names
-        else "No job is running."
-    )
+    known = f"Its nodes are {abbreviate(names, MAX_NAMED)}." if names else "No job is running."
     raise ValueError(f"{text!r} does not name one node of this job. {known}")
 
 

@@ -25,6 +25,7 @@ from unbroken.cli.output import (
 from unbroken.cli.progress import showing_progress
 from unbroken.core.host.hosts import own_node_name
 from unbroken.core.ports import SystemClock
+from unbroken.core.readable.amounts import abbreviate
 
 if TYPE_CHECKING:
     from unbroken.health.learning.scoring import Score
@@ -328,14 +329,9 @@ def _print_report(report: Report) -> None:
         if event.severity == "healthy":
             groups.setdefault(("note", event.summary, event.remedy), []).append(event.device)
     for (severity, reason, remedy), devices in groups.items():
-        more = (
-            f" and {len(devices) - MAX_DEVICES_NAMED} more"
-            if len(devices) > MAX_DEVICES_NAMED
-            else ""
-        )
         out.print(
             styled(
-                f"{severity}: {reason} ({', '.join(devices[:MAX_DEVICES_NAMED])}{more})",
+                f"{severity}: {reason} ({abbreviate(devices, MAX_DEVICES_NAMED)})",
                 STYLES.get(severity, ""),
             )
         )

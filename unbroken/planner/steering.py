@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from msgspec import Struct
 
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.planner.formulas import DAY_S, best_interval_s
 from unbroken.planner.quantities import duration
 from unbroken.planner.scenario import build_scenario
@@ -129,14 +128,17 @@ def decide(now: Situation, previous: Decision | None) -> Decision:
         distrusted = max(1, now.step - int(suspect_s / now.seen.step_s))
         reasons.append(
             f"distrust the steps from {distrusted} on: uncorrected memory errors on "
-            f"{_named(newly_corrupt)}"
+            f"{abbreviate(newly_corrupt, _MAX_NODES_NAMED)}"
         )
     elif newly_risky:
-        reasons.append(f"snapshot now: a failure is likely on {_named(newly_risky)}")
+        reasons.append(
+            f"snapshot now: a failure is likely on {abbreviate(newly_risky, _MAX_NODES_NAMED)}"
+        )
     budget_factor = min(BUDGET_FACTOR, 1 / now.budget) if risky and now.budget else 1.0
     if budget_factor > 1:
         reasons.append(
-            f"verify {now.budget * budget_factor:.2%} of the units while {_named(risky)} is at risk"
+            f"verify {now.budget * budget_factor:.2%} of the units while "
+            f"{abbreviate(risky, _MAX_NODES_NAMED)} is at risk"
         )
     return Decision(
         time_s=now.now_s,
@@ -215,9 +217,3 @@ def _simulated_loss(
 def _lost_since(previous: Decision, now: Situation) -> float:
     productive_s = (now.step - previous.step) * now.seen.step_s
     return min(1.0, max(0.0, 1 - productive_s / max(now.now_s - previous.time_s, 1e-9)))
-
-
-def _named(nodes: Sequence[str]) -> str:
-    return ", ".join(nodes[:_MAX_NODES_NAMED]) + (
-        f" and {len(nodes) - _MAX_NODES_NAMED} more" if len(nodes) > _MAX_NODES_NAMED else ""
-    )

@@ -1,5 +1,5 @@
-"""Read tables as people and spreadsheets save them: any common encoding and delimiter, title rows,
-local dates and numbers.
+"""Read tables as people and spreadsheets save them: any common delimiter, title rows, local dates
+and numbers.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from unbroken.core.readable.text import decode, delimiters, read_file
+from unbroken.core.readable import text as files
 from unbroken.planner.quantities import to_money
 
 MAX_FILE_BYTES = 32 << 20
@@ -54,21 +54,14 @@ class Row:
 
 
 def read_text(path: str) -> str:
-    """Read a text file in UTF-8, UTF-16 or Windows-1252, with any line ends.
-
-    Raises ValueError if that is not possible.
-    """
+    """Read a text file in UTF-8. Raises ValueError if that is not possible."""
     try:
-        raw = read_file(path, MAX_FILE_BYTES)
+        text = files.read_text(path, MAX_FILE_BYTES)
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
-    try:
-        text = decode(raw)
-    except UnicodeDecodeError:
-        text = raw.decode("cp1252", errors="replace")
     if "\0" in text:
         raise ValueError(f"{path}: this is not a text file; save it as CSV in UTF-8")
-    return unicodedata.normalize("NFKC", re.sub(r"\r+\n?", "\n", text)).rstrip("\x1a")
+    return unicodedata.normalize("NFKC", text).rstrip("\x1a")
 
 
 def read_rows(
@@ -148,7 +141,7 @@ def _find_header(
     path: str, lines: io.StringIO, names: Mapping[str, str], required: Sequence[str]
 ) -> tuple[int, str, list[str]]:
     for skipped, line in zip(range(_MAX_TITLE_LINES), lines, strict=False):
-        for delimiter in delimiters(line):
+        for delimiter in files.delimiters(line):
             titles = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
             if {names.get(_key(title)) for title in titles}.issuperset(required):
                 return skipped, delimiter, titles

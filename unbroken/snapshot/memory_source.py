@@ -14,6 +14,7 @@ from unbroken.core.errors import Damaged
 from unbroken.core.journal.records import Piece
 from unbroken.core.ports import Buffer
 from unbroken.core.protocol.messages import PieceToFetch
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.core.tensors.boxes import Box
 from unbroken.core.tensors.ownership import Layout, ShardMap, shard_key
 from unbroken.snapshot.node_snapshot import NodeSnapshot, Staged
@@ -183,6 +184,4 @@ def name_of(ranks: Sequence[int]) -> str:
 
 def first_few(found: Sequence[str], limit: int = 8) -> str:
     """Join the first findings, and count the rest."""
-    return "; ".join(found[:limit]) + (
-        f" and {len(found) - limit} more" if len(found) > limit else ""
-    )
+    return abbreviate(found, limit, "; ")

@@ -24,6 +24,7 @@ from unbroken.core.errors import LayoutMismatch
 from unbroken.core.interpreter.restore_parts import restore_value
 from unbroken.core.limits import MAX_DEPTH
 from unbroken.core.log import logger
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.state import (
     generators,
     module_hooks,
@@ -718,9 +719,8 @@ def warn_of_lost_types(pieces: Pieces, objects: Sequence[str]) -> None:
             if not structured.can_create(name):
                 names.append(f"{pointer.rpartition('/')[0]} ({name})")
     if names:
-        more = f" and {len(names) - 3} more" if names[3:] else ""
         logger.warning(
-            f"WARNING: saved as objects, but restored as dicts: {', '.join(names[:3])}{more}. "
+            f"WARNING: saved as objects, but restored as dicts: {abbreviate(names, 3)}. "
             "Create the object before training begins, or save its state_dict() instead."
         )
 

@@ -104,7 +104,7 @@ def test_booleans_in_the_environment(
         assert configure(None, None, {}).allow_lossy is value
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_settings_file_saved_on_windows(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "a.toml").write_text(
         f"# {'.' * 80}\r\n[run]\r\nstart_from = '{'../' * 20}é'\r\n", encoding

@@ -135,17 +135,24 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_readings_in_any_encoding(case, tmp_path):
+def test_readings_as_any_system_saves_them(case, tmp_path):
     text, expected = CASES[case]
     for raw in (
         text.encode(),
-        text.replace("\n", "\r\n").encode("utf-16"),
+        text.replace("\n", "\r\n").encode(),
         gzip.compress(text.encode("utf-8-sig")),
     ):
         (tmp_path / "saved").write_bytes(raw)
         assert [device.values for device in read_saved(str(tmp_path / "saved")).devices] == [
             expected
         ]
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_another_encoding_is_refused_with_the_right_one(case, tmp_path):
+    (tmp_path / "saved").write_bytes(CASES[case][0].encode("utf-16"))
+    with pytest.raises(ValueError, match="UTF-8"):
+        read_saved(str(tmp_path / "saved"))
 
 
 @pytest.mark.parametrize("case", CASES)

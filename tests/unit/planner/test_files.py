@@ -43,13 +43,13 @@ def saved(tmp_path: Path) -> Saved:
         CLEAN,
         SLURM,
         CLEAN.replace("\n", "\r\n").encode("utf-8-sig"),
-        CLEAN.replace(",", "\t").encode("utf-16"),
+        CLEAN.replace(",", "\t"),
         "sep=;\nFaults;;\n\nNode;Start;End\nä1;12.03.2025 00:00;12.03.2025 02:00\n;;\n"
-        "b2;13.03.2025 00:00;\n".encode("cp1252"),
+        "b2;13.03.2025 00:00;\n",
         'End,Node,Start\n"3/12/2025 2:00 AM", ä1,3/12/2025\n,b2,3/13/2025\n',
         "node,start,end\nä1,0s,2h\nb2,1d,\n",
     ],
-    ids=["clean", "slurm", "windows", "utf-16", "german", "american", "relative"],
+    ids=["clean", "slurm", "windows", "tabs", "german", "american", "relative"],
 )
 def test_every_spelling_gives_the_same_faults(saved: Saved, contents: str | bytes) -> None:
     assert sorted(read_trace(saved(contents)).faults) == [
@@ -212,3 +212,9 @@ def test_deadlines_move_jobs_up_and_valuable_jobs_get_the_safe_nodes() -> None:
         "Nice=0",
         "ReqNodeList=a",
     ]
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("utf-16", 1), ("cp1252", 2)])
+def test_another_encoding_is_refused_with_its_line(saved, encoding, line):
+    with pytest.raises(ValueError, match=f"line {line} is not in the encoding UTF-8"):
+        read_trace(saved("node,start,end\nä1,0s,2h\n".encode(encoding)))

@@ -58,6 +58,7 @@ from unbroken.core.journal.rescues import RescueOutcome, outcome_of
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.core.ports import Tier
 from unbroken.core.readable import progress
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.store.commits.quantise import in_words
 from unbroken.store.logs.board import read_board
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
@@ -423,8 +424,7 @@ def _differing_pieces(repository: Repository, reference: Repository, steps: Sequ
     names = sorted(
         name for name in ours.keys() | others.keys() if ours.get(name) != others.get(name)
     )
-    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
-    return f"; at step {step} it is in {', '.join(names[:MAX_NAMES])}{more}"
+    return f"; at step {step} it is in {abbreviate(names, MAX_NAMES)}"
 
 
 def _digests(repository: Repository, commit: CommitEntry) -> dict[str, str]:

@@ -13,6 +13,7 @@ import torch
 
 from unbroken.checkpoint.importing.files import member, read_json, size_of
 from unbroken.core.errors import Damaged, MissingExtra, Refused
+from unbroken.core.readable.amounts import abbreviate
 
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"
@@ -81,8 +82,7 @@ def read_shards(folder: str) -> dict[str, torch.Tensor]:
             wrong = sorted(listed ^ found.keys())
             raise Damaged(
                 path,
-                f"holds other tensors than {INDEX} says: "
-                f"{', '.join(wrong[:5])}{' ...' if len(wrong) > 5 else ''}",
+                f"holds other tensors than {INDEX} says: {abbreviate(wrong, 5)}",
             )
         out |= found
     return out

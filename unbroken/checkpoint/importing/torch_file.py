@@ -40,6 +40,7 @@ from unbroken.core.interpreter.pickles import (
     inner,
 )
 from unbroken.core.limits import MAX_JSON_BYTES
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.state import tensors
 
 MAGIC = b"PK\x03\x04"
@@ -377,9 +378,7 @@ def tensors_in(state: Any, depth: int = 0) -> Iterator[torch.Tensor]:
 
 def _unsafe(path: str, described: Any) -> str:
     wanted = sorted({one.name for one in everything(described) if isinstance(one, Global)} - _KNOWN)
-    names = printable(", ".join(name[:100] for name in wanted[:8])) + (
-        f" and {len(wanted) - 8} more" if len(wanted) > 8 else ""
-    )
+    names = printable(abbreviate([name[:100] for name in wanted], 8))
     culprits = (
         [key for key, value in described.pairs if isinstance(key, str) and _needs_code(value)]
         if isinstance(described, Table)

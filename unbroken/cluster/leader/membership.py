@@ -30,6 +30,7 @@ from unbroken.cluster.leader.silent_nodes import judge_silence, rounded_s
 from unbroken.cluster.leader.standby_groups import group_for, in_order, plan_groups
 from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.errors import GaveUp
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.core.restarts.board import Waiting, subject_of
 from unbroken.core.restarts.failures import Failure
 from unbroken.core.restarts.own_errors import in_force_after
@@ -571,8 +572,4 @@ def remembered(history: list[Failure], failure: Failure) -> list[Failure]:
 
 
 def _named(indexes: list[int]) -> str:
-    return (
-        f"node {', '.join(map(str, indexes[:MAX_NAMED]))}{' and more' * (len(indexes) > MAX_NAMED)}"
-        if indexes
-        else ""
-    )
+    return f"node {abbreviate(indexes, MAX_NAMED)}" if indexes else ""

@@ -14,6 +14,7 @@ from types import FrameType, TracebackType
 from typing import Any
 
 from unbroken.core.interpreter.optional_part import PACKAGE
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 
@@ -75,6 +76,4 @@ def _named(indices: Any) -> str:
     numbers = [str(int(index)) for index in given if isinstance(index, Integral)]
     if len(numbers) < 2:
         return f"sample {numbers[0]}" if numbers else ""
-    more = len(numbers) - MAX_SAMPLES_NAMED
-    rest = f" and {more:,} more" if more > 0 else ""
-    return f"one of samples {', '.join(numbers[:MAX_SAMPLES_NAMED])}{rest}"
+    return f"one of samples {abbreviate(numbers, MAX_SAMPLES_NAMED)}"

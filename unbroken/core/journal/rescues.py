@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from unbroken.core.journal.events import NOT_RESCUED, RESCUED
 from unbroken.core.journal.records import EventRecord
+from unbroken.core.readable.amounts import abbreviate
 
 EVENTS = (RESCUED.name, NOT_RESCUED.name)
 
@@ -34,9 +35,7 @@ class RescueOutcome(Struct, frozen=True, kw_only=True):
             return f"step {self.step} was not rescued: {self.reason}"
         if not self.stood_in_for:
             return f"step {self.step} was rescued"
-        ranks = ", ".join(map(str, self.stood_in_for[:MAX_RANKS_NAMED]))
-        if len(self.stood_in_for) > MAX_RANKS_NAMED:
-            ranks += f" and {len(self.stood_in_for) - MAX_RANKS_NAMED} more"
+        ranks = abbreviate(self.stood_in_for, MAX_RANKS_NAMED)
         return f"step {self.step} was rescued, with replicas for rank {ranks}"
 
 

@@ -21,7 +21,6 @@ from unbroken.compat.python import parse_toml
 from unbroken.core.limits import MAX_SETTINGS_BYTES, MAX_SETTINGS_KEY_DOTS
 from unbroken.core.options.values import as_bool, as_choice, as_int
 from unbroken.core.ports import environment
-from unbroken.core.readable.text import decode
 
 FILE_NAME = "unbroken.toml"
 FILE_VARIABLE = "UNBROKEN_CONFIG"
@@ -225,7 +224,7 @@ def read_file(path: str | None) -> SettingsFile | None:
             f"{path}: larger than {MAX_SETTINGS_BYTES} bytes, the limit for a settings file"
         )
     try:
-        text = decode(raw)
+        text = raw.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = raw.count(b"\n", 0, error.start) + 1
         raise ValueError(f"{path}:{line}: not UTF-8: save it as UTF-8") from None

@@ -1,18 +1,19 @@
-"""Read the logs and tables that users save, whichever system, editor or spreadsheet wrote them."""
+"""Read the logs and tables that users save."""
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import io
 import sys
 import zlib
 
 
-def read_file(path: str, max_bytes: int) -> bytes:
-    """Read a file, or standard input for "-", and decompress gzip.
+def read_text(path: str, max_bytes: int, errors: str = "strict") -> str:
+    """Read a file in UTF-8, or standard input for "-". It may be compressed with gzip.
 
-    Raises ValueError if it is unreadable or exceeds `max_bytes`.
+    Each line end becomes a newline. `errors` is as for `open`.
+
+    Raises ValueError if the file is unreadable, exceeds `max_bytes` or has another encoding.
     """
     try:
         if path == "-":
@@ -30,15 +31,11 @@ def read_file(path: str, max_bytes: int) -> bytes:
         raise ValueError(
             f"the file exceeds the limit of {max_bytes >> 20} MiB. Split or filter it."
         )
-    return raw
-
-
-def decode(raw: bytes, errors: str = "strict") -> str:
-    """Decode UTF-8, or UTF-16 if there is its byte order mark."""
-    return raw.decode(
-        "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig",
-        errors,
-    )
+    try:
+        return io.TextIOWrapper(io.BytesIO(raw), "utf-8-sig", errors).read()
+    except UnicodeDecodeError as error:
+        line = raw.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line} is not in the encoding UTF-8. Save it as UTF-8.") from None
 
 
 def delimiters(header: str) -> list[str]:

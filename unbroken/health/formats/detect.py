@@ -158,7 +158,8 @@ def read_saved(path: str) -> Sample:
         ValueError: The file is unreadable, too large, truncated or in an unknown format.
     """
     try:
-        return parse(read_text(path, MAX_FILE_BYTES))
+        # A kernel's log may hold any bytes.
+        return parse(read_text(path, MAX_FILE_BYTES, errors="replace"))
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
 
@@ -304,4 +305,7 @@ def _unknown_format(unsupported: dict[str, str]) -> str:
     for tool, advice in unsupported.items():
         return f"this is output of {tool}, which is not read. {advice}"
     names = ", ".join(one.name for one in (*TEXT_FORMATS, *JSON_FORMATS))
-    return f"unknown format. Supported formats: kernel log, {names}. A CSV file needs a header row."
+    return (
+        f"unknown format. Supported formats: kernel log, {names}. The encoding must be UTF-8, and "
+        "a CSV file needs a header row."
+    )

@@ -6,23 +6,18 @@ import csv
 import io
 import re
 
-from unbroken.core.readable.text import decode, delimiters, read_file
+from unbroken.core.readable import text as files
 
 
-def read_text(path: str, max_bytes: int) -> str:
-    """Read a file as `read_file` does.
-
-    Invalid bytes are replaced, line ends are unified and terminal colours are dropped.
-    """
-    text = decode(read_file(path, max_bytes), "replace")
-    return re.sub(
-        r"\x1b\[[0-9;]*m", "", text.replace("\r\n", "\n").replace("\r", "\n").replace("\xa0", " ")
-    )
+def read_text(path: str, max_bytes: int, errors: str = "strict") -> str:
+    """Read a text file, without its terminal colours."""
+    text = files.read_text(path, max_bytes, errors)
+    return re.sub(r"\x1b\[[0-9;]*m", "", text.replace("\xa0", " "))
 
 
 def delimiter(text: str) -> str:
     """Detect the delimiter of a table from its first line."""
-    return delimiters(text.partition("\n")[0])[0]
+    return files.delimiters(text.partition("\n")[0])[0]
 
 
 def table_rows(text: str) -> list[dict[str, str]]:

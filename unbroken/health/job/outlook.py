@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from unbroken.core.order.scaling import BatchScaling
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.health.drains import Launcher, spares
 from unbroken.health.job.reports import JobHealth
 
@@ -44,7 +45,7 @@ def outlook(
         return None
     num_spares = sum(one.state != "failing" for one in spares(roster, unfit))
     num_nodes = len(training) - max(0, len(leaving) - num_spares)
-    without = f"without {', '.join(leaving[:MAX_NAMED])}{' and more' * (len(leaving) > MAX_NAMED)}"
+    without = f"without {abbreviate(leaving, MAX_NAMED)}"
     if num_nodes < (training[0].min_nodes or len(training)):
         return Outlook(
             leaving, None, 1.0, f"{without}: too few nodes are left, and training waits for more"

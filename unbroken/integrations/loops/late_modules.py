@@ -22,8 +22,8 @@ import numpy as np
 from torch import nn
 
 from unbroken.core.log import logger
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.setup_check import join_names
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
@@ -55,7 +55,7 @@ class LateModules:
         new = sorted(path for path in found if not self._setup.selected.names(path))
         self.changed |= found
         if new and process_rank() == 0:
-            logger.warning(IMPORTED_LATE.format(join_names(new)))
+            logger.warning(IMPORTED_LATE.format(abbreviate(new)))
         if len(sys.modules) != self._num_modules:
             self._num_modules = len(sys.modules)
             self._watch_new_modules()

@@ -41,6 +41,7 @@ from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
 from unbroken.core.options.permissions import Permission
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.core.restarts.step_down import StepDown
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
@@ -73,7 +74,7 @@ from unbroken.integrations.loops.resplit import (
     loaders_in_use,
 )
 from unbroken.integrations.loops.saving import Capture, capture
-from unbroken.integrations.loops.setup_check import SetupCheck, join_names
+from unbroken.integrations.loops.setup_check import SetupCheck
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
 from unbroken.integrations.loops.trained_objects import TrainedObjects
@@ -916,10 +917,10 @@ class LoopRun(Adapter):
         doubtful = set(filterfalse(leaves, unrestored)) - lost
         self._setup_check.report_lost(sorted(lost | doubtful), is_silent=True)
         if lost:
-            finding = Finding.lost(NOT_RESTORED.format(join_names(sorted(lost))), LEAVE_IT)
+            finding = Finding.lost(NOT_RESTORED.format(abbreviate(sorted(lost))), LEAVE_IT)
             findings.add(finding, lacks_loss=is_whole if lost.isdisjoint(differing) else None)
         if doubtful:  # live things, which the comparison of a repeated step decides on
-            findings.add(Finding.suspected(NOT_RESTORED.format(join_names(sorted(doubtful)))))
+            findings.add(Finding.suspected(NOT_RESTORED.format(abbreviate(sorted(doubtful)))))
         findings.add(LOADERS.mismatch, lacks_loss=is_initial)
 
     def _not_reached_error(self, resume: Resume) -> Refused:

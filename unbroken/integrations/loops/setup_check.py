@@ -18,6 +18,7 @@ import msgspec
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.graph import LoopGraph
@@ -137,7 +138,7 @@ class SetupCheck:
             changed = []
         if not edited and not changed:
             return None
-        return Finding.suspected(f"{join_names([*edited, *changed])} has changed since step {step}")
+        return Finding.suspected(f"{abbreviate([*edited, *changed])} has changed since step {step}")
 
     def note_unwatched(self, paths: Sequence[str]) -> None:
         """Name objects such as a queue or a connection, instead of warning of them.
@@ -147,7 +148,7 @@ class SetupCheck:
         new = [path for path in paths if path not in self._reported]
         self.report_lost(new, is_silent=True)
         if new and process_rank() == 0:
-            logger.info(UNWATCHED.format(join_names(new, limit=MAX_NAMED)))
+            logger.info(UNWATCHED.format(abbreviate(new, limit=MAX_NAMED)))
 
     def report_lost(self, paths: Sequence[str], *, is_silent: bool = False) -> None:
         """Warn of objects that cannot be saved, once for each path.
@@ -161,7 +162,7 @@ class SetupCheck:
             with open(trial.unsaved_file, "a", encoding="utf-8") as file:
                 file.write("".join(f"{path}\n" for path in new))
         if new and not is_silent and process_rank() == 0:
-            logger.warning(f"WARNING: {CANNOT_BE_SAVED.format(join_names(new, limit=MAX_NAMED))}")
+            logger.warning(f"WARNING: {CANNOT_BE_SAVED.format(abbreviate(new, limit=MAX_NAMED))}")
 
 
 def _sizes_of(loader: Any) -> dict[str, int]:
@@ -172,9 +173,3 @@ def _sizes_of(loader: Any) -> dict[str, int]:
         "batches": length_of(loader),
         "num_samples": length_of(loader.dataset),
     }
-
-
-def join_names(names: Sequence[str], limit: int = 4) -> str:
-    """Join names for a message, as in "a, b, c, d and 2 more"."""
-    more = f" and {len(names) - limit} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + more

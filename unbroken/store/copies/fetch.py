@@ -23,6 +23,7 @@ from unbroken.core.errors import (
 )
 from unbroken.core.journal.records import CommitEntry, LogState, RunFacts, Writer
 from unbroken.core.ports import Clock, Tier
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.store import paths
 from unbroken.store.copies.archived import (
     ArchivedMilestone,
@@ -221,7 +222,7 @@ def repair_checkpoint(
         return FetchResult(lacking=f"step {commit.step} could not be repaired from {url}: {why}")
     if not repair.faults:
         return FetchResult(lacking=f"step {commit.step}: nothing to repair was found")
-    named = ", ".join(sorted(repair.faults)[:4]) + (" and more" if len(repair.faults) > 4 else "")
+    named = abbreviate(sorted(repair.faults))
     return FetchResult(
         [f"step {commit.step} was damaged and has been repaired from {url}: {named}"],
         written_bytes=repair.written_bytes,

@@ -51,6 +51,7 @@ from unbroken.core.options.permissions import (
     Permission,
     allowing,
 )
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.worker.job_files.classify import parents
 from unbroken.worker.job_files.comparison import Comparison, change_of, has_successor, join
 from unbroken.worker.job_files.decide import Change
@@ -601,5 +602,4 @@ def put_back_displaced(store: str, say: Callable[[str], None]) -> None:
 
 def _first_and_count(paths: Iterable[str]) -> str:
     """Return a text such as "out/a.pt and 3 more"."""
-    first, *rest = sorted(paths)
-    return f"{first} and {len(rest):,} more" if rest else first
+    return abbreviate(sorted(paths), 1)

@@ -30,6 +30,7 @@ from msgspec.structs import replace
 
 from unbroken.core.host.os import hostname, is_alive
 from unbroken.core.log import logger
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.worker.job_files.classify import Kind, is_of_kind
 from unbroken.worker.job_files.versions import (
     SMALL_BYTES,
@@ -239,10 +240,9 @@ class UnfinishedWrites:
                 displaced.restore(kept)
             for folder in sorted(folders, reverse=True):
                 remove_if_empty(folder)
-            more = f" and {len(torn) - 1} more" if len(torn) > 1 else ""
             logger.info(
-                f"The job was writing {torn[0]}{more} when it failed. The unfinished version is "
-                f"in {displaced.folder}."
+                f"The job was writing {abbreviate(torn, 1)} when it failed. The unfinished "
+                f"version is in {displaced.folder}."
             )
         listed.remove()
 

@@ -9,6 +9,7 @@ import torch
 from unbroken.core.errors import describe
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.log import logger
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.training.own_loops.held.record import top_object_of
 
@@ -45,9 +46,9 @@ class SaveReporter:
         self._reported_lost.update(newly_lost)
         if newly_lost and _is_rank_zero():
             logger.warning(
-                f"WARNING: {_listed(newly_lost)} has changed and cannot be saved, so a restart may "
-                "change the result. Create it before training begins, or set "
-                "UNBROKEN_VARIABLES=-NAME if the training does not depend on it"
+                f"WARNING: {abbreviate(newly_lost, MAX_NAMES_IN_WARNING)} has changed and cannot "
+                "be saved, so a restart may change the result. Create it before training begins, "
+                "or set UNBROKEN_VARIABLES=-NAME if the training does not depend on it"
             )
         self._large.report(
             (top_object_of(path), tensor) for path, tensors in stored.items() for tensor in tensors
@@ -87,7 +88,7 @@ def not_restored(paths: Iterable[str]) -> Finding:
 def left_to_script(paths: Sequence[str]) -> Finding:
     """Return the finding about values that snapshots leave out on purpose, such as a cache."""
     return Finding.suspected(
-        f"these are left to the script, and not restored: {_listed(paths, MAX_NAMES_IN_NOTE)}",
+        f"these are left to the script, and not restored: {abbreviate(paths, MAX_NAMES_IN_NOTE)}",
         "If the training depends on one of them, name it in UNBROKEN_VARIABLES.",
     )
 
@@ -107,10 +108,4 @@ def _is_rank_zero() -> bool:
 
 def _listed_objects(paths: Iterable[str]) -> str:
     """List the objects that these paths lie in, such as "trainer.ref_model" for its weights."""
-    return _listed(sorted(set(map(top_object_of, paths))))
-
-
-def _listed(names: Sequence[str], limit: int = MAX_NAMES_IN_WARNING) -> str:
-    """Return a text such as "a, b and 3 more"."""
-    more = f" and {len(names) - limit} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + more
+    return abbreviate(sorted(set(map(top_object_of, paths))), MAX_NAMES_IN_WARNING)

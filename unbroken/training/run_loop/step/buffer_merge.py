@@ -22,6 +22,7 @@ import torch
 from msgspec import Struct
 
 from unbroken.core.log import logger
+from unbroken.core.readable.amounts import abbreviate
 from unbroken.state.model_state import ModelState
 from unbroken.state.tensors import name_of
 from unbroken.training.collectives.live_buffers import (
@@ -192,5 +193,4 @@ class BufferMerge:
     def _warn(self, names: Sequence[str], text: str) -> None:
         if self._warns and (new := [name for name in names if name + text not in self._warned]):
             self._warned.update(name + text for name in new)
-            more = f" and {len(new) - 5} more" if len(new) > 5 else ""
-            logger.warning(f"Buffer {', '.join(map(repr, new[:5]))}{more} {text} {_OWN_LOOP}")
+            logger.warning(f"Buffer {abbreviate(list(map(repr, new)), 5)} {text} {_OWN_LOOP}")
