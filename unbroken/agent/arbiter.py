@@ -29,7 +29,7 @@ class _Members:
 
 
 class RetryArbiter:
-    """Answers the workers.
+    """Decides whether the workers retry a failed step in place, and tells them.
 
     Whether a message is of the generation in progress is for the caller to check.
     """

@@ -83,7 +83,7 @@ def log_path(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -
 
 
 class Channel:
-    """One end of a connection.
+    """One end of a Unix socket connection to a node agent.
 
     Preserves message boundaries, and every wait has a timeout. Not thread-safe.
     """

@@ -240,7 +240,7 @@ class Coordinator(NodeAgent):
         return len(self._server.ranks) + len(self._followers.ranks)
 
     def _has_workers(self) -> bool:
-        """Those of other nodes do not delay this agent's exit, so they no longer count then."""
+        """Workers on other nodes do not delay this agent's exit, so they no longer count then."""
         return bool(self._server.ranks or (self._followers.ranks and not self._is_leaving))
 
     def _hear_followers(self) -> None:

@@ -23,7 +23,9 @@ MAX_NEWS = 8
 
 
 class CopyNews:
-    """Follows the copier. Call `hear` and `tell` at every turn of the event loop.
+    """Reports each change between a working and a failing copy.
+
+    Call `hear` and `tell` at every turn of the event loop.
 
     Attributes:
         failure: The failure that lasts, if there is one.

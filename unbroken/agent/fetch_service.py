@@ -24,7 +24,9 @@ class _Request:
 
 
 class FetchService:
-    """Call its methods from the event loop. `say` writes one line of the agent's log.
+    """Fetches the pieces that this node's ranks need from other nodes' memory.
+
+    Call its methods from the event loop. `say` writes one line of the agent's log.
 
     Attributes:
         pieces: What has been fetched for the restore in progress.

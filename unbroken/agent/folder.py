@@ -1,5 +1,11 @@
-"""The coordinator's access to one lineage of a run folder: lease, repository and the startup
-protocol (Begin, Bad, Opened).
+"""The coordinator's access to one lineage of a run folder: its lease, its repository, and the
+choice of the step from which a start continues.
+
+    begin                         choose the newest usable step, such as 90, and take the lease
+    replan_after_failed_restore   a rank could not verify step 90, so choose again: 80
+    opened                        all ranks have loaded it, so log the new generation
+
+No checkpoint is deleted between `begin` and `opened`, because the start may still need it.
 """
 
 from __future__ import annotations
@@ -124,7 +130,7 @@ class RunFolder:
         self.is_untried = False
         """The first attempt of a launch is opening the run."""
         self._turn = threading.Lock()
-        self._is_starting = False
+        self._may_delete = True
 
     @property
     def repository(self) -> Repository:
@@ -210,11 +216,11 @@ class RunFolder:
     def fetch(self, archived: ArchivedMilestone, say: Callable[[str], None]) -> FetchResult:
         """Bring an archived milestone back for a start. It takes long, so call it in a thread."""
         with self._turn:
-            self._is_starting = True
+            self._may_delete = False
         self.remover.wait(REMOVAL_WAIT_S)  # it may be deleting that milestone's files
         return fetch_archived(self, archived, say)
 
-    def tell(self, notes: Sequence[str], lacking: str = "") -> None:
+    def note_copy_check(self, notes: Sequence[str], lacking: str = "") -> None:
         """Record the result of checking `copy_to`: `notes` for the next plan, `lacking` for a
         NoCheckpoint error.
         """
@@ -235,7 +241,8 @@ class RunFolder:
         Takes the lease; raises what the store raises, NoCheckpoint or Refused.
 
         `last_applied` is the newest step of the generation that ended, None if this agent did not
-        see it.
+        see it. `witnessed` says that it saw the job's earlier attempts, and that none opened a
+        generation.
         """
         self._pending_takeover = read_pending_takeover(self.directory, request.rules.copy_to)
         self.rules = request.rules
@@ -244,7 +251,7 @@ class RunFolder:
             raise ValueError(f"world_size {request.world_size}: must be at least 1")
         with self._turn:
             # Nothing is withdrawn until `opened`: it may be what this start loads (I2).
-            self._is_starting = True
+            self._may_delete = False
         self._notes = self._news
         self._start = None
         self._news = []
@@ -260,7 +267,7 @@ class RunFolder:
         self._start = _Start(request=request, choice=choice, plan=plan, witnessed=witnessed)
         return plan
 
-    def bad(
+    def replan_after_failed_restore(
         self,
         message: Bad,
         memory: Sequence[MemoryCut],
@@ -275,7 +282,8 @@ class RunFolder:
         if is_repaired:
             start.plan = msgspec.structs.replace(start.plan, notes=(*start.plan.notes, note))
             return start.plan
-        self._notes += [note] * bool(note)
+        if note:
+            self._notes.append(note)
         if (message.step, message.stored_generation) != (
             start.choice.step,
             start.choice.generation,
@@ -303,7 +311,7 @@ class RunFolder:
         Nothing is withdrawn afterwards, because the job's retention rules are not known here.
         """
         with self._turn:
-            self._is_starting = True
+            self._may_delete = False
         if read_lease(self.directory, self.lineage) != expired:
             raise Fenced(f"{self.directory} has had another writer meanwhile")
         self.take_lease(expired)
@@ -370,7 +378,7 @@ class RunFolder:
                 f"process wrote to {self.directory}"
             )
         self._start = None
-        self._is_starting = False
+        self._may_delete = True
         self._live_journal = journal
         self.is_untried = False
         return journal
@@ -380,7 +388,7 @@ class RunFolder:
         may then write the copy.
         """
         journal = self._live_journal
-        if self._pending_takeover is None or journal is None or self._is_starting:
+        if self._pending_takeover is None or journal is None or not self._may_delete:
             return False
         if journal.last_applied <= journal.generation.base_step:
             return False
@@ -397,7 +405,7 @@ class RunFolder:
         keep = self._keep(repository)
         archived = self.removable_milestones.confirm(repository, keep)
         with self._turn:
-            if not self._is_starting:
+            if self._may_delete:
                 self.remover.expect(
                     repository.withdraw(
                         keep, writer=self.writer, clock=self.clock, archived=archived
@@ -428,7 +436,7 @@ class RunFolder:
             fewer = msgspec.structs.replace(keep, newest=newest)
             archived = self.removable_milestones.confirm(repository, fewer)
             with self._turn:
-                if self._is_starting or not self.space.is_short():
+                if not self._may_delete or not self.space.is_short():
                     return
                 self.space.drop_ballast()
                 self.remover.expect(
@@ -462,7 +470,7 @@ class RunFolder:
     def close(self, wait_s: float = REMOVAL_WAIT_S) -> None:
         """Release the lease. What is not deleted within `wait_s` is left to the next writer."""
         with self._turn:
-            self._is_starting = True
+            self._may_delete = False
         self.remover.wait(wait_s)
         self.remover.cancel()
         self.space.drop_ballast()

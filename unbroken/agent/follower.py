@@ -53,7 +53,8 @@ MISSED_HEARTBEATS = 3
 
 
 class Follower(NodeAgent):
-    """Decides nothing.
+    """The agent of a node without rank 0. It carries out the coordinator's decisions, and makes
+    none itself.
 
     If its connection to the coordinator breaks, it keeps its workers and snapshots, and connects
     again. If the coordinator has exited, it disconnects its workers, which then attach again as

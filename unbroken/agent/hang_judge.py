@@ -30,7 +30,10 @@ SECONDS_PER_RANK = 5e-5
 
 
 class HangJudge:
-    """Only the event loop uses it.
+    """Combines all nodes' reports of late ranks, and declares a hang when the whole job has stalled
+    for too long.
+
+    Only the event loop uses it.
 
     Attributes:
         alarm: The order for the watchdogs, for as long as the hang lasts.

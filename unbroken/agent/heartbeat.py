@@ -73,7 +73,7 @@ class Reading(NamedTuple):
 
 
 class Heartbeat:
-    """The rank's end.
+    """The writer of a heartbeat page. A rank calls it whenever it makes progress.
 
     Without a page (no agent, or nobody watches) it writes into memory of its own.
 

@@ -39,7 +39,9 @@ class RemoteSnapshot:
 
 
 class Inventories:
-    """Change it only with `put` and `pop`.
+    """The newest list of snapshots that each follower has sent.
+
+    Change it only with `put` and `pop`.
 
     Attributes:
         by_agent: The last inventory of each follower.

@@ -28,13 +28,15 @@ from unbroken.snapshot.slot_table import SlotTable, SnapshotId
 from unbroken.store.tiers.choose import unique_name_of
 
 BUSY_SHARE = 0.1
-"""Of the time, because a write holds a slot that memory snapshots may need."""
+"""The most time spent writing, because a write holds a slot that memory snapshots may need."""
 
 RETRY_S = 60.0
 
 
 class LocalTier:
-    """Call it from the event loop. No error of the disk gets past it.
+    """Writes this node's part of a snapshot to its local disk, and offers it to a later start.
+
+    Call it from the event loop. No error of the disk gets past it.
 
     Attributes:
         state: What the coordinator needs to know.

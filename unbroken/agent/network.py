@@ -189,7 +189,7 @@ class CoordinatorSocket(ListeningSocket):
 
 
 class FollowerSocket(_Endpoint):
-    """One connection to the coordinator.
+    """A follower's connection to the coordinator.
 
     Raises:
         Refused: This node does not see the coordinator's secret, so the run folder is not shared.

@@ -106,7 +106,7 @@ class Outcome:
 
 
 class Persister:
-    """The persist thread.
+    """The thread that writes a memory snapshot to storage and commits it as a checkpoint.
 
     It calls `done` with each outcome; submit the next job only after that call.
     """

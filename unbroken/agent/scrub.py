@@ -66,7 +66,7 @@ class Finding:
 
 
 class Scrub:
-    """The scrub thread.
+    """The thread that reads committed checkpoints again, and reports those that are damaged.
 
     Call `begin` at each start, `take` from the event loop and `stop` at exit. It calls `wake` on a
     finding.

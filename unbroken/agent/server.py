@@ -68,7 +68,7 @@ class Client:
 
 
 class Server:
-    """Serves all connections.
+    """The agent's Unix socket, and its connections to the node's workers and launcher.
 
     During `turn`, it calls `hear` for each message and `gone` for each client that has
     disconnected.

@@ -56,7 +56,7 @@ SHORT_TICK_S = 0.05
 
 
 class NodeAgent(ABC):
-    """The event loop.
+    """The base class of `Coordinator` and `Follower`, with the event loop that both run.
 
     One thread serves all clients and never waits for one. A subclass adds its own messages to
     `_answers`.

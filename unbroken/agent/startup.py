@@ -33,7 +33,7 @@ LATE_RECORD = (
 
 
 class StartHandler:
-    """Answers rank 0.
+    """Answers rank 0's requests during a start: which step to load, and from where.
 
     What takes long is done by `tasks`; `say` writes one line of the agent's log.
 
@@ -124,7 +124,9 @@ class StartHandler:
             or not url
             or choice.key in self._tried
         ):
-            client.send(self._located(self._folder.bad(message, self._cuts())))
+            client.send(
+                self._located(self._folder.replan_after_failed_restore(message, self._cuts()))
+            )
             return
         self._tried.add(choice.key)
         self._tasks.ask(
@@ -262,12 +264,14 @@ class StartHandler:
             self._say(note)
         if found.has_new_record and message.lacks_record:
             raise Refused(LATE_RECORD.format(url=message.rules.copy_to))
-        self._folder.tell(found.notes, found.lacking)
+        self._folder.note_copy_check(found.notes, found.lacking)
         self._plan(client, message)
 
     def _on_repaired(self, client: Client, message: Bad, found: FetchResult) -> None:
         self._say(" ".join(found.notes) or found.lacking)
         text = " ".join(found.notes) or found.lacking
         client.send(
-            self._folder.bad(message, self._cuts(), note=text, is_repaired=bool(found.notes))
+            self._folder.replan_after_failed_restore(
+                message, self._cuts(), note=text, is_repaired=bool(found.notes)
+            )
         )

@@ -85,7 +85,7 @@ def is_busy(before: Usage, now: Usage, seconds: float, *, may_await_child: bool)
 
 
 class WatchedRank:
-    """One rank. No method blocks.
+    """What the watchdog knows of one rank's progress. No method blocks.
 
     Attributes:
         idle_s: For how long it has made no mark.

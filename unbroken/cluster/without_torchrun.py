@@ -31,7 +31,7 @@ DEFAULTS = {
     "run_path": False,
     "log_dir": None,
 }
-"""Those of torchrun's flags that the launcher reads."""
+"""The defaults of the torchrun flags that the launcher reads."""
 
 
 def bare_parser() -> ArgumentParser:

@@ -16,7 +16,8 @@ from unbroken.worker.link import LauncherLink, launcher_link
 
 
 class Connections:
-    """Those of the generation in progress.
+    """A rank's process group and its links to the agent and the launcher, in the current
+    generation.
 
     A recovery replaces `exchange`, `nodes` and `link` one by one, so that a failed one can close
     them. Other code reads them at each use.

@@ -30,7 +30,7 @@ SAMPLE_S = 0.05
 WINDOW_S = 10.0
 MIN_STEPS = 2
 PROBE_SIZE = 2048
-"""Of the probe's float32 matrices. The two take 32 MiB for a moment, between two steps."""
+"""The side of the probe's two float32 matrices, which take 32 MiB between two steps."""
 
 _STEP_PHASES = (Phase.DATA, Phase.UNIT, Phase.COLLECTIVE, Phase.UPDATE)
 _MODULE_FILE = "/torch/nn/modules/module.py"
@@ -45,7 +45,10 @@ _WAITING_FILES = (
 
 
 class PaceMeter:
-    """Call `stepped` in the training thread after each step, and `close` at the end."""
+    """Measures how long this rank computes in a step, apart from its waits for the others.
+
+    Call `stepped` in the training thread after each step, and `close` at the end.
+    """
 
     def __init__(self, heartbeat: Heartbeat, clock: Clock) -> None:
         self._heartbeat = heartbeat

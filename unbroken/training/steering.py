@@ -56,7 +56,7 @@ class _History(Struct, frozen=True, kw_only=True):
 
 
 class Steering:
-    """Steers one generation.
+    """Asks the advisor how often to save and to verify, for one generation.
 
     The loop only appends to `timings` and calls `take`, neither of which can block.
 

@@ -62,7 +62,10 @@ Reply = TypeVar("Reply", Held, Given)
 
 
 class NodeRescue:
-    """Only the event loop uses it. It never blocks: a rescue is a generator that `turn` resumes."""
+    """Collects one node's snapshot from its live ranks after a failure.
+
+    Only the event loop uses it. It never blocks: a rescue is a generator that `turn` resumes.
+    """
 
     def __init__(
         self,

@@ -60,7 +60,10 @@ class Record(NamedTuple):
 
 
 class RecordFile:
-    """Owns `fd`. One process writes, and any may read."""
+    """The memory file with one rank's newest step record.
+
+    Owns `fd`. One process writes, and any may read.
+    """
 
     def __init__(self, fd: int) -> None:
         self.fd = fd

@@ -86,7 +86,7 @@ class Slack(Service):
 
 
 class Discord(Service):
-    """A channel's webhook."""
+    """The webhook of a Discord channel."""
 
     name = "Discord"
     address = r"(\w+\.)?discord(app)?\.com/api/(v\d+/)?webhooks/"

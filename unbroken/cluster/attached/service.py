@@ -42,7 +42,7 @@ from unbroken.worker.job_files.versions import SMALL_BYTES, VersionStore, spare_
 from unbroken.worker.record.storage import FOLDER
 
 SCRATCH_PREFIX = "unbroken-run-"
-"""Of a launcher's private folder."""
+"""Begins the name of a launcher's private folder."""
 
 CUT_SHORT = (
     "the run in {directory} was not opened, although its program was interrupted after that "

@@ -190,7 +190,7 @@ class Command(Struct, frozen=True, kw_only=True):
 
     @property
     def sockets(self) -> dict[int, str]:
-        """Those of the launchers that have not reported their end, by pid."""
+        """The sockets of the launchers that have not reported their end, by pid."""
         return {pid: one.socket for pid, one in self.members.items() if one.socket is not None}
 
     @property

@@ -35,7 +35,7 @@ from unbroken.health.verdicts import FILE_NAME, NodeVerdict
 
 POLL_S = 2.0
 POLLS_PER_S = 1000
-"""Of all launchers together, each with a few file operations.
+"""The limit for all launchers together. Each poll takes a few file operations.
 
 A preemption notice is still read every `POLL_S`.
 """
@@ -60,7 +60,9 @@ class Standing(NamedTuple):
 
 
 class Drainer:
-    """Call `tick` every few seconds, or `run` in a thread.
+    """Passes a request to drain this node to the leader, as before maintenance or a preemption.
+
+    Call `tick` every few seconds, or `run` in a thread.
 
     Args:
         options: The health settings.

@@ -69,7 +69,9 @@ _DEVICE_ERROR = re.compile(
 
 
 class NodeMonitor:
-    """Call `tick` every `tick_s` seconds.
+    """Samples one node's hardware and ranks, and publishes its health report.
+
+    Call `tick` every `tick_s` seconds.
 
     `root` is the directory that contains `dev`, `proc` and `sys`.
 

@@ -30,7 +30,7 @@ NO_RUN_WARNING = (
 
 
 class Announcer:
-    """One launcher's reports.
+    """Reports one launcher's restarts, recoveries and changes of membership.
 
     Attributes:
         excluded: The moves whose parts are out of the job, as last heard.

@@ -25,7 +25,9 @@ STORAGE_TIMEOUT_S = 10.0
 
 
 class Bulletin:
-    """Call `post` on one launcher of the job.
+    """Writes the job's state to the run folder and the webhook, from a thread.
+
+    Call `post` on one launcher of the job.
 
     Args:
         location: Returns the run's folder or bucket, or "" while there is none.

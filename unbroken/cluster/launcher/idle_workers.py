@@ -30,7 +30,9 @@ BUSY_SHARE = 0.03
 
 
 class IdleWorkers:
-    """Publishes the node's `idleness`. It costs nothing while the workers train.
+    """Detects a hang outside the training loop, such as a set-up that waits for a download forever.
+
+    Publishes the node's `idleness`. It costs nothing while the workers train.
 
     Attributes:
         hang: The diagnosis with which it has ended the present workers.
@@ -87,7 +89,11 @@ class IdleWorkers:
             self._meeting.publish(idleness=idleness)
 
     def _can_watch(self) -> bool:
-        """A launcher inside the command watches its workers itself."""
+        """Return True if no worker is in its loop, where the agent's watchdog takes over.
+
+        The leader must hear from all nodes to find a standstill, and the script may have turned
+        hang detection off. A launcher inside the command watches its workers itself.
+        """
         links = self._pool.links
         if (
             not self._knows_all_nodes

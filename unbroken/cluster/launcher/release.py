@@ -19,7 +19,8 @@ KNOWN_FAULT_S = 30.0
 
 
 class Release:
-    """One wait. Its time counts against no device and no node.
+    """The wait between stopping a node's workers and starting new ones, until the driver has freed
+    their device memory. Its time counts against no device and no node.
 
     Attributes:
         failure: What has stopped the workers. Only a process that outlasts the wait changes it.

@@ -33,7 +33,9 @@ MAX_BYTES = 64 << 20
 
 
 class SharedImports:
-    """Call `offer` periodically while this node has workers, and `take` while it waits as a spare.
+    """The list of libraries that the job's workers import, from which a spare preloads them.
+
+    Call `offer` periodically while this node has workers, and `take` while it waits as a spare.
 
     Both are best effort.
     """

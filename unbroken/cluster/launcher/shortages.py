@@ -23,7 +23,9 @@ GIVEN_BACK = (
 
 
 class Shortages:
-    """All nodes act alike, because they have the same needs and would otherwise fail one after the
+    """Gives up memory or disk space of ours after the job has run out of it.
+
+    All nodes act alike, because they have the same needs and would otherwise fail one after the
     other.
     """
 

@@ -33,7 +33,7 @@ class Interrupted(BaseException):
 
 
 class SignalInbox:
-    """Queues signals.
+    """A queue of the stop signals that the launcher has received, with a descriptor to poll.
 
     `fd` is readable while any are pending. Use it only in the main thread of a process that owns
     its signals.

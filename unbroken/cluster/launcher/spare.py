@@ -19,8 +19,10 @@ from unbroken.core.ports import Clock
 
 
 class Spare:
-    """Call `wait` periodically while the job runs without this node, and `started` once the node
-    has workers.
+    """Keeps a node without ranks ready to replace a lost one.
+
+    Call `wait` periodically while the job runs without this node, and `started` once the node has
+    workers.
 
     Attributes:
         has_released: The agent of the node's former ranks has been told to exit. A connection to it

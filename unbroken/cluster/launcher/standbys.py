@@ -24,7 +24,7 @@ from unbroken.core.host.usage import peak_private_bytes
 from unbroken.core.options.settings import early_option
 
 MIN_FREE_SHARE = 0.15
-"""Of the host memory that was available at the launch.
+"""The share of the launch's available host memory that must stay free.
 
 Standbys give way before the snapshots have to.
 """
@@ -34,7 +34,9 @@ MIN_FREE_DEVICE_SHARE = 0.1
 
 
 class StandbyKeeper:
-    """Publishes the node's `standbys` and `wants_standbys`.
+    """Starts and ends this node's hot standbys, which have run the script's set-up in advance.
+
+    Publishes the node's `standbys` and `wants_standbys`.
 
     Without `--standby`, it has work only while the leader prepares a planned change.
     """

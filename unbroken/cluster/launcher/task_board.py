@@ -25,7 +25,7 @@ from unbroken.core.ports import Clock
 
 POLL_S = 0.1
 MAX_POLLS_PER_S = 2000
-"""Of all tasks together."""
+"""The limit for all tasks together."""
 
 MAX_ANSWER_BYTES = 1 << 20
 _INFORMED = "informed"

@@ -13,7 +13,7 @@ from unbroken.core.host.hosts import Timeouts
 from unbroken.store.logs.register import Register
 
 MAX_READ = 32
-"""Of more silent launchers, so many are read. The others are alive if all of those are."""
+"""The most beacons of silent launchers to read. If all those are alive, so are the others."""
 
 
 class Beacons:

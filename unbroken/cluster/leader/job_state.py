@@ -378,7 +378,7 @@ def pair_of(index: int, num_nodes: int) -> range:
 
 
 class JobState(Struct, frozen=True, kw_only=True):
-    """What the leader publishes.
+    """The leader's view of the job and its orders, which every launcher reads.
 
     Attributes:
         phase: "resizing" stops the workers at a step boundary, and "stopping" at once. "replacing"

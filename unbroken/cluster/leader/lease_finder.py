@@ -15,7 +15,9 @@ from unbroken.store.tiers.choose import tier_at
 
 
 class LeaseFinder:
-    """Uses `--rdzv-conf lease`, or else the attached folder, or else the job's first run.
+    """Finds the folder with the leader's lease.
+
+    Uses `--rdzv-conf lease`, or else the attached folder, or else the job's first run.
 
     Args:
         endpoint: Has the register that the user has named, if any.

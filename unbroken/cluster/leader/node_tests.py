@@ -43,7 +43,9 @@ def has_unknown_place(failure: Failure, *, is_alone: bool) -> bool:
 
 
 class NodeTests:
-    """A series of tests. Call `update` until it returns None.
+    """The rounds of pairwise tests that single out a bad node.
+
+    Call `update` until it returns None.
 
     Args:
         name: Unique in the job.

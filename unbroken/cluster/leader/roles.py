@@ -36,7 +36,7 @@ from unbroken.worker.restarting import StoreThread
 
 POLL_S = 0.05
 MAX_POLLS_PER_S = 4000
-"""Of all launchers together. Larger jobs poll less often, down to once per heartbeat."""
+"""The limit for all launchers together. Larger jobs poll less often, down to once per heartbeat."""
 
 ROUND_TRIP_S = 0.01
 """Within a data centre, with room to spare."""

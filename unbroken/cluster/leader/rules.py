@@ -8,7 +8,7 @@ from unbroken.core.host.hosts import Timeouts
 
 BEAT_S = 0.5
 MAX_BEATS_PER_S = 8000
-"""Of all launchers together."""
+"""The limit for all launchers together."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -43,6 +43,8 @@ def copy_window_size(terminal: int) -> None:
 
 
 class _Channel:
+    """One worker's output, and its recent end."""
+
     def __init__(self, fd: int) -> None:
         os.set_blocking(fd, False)
         self.fd = fd

@@ -90,7 +90,7 @@ class Setup:
 
 
 class Process:
-    """A worker.
+    """One worker's process, which the pool can signal and wait for.
 
     It is reaped only after its group has been killed, so that neither id can be reused before that.
 

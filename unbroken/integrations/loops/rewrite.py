@@ -65,7 +65,8 @@ def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
 
 
 class _Rewriter(ast.NodeTransformer):
-    """Makes the changes listed above, at the places that the analysis of `source` has found.
+    """Inserts the hooks into one file's syntax tree, at the places that the analysis of `source`
+    has found.
 
     The analysis has its own copy of the tree, so nodes are matched by their place in the text.
     """

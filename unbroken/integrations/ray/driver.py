@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 DRIVER = "RAY_UNBROKEN_DRIVER"
-"""Has the `Driver`, in the workers of a standing cluster."""
+"""The environment variable through which the workers of a standing cluster get the `Driver`."""
 
 
 class Driver(Struct, frozen=True):

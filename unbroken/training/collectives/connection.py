@@ -93,7 +93,7 @@ class Connection:
 
 
 class MonitoredConnection(Connection):
-    """A connection between accelerators.
+    """A connection between accelerators, such as an NCCL group.
 
     Background threads abort it after an error or a peer's abort.
     """

@@ -72,7 +72,10 @@ def from_first_rank(exchange: Exchange, values: list[torch.Tensor]) -> list[torc
 
 
 class LiveBuffers:
-    """Cost: two walks over the modules per step, and one copy of the buffers per step and per unit.
+    """A model's buffers, such as BatchNorm's statistics, with their values at the beginning of the
+    step.
+
+    Cost: two walks over the modules per step, and one copy of the buffers per step and per unit.
 
     Attributes:
         floats: The floating-point buffers, each once.

@@ -1,6 +1,9 @@
 """Find the state that differs between ranks on purpose, so that each rank saves its own.
 
-See `state.per_rank` for the stored form.
+A script may give each rank its own classifier shard, or keep its own BatchNorm statistics.
+If only rank 0's copy were saved, a restart would overwrite the others with it. The pieces are
+sorted into *groups* (`groups.py`), and a group is saved per rank once its copies have differed.
+`state.per_rank` has the stored form.
 
 State that nothing is known to keep equal is saved once for as long as it is equal. The ranks
 compare it at the start, after the first step of an external loop, and before a snapshot that they
@@ -110,7 +113,8 @@ class Differences:
         self._distrust = _LEVELS[max(exchange.share(_LEVELS.index(distrust), int))]
 
     def distrust(self, level: Distrust) -> bool:
-        """Stop taking this state for replicated.
+        """Compare the optimizer's state, or all state, although a wrapper such as DDP should keep
+        it equal.
 
         Call on all ranks. Returns False if that changes nothing.
         """
@@ -247,9 +251,11 @@ class Differences:
         return member.is_replicated and self._distrust not in ("all", member.content)
 
     def _terms(self, found: Mapping[Piece, bytes]) -> dict[str, int]:
-        """Return a term for each group.
+        """Return this rank's term for each group. The terms of all ranks cancel unless the group
+        differs.
 
-        The first copy of a piece counts against all others, so equal copies cancel.
+        With three replicas whose hashes are a, b and c, the ranks contribute -2a, b and c. One
+        all-reduce then gives 0 if the replicas are equal, and no rank needs the others' hashes.
         """
         constants, summands = self._summands(list(found))
         terms = dict(constants)

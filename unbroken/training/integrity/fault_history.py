@@ -62,7 +62,9 @@ class FaultRecord(Struct, frozen=True, kw_only=True):
 
 
 class FaultHistory:
-    """Owns a run's `FaultRecord`. All ranks make the same calls, so their records stay equal.
+    """The count of each device's corruptions, which outlives restarts.
+
+    Owns a run's `FaultRecord`. All ranks make the same calls, so their records stay equal.
 
     A change is only in memory until `save`.
 

@@ -1,6 +1,11 @@
 """Connect a run to the launch record of its process (`worker/record`).
 
-Without a record, nothing happens.
+The session calls these functions when its run opens, reaches a boundary and closes. They tell
+`worker/job_files`, so that a restart can cut the job's logs back to the resumed step. A process
+without a launcher has no record, and then they do nothing.
+
+Each call goes through `record.call`, which turns the file hooks off meanwhile, and keeps an error
+of ours from the job.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from unbroken.worker.job_files.undo import SavedFiles
 from unbroken.worker.record.current import launch_record
 
 _kept: KeeperClient | None = None
-"""Of the training in progress."""
+"""The launcher's file backup for the current training, or None."""
 
 
 def end_set_up() -> None:

@@ -20,7 +20,10 @@ from unbroken.training.session.session import Session
 
 
 class BestWeights:
-    """Call the methods on all ranks, after the last step is durable."""
+    """Finds the checkpoint with the best metric, and loads its weights into the live model.
+
+    Call the methods on all ranks, after the last step is durable.
+    """
 
     def __init__(self, session: Session) -> None:
         self._settings = session.context.settings

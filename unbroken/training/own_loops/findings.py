@@ -9,7 +9,7 @@ from unbroken.training.session.session import Session
 
 
 class ResumeFindings:
-    """The findings about one resume.
+    """The evidence against one resume, such as a value that could not be restored.
 
     Any rank may `add` one at any time. As soon as the run is open, one that the user has not
     allowed stops the job. Rank 0 logs its others at once. At the end of the first step it also logs

@@ -24,7 +24,9 @@ from unbroken.training.session.session import Session
 
 
 class OperatorCheck:
-    """All ranks make the same calls, except for `begin` and `stop`.
+    """Recomputes the operators of some steps, to find a device that computes wrongly.
+
+    All ranks make the same calls, except for `begin` and `stop`.
 
     A checked step costs one more small collective.
 

@@ -44,7 +44,9 @@ devices are suspected.
 
 
 class OwnAnomalies:
-    """All ranks make the same calls and reach the same decisions, except in `found_alone`.
+    """Rolls an external loop back after a NaN, a spike or a divergence, as its rules say.
+
+    All ranks make the same calls and reach the same decisions, except in `found_alone`.
 
     Args:
         abandon: Makes sure that nothing of the live state is saved any more.

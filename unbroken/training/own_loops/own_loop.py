@@ -264,7 +264,7 @@ class OwnLoop:
 
     @property
     def loss(self) -> float:
-        """That of the last step, or NaN."""
+        """The loss of the last step, or NaN."""
         return self.reports.loss
 
     @property

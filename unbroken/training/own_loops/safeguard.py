@@ -29,7 +29,8 @@ Owner = TypeVar("Owner", bound="HasSafeguard")
 
 
 class Safeguard(OptionalPart):
-    """All that unbroken does between an external loop's restore and its end.
+    """Wraps all that unbroken does between an external loop's restore and its end, and turns it off
+    after an error of ours.
 
     Args:
         session: An open session.

@@ -144,7 +144,9 @@ def judge_repeat(
 
 
 class SpikeWatch:
-    """All ranks make the same calls and reach the same decisions.
+    """Reports a sudden rise of the loss or the gradient norm, and has a suspect step repeated.
+
+    All ranks make the same calls and reach the same decisions.
 
     Only a step with a spike costs collectives.
     """

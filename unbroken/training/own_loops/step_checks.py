@@ -40,7 +40,9 @@ from unbroken.training.session.session import Session
 
 
 class StepChecks:
-    """All ranks make the same calls, except for `before_forward` and `suspend`.
+    """Runs the checks of an external loop's step in their order.
+
+    All ranks make the same calls, except for `before_forward` and `suspend`.
 
     Args:
         abandon: Makes sure that nothing of the live state is saved any more.

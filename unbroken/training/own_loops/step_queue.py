@@ -42,7 +42,9 @@ OVERDUE_S = 2 * MAX_QUIET_S
 
 
 class StepQueue:
-    """All ranks call `record`, `keep` and `catch_up` for the same steps.
+    """The steps that a rank has finished since the last meeting, on their way into the journal.
+
+    All ranks call `record`, `keep` and `catch_up` for the same steps.
 
     Attributes:
         flags: Those of all ranks, for the last step's boundary.
@@ -76,7 +78,7 @@ class StepQueue:
 
     @property
     def loss(self) -> float:
-        """That of the last step, or NaN. Without `sends_each_step`, that of the last meeting."""
+        """The loss of the last step, or NaN. Without `sends_each_step`, the last meeting's."""
         read = self.quiet[-1].read if self.quiet else None
         if read is None:
             return self._loss

@@ -39,10 +39,10 @@ class RankReader:
     Attributes:
         shares: Its boxes of sharded tensors.
         wants: Selects its logical pieces if the ranks hold different ones, as pipeline stages do.
-        substitute: See `read_state`.
+        substitute: Decides what to keep of each restored piece.
         commit: The planned checkpoint, if it is known without reading the log.
         replicas: The ranks with which the first read from storage is shared.
-        verifies_first: See `from_own_slot`.
+        verifies_first: Verify large tensors before they are loaded, instead of afterwards.
     """
 
     link: AgentClient

@@ -174,7 +174,7 @@ class Replicas:
 
 
 class _Rounds:
-    """The exchange within one group.
+    """The rounds in which one group of replicas reads a checkpoint and broadcasts its parts.
 
     `error` is what a read or `take` raised here, other than Damaged.
     """

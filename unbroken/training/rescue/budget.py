@@ -48,7 +48,7 @@ It cannot be timed, because it includes the wait for the device and the slowest 
 
 
 class Budget:
-    """A token bucket.
+    """The time that a rank may spend on step records, as a token bucket that each step fills.
 
     Once it is empty it fills up completely, because records are useful only in steps in which all
     ranks make one.

@@ -24,7 +24,9 @@ AUDIT_SHARE = 0.0005
 
 
 class Recorder:
-    """Lives for one generation. The caller excludes the threads from each other.
+    """Writes a rank's step record at each boundary that can afford one.
+
+    Lives for one generation. The caller excludes the threads from each other.
 
     Attributes:
         boundary: The last boundary, until the state is changed.

@@ -57,7 +57,9 @@ class Entries(Struct, frozen=True):
 
 
 class CompileCaches:
-    """One process's side."""
+    """Stores one process's compiled kernels in the run folder, and loads those of earlier
+    processes.
+    """
 
     def __init__(self, directory: str, clock: Clock) -> None:
         self._due_s = 0.0

@@ -63,7 +63,7 @@ def _not_stored(why: str) -> GaveUp:
 
 
 class Ending:
-    """What follows the last boundary. The other ranks may not be closing."""
+    """Saves a run's last step, and waits until it is durable. Other ranks may not be closing."""
 
     def __init__(
         self,

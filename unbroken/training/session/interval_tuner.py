@@ -67,7 +67,9 @@ def first_interval(settings: RunSettings, memory: MemoryPlan, num_nodes: int) ->
 
 
 class IntervalTuner:
-    """Owns the checkpoint schedule, and writes each change of its interval to `journal`.
+    """Chooses the time between two checkpoints.
+
+    Owns the checkpoint schedule, and writes each change of its interval to `journal`.
 
     Attributes:
         timings: The measurements that it decides from.

@@ -18,7 +18,7 @@ from unbroken.worker.standby.parking import parking
 
 PERIOD_S = 5.0
 MIN_CHANGE = 0.01
-"""Of the device's size. A report waits for the launcher, so smaller changes are left out."""
+"""As a share of the device's memory. A smaller change is not worth a wait for the launcher."""
 
 
 def report_set_up() -> None:

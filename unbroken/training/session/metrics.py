@@ -49,8 +49,10 @@ class Fetched:
 
 
 class Metrics:
-    """Unsent metrics, by step: those of the step just completed, and of the one before if its
-    values are still being copied.
+    """The values of `run.log` that are not in the journal yet.
+
+    Unsent metrics, by step: those of the step just completed, and of the one before if its values
+    are still being copied.
     """
 
     def __init__(self, *, warns: bool = True) -> None:

@@ -8,7 +8,8 @@ from unbroken.training.settings import RunSettings
 
 
 class Reduction:
-    """That of an external loop, which does both itself, so any mesh will do.
+    """How the ranks divide a step and reduce its gradients. This base class stands for an external
+    loop, which does both itself, so any mesh will do.
 
     `Run` has a subclass.
     """

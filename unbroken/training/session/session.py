@@ -153,7 +153,7 @@ class Session:
 
     @property
     def journal(self) -> StepJournal:
-        """That of the generation in progress."""
+        """The journal of the current generation."""
         return self.checkpointer.journal
 
     @property

@@ -56,7 +56,7 @@ NOT_CHECKED = (
 
 
 class StepJournal:
-    """Owns the generation's journal and its metrics.
+    """Writes one generation's steps, events and metrics to the journal.
 
     Under a policy that continues, the survivors of a loss are *detached*: their generation has
     ended, and they keep their records in memory. They open a new one when a snapshot is due or

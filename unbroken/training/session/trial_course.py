@@ -28,7 +28,10 @@ NUM_EACH = 3
 
 
 class TrialCourse:
-    """All ranks make the same calls, and get the same answers."""
+    """Decides at which steps one trial of `unbroken check` saves and ends.
+
+    All ranks make the same calls, and get the same answers.
+    """
 
     def __init__(self, trial: Trial, clock: Clock) -> None:
         self._trial = trial

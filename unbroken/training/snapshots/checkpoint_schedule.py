@@ -56,7 +56,9 @@ class CheckpointSchedule:
         self.is_behind = self.is_overdue = True
 
     def failed(self) -> None:
-        """Pause an interval in seconds, which would otherwise be due again at each step."""
+        """Delay the next checkpoint after a failed one. A time-based interval would otherwise retry
+        at every step.
+        """
         self._retry_s = self._clock.monotonic() + min(RETRY_S, self.interval.seconds or 0.0)
 
     def catch_up(self, due: bool, has_room: bool) -> bool:

@@ -56,7 +56,7 @@ class RankMemory(Struct, frozen=True, kw_only=True):
 
 
 class MemoryPlan(Struct, frozen=True, kw_only=True):
-    """Where a node's slots go.
+    """How much memory a node's snapshots take, and which of their slots are on disk.
 
     A slot on disk is a mapped file, whose pages the kernel writes out when memory is short.
 

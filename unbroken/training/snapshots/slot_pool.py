@@ -29,7 +29,19 @@ _POLL_S = 0.002
 
 
 class SlotPool:
-    """Uses no collectives. Only `publish` is called outside the training thread.
+    """The shared-memory buffers (slots) into which one rank copies its snapshots.
+
+    Call `claim` for a slot to overwrite, fill it, and call `publish`. A slot is not claimed while
+    its snapshot must stay:
+
+        State        Its snapshot                                    May not be replaced by
+        -----------  ----------------------------------------------  ----------------------
+        outstanding  is meant for storage, and has no outcome yet    a memory snapshot
+        awaited      is outstanding, and is a milestone              any snapshot
+        needed       is outstanding, or is the newest                a memory snapshot
+        on its way   is the newest, and some node or copy lacks it   (no new one is begun)
+
+    Uses no collectives. Only `publish` may be called outside the training thread.
 
     Args:
         directory: Takes the slots that do not fit in memory.

@@ -68,7 +68,7 @@ class Pending(NamedTuple):
 
 
 class Snapshotter:
-    """Makes one copy at a time. Uses no collectives.
+    """Copies one rank's state into a slot, one snapshot at a time. Uses no collectives.
 
     Attributes:
         replicas: The ranks that share the staging with this one. By default it stages everything.

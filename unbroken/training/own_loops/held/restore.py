@@ -27,7 +27,9 @@ from unbroken.training.own_loops.held.stored_tensors import StoredTensors
 
 
 class RecordRestorer:
-    """Restores one record. Call `restore` once.
+    """Writes the values of one snapshot back into the script's objects.
+
+    Call `restore` once.
 
     Args:
         selection: Has the graph of the script's objects, as the start-up hooks have left them.

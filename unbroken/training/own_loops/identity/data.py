@@ -87,7 +87,7 @@ class Sketch(msgspec.Struct, array_like=True):
 
 
 class DataSketcher:
-    """Reads a data set once.
+    """Samples a data set once, and compares it with the samples that the run has stored.
 
     Keeps the hashes of all rows, to find the earlier samples in another order.
 

@@ -34,7 +34,7 @@ class Async(Policy):
         super().__init__(session)
         self._context = session.context
         self._membership = Membership(session.context, replica_size)
-        self._failures = (0, 0)  # a step, and how often it has failed
+        self._failed_step = self._num_failures = 0
         self._failed_s: float | None = None
 
     @property
@@ -110,10 +110,11 @@ class Async(Policy):
         return FirstAttempt(deal, finished if self._context.exchange.rank in deal.kept else None)
 
     def _count_failure(self, step: int, error: Exception) -> None:
-        self._failures = step, self._failures[1] + 1 if self._failures[0] == step else 1
+        self._num_failures = self._num_failures + 1 if self._failed_step == step else 1
+        self._failed_step = step
         # Each lost rank may fail it once.
-        if self._failures[1] >= MAX_ATTEMPTS + self._membership.world_size:
-            raise StepLost(f"step {step} has failed {self._failures[1]} times: {error}") from error
+        if self._num_failures >= MAX_ATTEMPTS + self._membership.world_size:
+            raise StepLost(f"step {step} has failed {self._num_failures} times: {error}") from error
 
     def _announce(self, joined: list[int], num_kept: int, began_s: float) -> None:
         ranks = self._membership.ranks

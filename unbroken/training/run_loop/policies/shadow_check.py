@@ -27,8 +27,11 @@ NUM_REPLAYS = 3
 
 
 class ShadowCheck:
-    """Call `begin` for each attempt at a step, `watch` and `computed` for each unit, and
-    `must_repeat` after the reduction.
+    """Compares the gradient of each unit between a rank and its shadow, which computes the same
+    unit.
+
+    Call `begin` for each attempt at a step, `watch` and `computed` for each unit, and `must_repeat`
+    after the reduction.
     """
 
     def __init__(

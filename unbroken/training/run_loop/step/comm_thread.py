@@ -20,7 +20,9 @@ T = TypeVar("T")
 
 
 class CommThread:
-    """All ranks must submit the same work in the same order.
+    """The thread that runs a rank's collectives while its backward pass goes on.
+
+    All ranks must submit the same work in the same order.
 
     After a failure, all later work fails with the same error.
 

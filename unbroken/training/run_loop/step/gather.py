@@ -29,7 +29,7 @@ class ShardSpec(NamedTuple):
 
 
 class ShardGatherer:
-    """A reusable gather plan.
+    """The plan of which rank assembles which sharded tensor. It is reused from step to step.
 
     All ranks must create it and call `ask` with the same tensors in the same order.
 
