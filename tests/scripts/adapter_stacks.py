@@ -520,7 +520,7 @@ def adapt_to_device(stack):
             # It gives torchtitan a device.
             runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))
         if "CUDA_EMULATOR_DIR" in os.environ:  # it runs no kernel of Triton
-            os.environ["TORCH_COMPILE_DISABLE"] = "1"
+            torch.compiler.set_stance("force_eager")
         sys.path.append(str(UNMODIFIED))
         # They need Triton, and a dense model never calls them.
         sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()

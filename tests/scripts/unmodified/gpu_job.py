@@ -58,6 +58,21 @@ class Net(nn.Module):
         return {"loss": nn.functional.cross_entropy(logits, labels.to(device))}
 
 
+class LowRank(nn.Module):
+    def __init__(self, base):
+        super().__init__()
+        self.base = base
+        self.down = nn.Linear(base.in_features, 2, bias=False)
+        self.up = nn.Linear(2, base.out_features, bias=False)
+
+    @property
+    def weight(self):
+        return self.base.weight
+
+    def forward(self, inputs):
+        return self.base(inputs) + self.up(self.down(inputs))
+
+
 def before_step(step):
     if is_counting:
         ctypes.CDLL(None).emulator_counts(found := (ctypes.c_int64 * 4)())
@@ -108,9 +123,9 @@ def train_with_trainer(model, rows):
 
     options = {}
     if layout == "trainer_lora":
-        import peft
-
-        model = peft.inject_adapter_in_model(peft.LoraConfig(target_modules=["0", "2"]), model)
+        model.requires_grad_(False)
+        for layers in (model.first, model.second):
+            layers[0] = LowRank(layers[0]).cuda()
     elif layout == "trainer_fsdp2":
         options = {"fsdp": True, "fsdp_config": {"version": 2, "auto_wrap_policy": "NO_WRAP"}}
     elif layout.startswith("trainer_zero"):
