@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("runtime")
 
 @pytest.fixture(params=or_skipped([kind for kind in ACCELERATORS if kind == "cuda"], "CUDA"))
 def device(request):
-    return torch.device(request.param, 0)
+    return torch.device(request.param, torch.cuda.current_device())
 
 
 def queue_sleep():
