@@ -70,7 +70,7 @@ def test_three_ranks_resume(tmp_path, gpus, layout, variables, fault):
 
 
 def test_a_survivor_whose_host_has_reached_the_update_still_rescues_the_step(tmp_path, gpus):
-    env = gpus() | {"UNBROKEN_SNAPSHOT_EVERY": "off"}
+    env = gpus() | {"UNBROKEN_SNAPSHOT_EVERY": "off", "UNBROKEN_LOSE_AT_MOST": None}
     job = assert_plain_bits(tmp_path, env, "ddp", 2, "late_kill")
     assert starts(job.run)[-1][0] == 6, job.errors
 
