@@ -93,9 +93,10 @@ class Collectives(dist.ProcessGroup):
         self._stream: torch.Stream | None = None
         self._num_collectives = 0
         self._name = ""
-        # DDP asks the group for its backend. This one has no peers and refuses device tensors, so
-        # it can hide no missing collective.
-        unused = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout)
+        # DDP asks the group for its backend, and torch 2.16 asks that for the rank and the size.
+        # This one refuses device tensors, so it can hide no missing collective.
+        own_store = dist.PrefixStore("unused", store)
+        unused = _leak(dist.ProcessGroupGloo(own_store, rank, world_size, timeout))
         self._register_backend(
             torch.device("standin"), dist.ProcessGroup.BackendType.CUSTOM, unused
         )
