@@ -19,7 +19,7 @@ def test_doctor_names_the_gpus_the_driver_and_nccl(tmp_path, gpus):
 
 
 def test_the_selftest_passes(tmp_path, gpus):
-    command = ["unbroken", "selftest", "--device", "cuda", "--small", "--job", "full"]
+    command = ["unbroken", "selftest", "--device", "cuda", "--small", "--job", "full", "--fill=2"]
     assert "passed on" in Job(tmp_path, command, env=gpus()).finish().output
 
 
