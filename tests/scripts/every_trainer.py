@@ -76,11 +76,6 @@ TRL = {
     "GMPO": ("trl.experimental.gmpo", "prompts", GROUPS | SYNCED | {"beta": 0.1}),
     "GOLD": ("trl.experimental.gold", "messages", BUFFERED),
     "IWOPD": ("trl.experimental.iw_opd", "messages", BUFFERED | {"lmbda": 1.0}),
-    "OnlineDPO": (
-        "trl.experimental.online_dpo",
-        "prompts",
-        {"max_new_tokens": 5, "max_length": 32},
-    ),
     "SDFT": ("trl.experimental.sdft", "hinted", GROUPS | AVERAGED),
     "SDPO": (
         "trl.experimental.sdpo",
