@@ -70,7 +70,7 @@ def test_a_budget_holds_across_trainings_restarts_and_launches(tmp_path, program
     assert spent == pytest.approx(first["seconds"], rel=0.3) or "torchrun" in program
     assert not first["is_over_budget"]
 
-    budget = round(2 * spent + 10)
+    budget = round(3 * spent + 20)  # for both starts, and the ten steps that a forecast needs
     job = launch(budget).finish(5)
     assert job.outcome["is_over_budget"] and job.outcome["end_signal"] is None
     assert "lasts until" in job.errors and not (ours / "done").exists()
