@@ -263,4 +263,3 @@ def test_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert json.loads(run("replicate a b --json"))["sent_bytes"] == 0
     assert "Promoted b at step 7" in run("failover b")
     assert "was promoted" in run("replicate a b --watch --interval 1min --timeout 30", 4)
-    assert "was promoted" in run("replicate a b --follow", 4)

@@ -12,6 +12,7 @@ import contextlib
 import csv
 import functools
 import io
+import itertools
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -242,8 +243,12 @@ def _earlier_events(folder: str, event_class: Any) -> LoggedValues:
     ours = [
         path for path in paths if not (path.name in made.earlier or _is_from_another_rank(path))
     ]
-    for data, _ in (record for path in ours for record in tf_records(str(path), None)):
-        event = event_class.FromString(data)
+    files = [
+        [event_class.FromString(data) for data, _ in tf_records(str(path), None)] for path in ours
+    ]
+    # A name has only the second, and then a writer's number, in which 10 sorts before 9.
+    files = sorted(filter(None, files), key=lambda events: events[0].wall_time)
+    for event in itertools.chain.from_iterable(files):
         if event.step == 0 and event.summary.value:
             logged.without_step.add(digest(event.summary.SerializeToString()))
         for value in event.summary.value:

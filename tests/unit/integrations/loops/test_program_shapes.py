@@ -5,6 +5,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from torch.utils.tensorboard.summary import scalar
 
 from tests.rigs.scripts_in_process import Script
 from unbroken.worker.attach import log_files
@@ -92,7 +93,7 @@ def test_the_repeated_start_of_an_iteration_logs_nothing(tmp_path, runtime, monk
 
     class FileWriter:
         def add_summary(self, summary, step):
-            logged.append(summary)
+            logged.append(summary.value[0].simple_value)
 
         def get_logdir(self):
             return tmp_path
@@ -100,7 +101,8 @@ def test_the_repeated_start_of_an_iteration_logs_nothing(tmp_path, runtime, monk
     log_files.patch_tensorboard(
         SimpleNamespace(FileWriter=FileWriter, event_pb2=SimpleNamespace(Event=None))
     )
-    monkeypatch.setattr("builtins.log", FileWriter().add_summary, raising=False)
+    add = FileWriter().add_summary
+    monkeypatch.setattr("builtins.log", lambda n: add(scalar("rollout", n)), raising=False)
     script = Script(
         tmp_path,
         "for rollout in range(3):\n    log(rollout)\n    for epoch in range(4):\n        "
@@ -138,9 +140,8 @@ def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time
     first = tmp_path / "ppo__1798585407"
     first.mkdir()
     (tmp_path / "ppo__1798585422").symlink_to(first)
-    event = SimpleNamespace(
-        step=3, summary=SimpleNamespace(value=[SimpleNamespace(tag="loss", simple_value=0.0)])
-    )
+    summary = SimpleNamespace(value=[SimpleNamespace(tag="loss", simple_value=0.0)])
+    event = SimpleNamespace(step=3, wall_time=0.0, summary=summary)
     monkeypatch.setattr(log_files, "tf_records", lambda *_: [(event, 0)])
     folders = iter(sorted(tmp_path.glob("ppo__*")))
     found = []
@@ -158,7 +159,7 @@ def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time
     script = Script(tmp_path, "open_log()\nfor step in range(8):\n    update(torch.randn(4, 8))")
     script.attached(fail_after=5)
     script.attached()
-    assert [logged.has("loss", 3, 0.0) for logged in found] == [False, True]
+    assert [logged.is_repeat("loss", 3, 0.0) for logged in found] == [False, True]
 
 
 EXECUTOR = """

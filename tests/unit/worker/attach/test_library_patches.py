@@ -229,7 +229,7 @@ def test_tensorboard_gets_a_set_ups_values_without_a_step_once(tmp_path, start, 
             super().add_summary(values, step)
 
     imported("torch.utils.tensorboard.writer", FileWriter=FileWriter, event_pb2=writer.event_pb2)
-    files = SimpleNamespace()
+    files = SimpleNamespace(is_replaying=False, logs=SimpleNamespace(positions={}))
     monkeypatch.setattr(log_files, "job_files", lambda: files)
     for has_run, epochs in ((False, 3), (True, 5)):
         start(has_run=has_run)

@@ -1,11 +1,16 @@
 """Which values of a restart count as logged already."""
 
 import csv
+import time
+from functools import partial
+from itertools import count
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from lightning.fabric.loggers.csv_logs import _ExperimentWriter
+from tensorboard.summary.writer import event_file_writer
 from torch.utils.tensorboard import summary, writer
 
 from tests.rigs.recorded import RecordedJob
@@ -71,9 +76,11 @@ class EventLog:
 
     def close(self):
         self._writer.close()
-        paths = sorted(Path(self._writer.get_logdir()).iterdir())
+        paths = Path(self._writer.get_logdir()).iterdir()
         records = [data for path in paths for data, _ in tf_records(str(path), None)]
-        events = map(writer.event_pb2.Event.FromString, records)
+        events = sorted(
+            map(writer.event_pb2.Event.FromString, records), key=attrgetter("wall_time")
+        )
         return [(event.step, one.simple_value) for event in events for one in event.summary.value]
 
 
@@ -85,6 +92,9 @@ def test_a_log_that_is_resumed_around_its_first_epochs_end_has_each_value_once(
     tmp_path, monkeypatch, kind, starts
 ):
     monkeypatch.chdir(tmp_path)
+    # The names of the second and third files of events are in the wrong order.
+    monkeypatch.setattr(event_file_writer._global_uid, "_value", 8)
+    monkeypatch.setattr(time, "time", partial(next, count(time.time() // 1, 1e-5)))
     job = RecordedJob(tmp_path)
     for first, last in starts:
         made = SimpleNamespace(earlier=[] if first else None, keep=bool)
