@@ -197,7 +197,7 @@ class Collectives(dist.ProcessGroup):
             print(f"the watchdog found {found}", file=sys.stderr, flush=True)
             os._exit(WATCHDOG_EXIT_CODE)
 
-    def _set_default_timeout(self, timeout: datetime.timedelta) -> None:
+    def set_timeout(self, timeout: datetime.timedelta) -> None:
         self._timeout_s = timeout.total_seconds()
 
     def _get_sequence_number_for_group(self) -> int:
