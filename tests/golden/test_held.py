@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import Subset, TensorDataset
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.journal.records import Piece
@@ -21,10 +21,12 @@ from unbroken.state.flatten import flatten, view
 from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held.held_state import HeldState
 from unbroken.training.own_loops.held.roots import Roots
+from unbroken.training.own_loops.identity.data import DataSketcher, Sketch
 from unbroken.training.own_loops.identity.job import Identity, Job, JobCheck
 
 FORMS = ("held.json", "held2.json", "held3.json")
 DATASET = "held_dataset.json"
+SELECTION = "selection.json"
 
 
 def script(token):
@@ -138,6 +140,23 @@ def test_the_same_job_has_the_identity_that_a_release_has_stored():
     assert identity().digest == text_digest(stored("job", FORMS[1]).hex())[:16]
 
 
+def selection(first):
+    rows = TensorDataset(torch.arange(12))
+    return DataSketcher(Subset(rows, range(first, 12, 3)), SystemClock())
+
+
+def write_selection():
+    text = json.dumps({"rows": msgspec.msgpack.encode(selection(0).sketch).hex()}, indent=1)
+    Path(__file__).with_name(SELECTION).write_text(text + "\n")
+
+
+def test_a_stored_selection_of_rows_is_told_from_another_one():
+    sketch = msgspec.msgpack.decode(stored("rows", SELECTION), type=Sketch)
+    assert sketch.lengths == [4, 12]
+    assert [selection(first).judge(sketch) for first in (0, 1)] == ["same", "resplit"]
+
+
 if __name__ == "__main__":
+    write_selection()
     write()
     write_dataset()

@@ -31,7 +31,7 @@ times smaller. Arrays are copied and hashed that much faster.
 """
 
 MAX_SCRIPT_BYTES = 256 << 20
-"""Up to this size, an attribute is audited, and saved once the script has changed it."""
+"""Up to this size, an attribute is audited, and saved unless it is a cache or a shard."""
 
 MAX_FILES = 64
 _FREE_AUDIT_S = 0.002
@@ -60,6 +60,7 @@ class AttributeHistory:
         no_keys: The scalars that a fetch has set to something that is no key of a dict beside them.
         independent: The containers that were saved beside a cache before the restart.
         files: For a container, some files of the fetches in which it has grown.
+        no_caches: The large data that fetches change in place, and that is no cache.
         caches: The checks of the tables that are left to the script.
         overwritten: What each was before a restore, and its content.
         at_opening: The summaries after the first fetch that opened a handle, such as a client.
@@ -83,6 +84,7 @@ class AttributeHistory:
         self.no_keys: set[str] = set()
         self.independent: set[str] = set()
         self.files: dict[str, set[str]] = {}
+        self.no_caches: set[str] = set()
         self.caches: dict[str, CacheCheck] = {}
         self.overwritten: dict[str, tuple[Any, bytes | None]] = {}
         self.at_opening: dict[str, Any] = {}

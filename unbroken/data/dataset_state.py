@@ -54,8 +54,8 @@ from unbroken.state.discovery.origins import is_library_class
 from unbroken.state.packing import SCALARS, decode, encode, fill
 
 MAX_BYTES = 1 << 20
-"""Of one attribute that fetches change, as estimated from a sample of its items. A larger one is a
-cache or a shard. For the others, see `MAX_SCRIPT_BYTES`.
+"""Of a cache, a shard or a worker's attribute, as estimated from a sample of its items. For the
+others, see `MAX_SCRIPT_BYTES`.
 """
 
 _FEW_OBJECTS = 4
@@ -222,9 +222,12 @@ class DatasetState:
         for key, owner in self._objects.items():
             self._histories[key].forget_reset(vars(owner))
 
-    def copy_attributes(self) -> Attributes:
-        """Return a cheap copy of the attributes, for a later `read`."""
-        return {key: self._copy(key) for key in self._objects}
+    def copy_attributes(self, *, is_ahead: bool) -> Attributes:
+        """Return a shallow copy of the attributes before a fetch, for a later `read`.
+
+        Large values are copied only if the fetch `is_ahead` of training: no other is repeated.
+        """
+        return {key: self._copy(key, with_large=is_ahead) for key in self._objects}
 
     def read(self, earlier: Attributes | None = None) -> bytes:
         """Return the changed attributes, or b"" if there is nothing to restore or to check.
@@ -294,6 +297,8 @@ class DatasetState:
                 _put(live, name, *history.overwritten.pop(name))
             for name, (is_replaced, data) in own.items():
                 history.changed.add(name)
+                if data is not None and len(data) > MAX_BYTES:
+                    history.no_caches.add(name)
                 is_scalar = only_scalars and data is not None and type(decode(data)) in SCALARS
                 if (key, name) not in held_back and (is_scalar or not only_scalars):
                     self._overwrite(key, name, data, is_replaced=is_replaced)
@@ -352,15 +357,18 @@ class DatasetState:
             _histories[id(owner)] = history
         return history
 
-    def _copy(self, key: str) -> dict[str, Any]:
+    def _copy(self, key: str, *, with_large: bool) -> dict[str, Any]:
         history, attributes = self._histories[key], {**vars(self._objects[key])}
         for name, value in attributes.items():
             if name in history.unsavable or type(value) in SCALARS:
                 continue
             # The next fetch may be the first to change a short container.
             is_short = isinstance(value, list | dict | set | deque) and len(value) <= _FEW_ITEMS
-            if not is_short and not (name in history.changed and self._is_small(value)):
-                continue
+            is_changing = name in history.changed or name in history.fetched
+            if not is_short and not (is_changing and self._is_small(value)):
+                is_large_state = with_large and self._is_fetched_state(key, name, value)
+                if not is_large_state:
+                    continue
             if isinstance(value, list | dict | set | deque | np.ndarray):
                 attributes[name] = copy.copy(value)
             elif isinstance(value, torch.Tensor):
@@ -373,14 +381,45 @@ class DatasetState:
     def _encode(self, key: str, name: str, value: Any) -> bytes | None:
         """Return None for an absent attribute, and for one that is `unsavable` from now on."""
         unsavable = self._histories[key].unsavable
-        if value is ABSENT or name in unsavable:
+        if value is ABSENT:
             return None
-        max_bytes = MAX_BYTES if self._is_fetched(key, name) else MAX_SCRIPT_BYTES
+        is_state = not self._is_small(value) and self._is_fetched_state(key, name, value)
+        if name in unsavable:
+            return None
+        is_limited = self._is_fetched(key, name) and not is_state
+        max_bytes = MAX_BYTES if is_limited else MAX_SCRIPT_BYTES
         data = encode(value) if self._is_small(value, max_bytes) else None
         # The estimate misses a few large entries among many empty ones.
         if data is None or len(data) > 4 * max_bytes:
             unsavable.add(name)
         return data
+
+    def _is_fetched_state(self, key: str, name: str, value: Any) -> bool:
+        """Return True for large data that fetches change and a restart's would not bring back.
+
+        Examples are a vocabulary and an array of visits. A stream is read again instead.
+        """
+        history = self._histories[key]
+        if self._fetches is not Fetches.HERE or self._is_stream or name not in history.fetched:
+            return False
+        if _is_loaded(history, name) or not is_data(value):
+            return False
+        if name not in history.no_caches:
+            check = history.caches.get(name) or self._test_cache(history, name, value)
+            if check is not None and not check.has_failed:
+                return False
+            history.no_caches.add(name)
+            history.unsavable.discard(name)
+        return True
+
+    def _test_cache(self, history: AttributeHistory, name: str, value: Any) -> CacheCheck | None:
+        """Bring a table's check up to date. Returns None for a value that cannot be a cache."""
+        is_filled = isinstance(value, list) and (name in history.slots or history.growths[name])
+        if not isinstance(value, dict) and not is_filled and name not in history.caches:
+            return None
+        check = history.caches.setdefault(name, CacheCheck())
+        check.update(value if is_collection(value) else {}, is_brief=self._is_worker)
+        return check
 
     def _is_fetched(self, key: str, name: str) -> bool:
         return self._fetches is not Fetches.HERE or name in self._histories[key].fetched
@@ -441,12 +480,8 @@ class DatasetState:
             return _Outcome.NAMED if is_named else _Outcome.LEFT
         if _is_loaded(history, name) or (self._is_stream and name in history.evicting):
             return _Outcome.LEFT
-        is_filled = isinstance(value, list) and (name in history.slots or history.growths[name])
-        if not isinstance(value, dict) and not is_filled and name not in history.caches:
-            return _Outcome.NAMED
-        check = history.caches.setdefault(name, CacheCheck())
-        check.update(value if is_collection(value) else {}, is_brief=self._is_worker)
-        return _Outcome.NAMED if check.has_failed else _Outcome.CACHE
+        check = self._test_cache(history, name, value)
+        return _Outcome.NAMED if check is None or check.has_failed else _Outcome.CACHE
 
     def _check_caches(self, key: str) -> None:
         live, caches = vars(self._objects[key]), self._histories[key].caches

@@ -298,7 +298,9 @@ class PositionedBatches(BatchSampler):
         # This batch may be fetched ahead of training, and a replay then draws it again from here.
         trace["latest"] = self._order.read_generators()
         if self._order.dataset.has_objects:
-            self._dataset_before = self._order.dataset.copy_attributes()
+            self._dataset_before = self._order.dataset.copy_attributes(
+                is_ahead=self.records_fetches
+            )
 
         # Another iteration may have shuffled the very list that this one reads.
         if self._is_disturbed:

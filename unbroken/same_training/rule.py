@@ -53,7 +53,7 @@ class Kind(enum.IntEnum):
     HYPERPARAMETER = 2
     """Or samples that were removed from the data, or added to it."""
     JOB = 3
-    """The initial weights, or the data of a job on another number of ranks."""
+    """The initial weights, or a rank's share of the data on another number of ranks."""
     SPLIT = 4
     """Other rows of the same data, among which are probably those that were held out."""
     DATA = 5

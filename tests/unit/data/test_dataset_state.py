@@ -492,6 +492,26 @@ class CountsEpochsForALargeOrder(ResamplesForEachEpoch):
         self.order = np.arange(dataset_state.MAX_BYTES) + 100 * self.stage
 
 
+class CountsVisits(Rows):
+    def __init__(self):
+        self.visits = np.zeros((SIZE, dataset_state.MAX_BYTES // 16))
+
+    def __getitem__(self, index):
+        self.visits[index] += 1
+        return index + 100 * int(self.visits[:, 0].sum())
+
+
+@FETCHES
+@pytest.mark.parametrize("kind", [LargeVocabulary, SkipsWhatItHasSeen, CountsVisits])
+def test_what_fetches_change_is_saved_at_any_size_unless_it_is_a_cache(kind, fetch):
+    assert set(resumes(kind, fetch, [2, 3, BATCHES, BATCHES + 1])) == {(True, "")}
+
+
+def test_a_table_is_saved_once_it_has_shown_that_it_is_no_cache():
+    steps = range(2 * BATCHES, 2 * BATCHES + 3)
+    assert set(resumes(KeepsEachRowsHistory, iter, steps)) == {(True, "")}
+
+
 @pytest.mark.parametrize(
     ("kind", "step", "name"),
     [

@@ -80,10 +80,19 @@ class NamedState:
     def restore(self, saved: Mapping[str, Any]) -> Finding | None:
         """Call after all code that a restart repeats. Returns what is incomplete, if anything."""
         places = self._places()
-        missing: list[str] = []
-        for name, content in saved.items():
-            is_restored = name in places and self._put(places[name], content)
-            missing += content["unsaved"] if is_restored else [name]
+        lost = [
+            name
+            for name, content in saved.items()
+            if name in places and not self._put(places[name], content)
+        ]
+        if lost:
+            return Finding.lost(f"{', '.join(lost)} could not be restored")
+        # These are live things, and values that the option no longer names.
+        missing = [
+            path
+            for name, content in saved.items()
+            for path in (content["unsaved"] if name in places else [name])
+        ]
         if missing:
             return Finding.suspected(f"{', '.join(missing)} could not be restored")
         if saved and any(map(_moves_buckets_of_hook, self._wrappers.values())):

@@ -1,8 +1,10 @@
 """An error that only a restore brings is doubted, and `variables` overrides what is restored."""
 
+import colorsys
 import gzip
 import os
 import zipfile
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -74,6 +76,16 @@ def test_a_setting_saves_what_is_not_found(tmp_path, monkeypatch, capsys, name):
     script.attached(fail_after=8)
     assert script.attached() == script.plain()
     assert "WARNING" not in capsys.readouterr().err
+
+
+def test_a_named_value_that_a_restart_cannot_restore_stops_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("UNBROKEN_VARIABLES", "colorsys.tally.total")
+    monkeypatch.setattr(colorsys, "tally", SimpleNamespace(total=0), raising=False)
+    loop = "import colorsys\nfor step in range(12):\n    update(torch.randn(4, 8))"
+    script = Script(tmp_path, f"{loop}\n    colorsys.tally.total += 1")
+    script.attached(fail_after=8)
+    colorsys.tally = None
+    assert "colorsys.tally.total could not be restored" in script.refusal()
 
 
 def test_a_name_that_the_job_lacks_is_reported(tmp_path, monkeypatch, capsys):

@@ -21,11 +21,13 @@ from torch import nn
 
 from tests.scripts import token_holders
 from tests.scripts.state_kinds import KINDS
+from unbroken.core.options.permissions import Permission
 from unbroken.core.ports import SystemClock
 from unbroken.state.discovery import decoder, graph
 from unbroken.state.flatten import view
 from unbroken.state.parts import Parts
 from unbroken.training.own_loops.held import held_state
+from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.record import decode_record
 from unbroken.training.own_loops.held.roots import Roots
 
@@ -53,7 +55,7 @@ class Process:
     `build` gets the model and the callback, and returns the holder of the state.
     """
 
-    def __init__(self, build, snapshot=None, start_hook=lambda holder: None):
+    def __init__(self, build, snapshot=None, start_hook=lambda holder: None, is_resharded=False):
         torch.manual_seed(0)
         self.model, callback = Model(), Callback()
         self.holder = build(self.model, callback)
@@ -65,7 +67,7 @@ class Process:
         )
         if snapshot:
             self.held.restore(snapshot[0])
-            self.held.resume(snapshot[1], is_resharded=False, is_from_older=False)
+            self.held.resume(snapshot[1], is_resharded=is_resharded, is_from_older=False)
         start_hook(self.holder)
         self.held.begin()
 
@@ -425,3 +427,18 @@ def test_a_cache_in_a_librarys_layer_is_named_and_its_offsets_are_left_with_it()
     process.holder(torch.tensor([1]))
     process.holder.table = torch.ones(2)
     assert Process(build_own, process.snapshot()).holder.offsets is None
+
+
+@pytest.mark.parametrize("is_resharded", [False, True])
+def test_a_shard_that_fits_no_other_number_of_ranks_is_a_known_loss(monkeypatch, is_resharded):
+    def build(model, callback):
+        callback.average = torch.zeros(4)
+        return callback
+
+    monkeypatch.setattr(HeldGraph, "is_shard", lambda graph, path: path == "Callback.average")
+    first = Process(build)
+    first.holder.average += 1
+    second = Process(build, first.snapshot(), is_resharded=is_resharded)
+    assert [(one.reason, one.needs) for one in second.held.mismatch] == (
+        [("Callback.average could not be restored", Permission.LOST)] if is_resharded else []
+    )

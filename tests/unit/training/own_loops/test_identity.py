@@ -250,3 +250,25 @@ def test_a_filter_of_a_table_amends_it_and_a_split_after_that_is_another_one():
     assert sketcher(split(without)).judge_other_length(sketcher(split(table)).sketch) == "resplit"
     later = split(table).select(range(1, 140))
     assert sketcher(later).judge_other_length(sketcher(split(table)).sketch) == "amended"
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "needed"),
+    [
+        (fold(3), fold(3), set()),
+        (fold(3), fold(4), {Permission.SPLIT}),
+        (tokens(), tokens()[::-1], {Permission.DATA}),
+        (tokens(), tokens(1), {Permission.DATA}),
+        (Subset(tokens(), range(0, 200, 4)), Subset(tokens(), range(0, 200, 2)), set()),
+    ],
+)
+def test_on_other_ranks_only_a_ranks_own_share_of_the_rows_may_differ(before, now, needed):
+    def check(data):
+        return job.JobCheck(
+            job.Job(data), "run", list, SystemClock(), continues=False, has_loaded=False
+        )
+
+    alone = SimpleNamespace(rank=0, share=lambda value, kind: [value])
+    change = SplitChange({"world_size": 4}, {"world_size": 2})
+    differences = check(now).compare(check(before).stored, 3, change, alone)
+    assert lacking(Progress.UNFINISHED, differences, Start(reason=StartReason.RESTART)) == needed

@@ -358,6 +358,9 @@ class HeldState:
         differing = [*restorer.differing, *audited.lost]
         # After a resize, the record describes another rank's share.
         lost = [*self._record.lost_data, *(() if self._is_resharded else differing)]
+        # With a divider, even a running loss is stored for each rank.
+        if self._is_resharded and self._parts.divider is None:
+            lost += sorted(self._stored.per_rank)
         if lost := [path for path in lost if not self._variables.leaves(path)]:
             self.mismatch.append(messages.lost(lost))
         missing = [path for path in (*missing, *differing, *audited.doubtful) if path not in lost]

@@ -46,12 +46,13 @@ class StoredTensors:
 
     Attributes:
         by_name: The lists of tensors, by their stored names. They are references, not copies.
+        per_rank: The names of the lists that fit no other number of ranks.
     """
 
     def __init__(self, reshardable: Container[str]) -> None:
         self.by_name: dict[str, list[torch.Tensor]] = {}
         self._reshardable = reshardable
-        self._per_rank: set[str] = set()
+        self.per_rank: set[str] = set()
 
     # -- saving ------------------------------------------------------------------------------------
 
@@ -61,7 +62,7 @@ class StoredTensors:
             path: self._tensors_to_store(path, graph.tensors[path], local)
             for path, local in written.items()
         }
-        self._per_rank = {
+        self.per_rank = {
             path
             for path, stored in self.by_name.items()
             if graph.is_shard(path) and not sharded.is_distributed(stored[0])
@@ -85,7 +86,7 @@ class StoredTensors:
                 if is_shard:
                     (tensor,) = self._tensors_to_store(name, encoder.shards[number], [tensor])
                     if not sharded.is_distributed(tensor):
-                        self._per_rank.add(name)
+                        self.per_rank.add(name)
                 stored = self.by_name.setdefault(name, [])
                 locations[number] = TensorLocation(name, len(stored))
                 stored.append(tensor)
@@ -100,7 +101,7 @@ class StoredTensors:
         per_rank = {
             name: stored
             for name, stored in self.by_name.items()
-            if is_all_per_rank or name in self._per_rank
+            if is_all_per_rank or name in self.per_rank
         }
         shared = {name: stored for name, stored in self.by_name.items() if name not in per_rank}
         items = flatten(shared, HELD, kind="extra", shards=True) if shared else []
@@ -143,7 +144,7 @@ class StoredTensors:
         """
         builder = Builder(pieces)
         self.by_name = {}
-        self._per_rank = set()
+        self.per_rank = set()
         # An alias points to the first occurrence of its tensor, and gets that same tensor.
         loaded_by_pointer: dict[str, torch.Tensor] = {}
         claimed_addresses: set[int] = set()
@@ -159,7 +160,7 @@ class StoredTensors:
                     claimed_addresses,
                 )
                 if top == RANK_HELD:
-                    self._per_rank.add(name)
+                    self.per_rank.add(name)
 
     def filled_in_place(self, graph: HeldGraph) -> dict[str, list[torch.Tensor]]:
         """Return by path the script's tensors that `load` has filled."""
@@ -175,7 +176,7 @@ class StoredTensors:
         return {
             name: list(map(sharded.local, stored))
             for name, stored in self.by_name.items()
-            if not (is_resharded and name in self._per_rank)
+            if not (is_resharded and name in self.per_rank)
         }
 
 

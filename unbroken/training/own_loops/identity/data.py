@@ -62,13 +62,14 @@ class WholeHashes(msgspec.Struct, array_like=True):
     """`floats` has each column's `total` with all floats of a row, if there was time for that.
 
     `indices` covers up to `MAX_INDICES` of each selection. `selected` covers all, in any order.
-    `sampled` has evenly spaced indices of the outermost selection.
+    `sampled` has evenly spaced indices of the outermost selection, and `num_selected` counts all.
     """
 
     floats: dict[str, int]
     indices: int
     selected: int | None = None
     sampled: list[int] = []
+    num_selected: int | None = None
 
 
 class Sketch(msgspec.Struct, array_like=True):
@@ -84,6 +85,12 @@ class Sketch(msgspec.Struct, array_like=True):
     selected_from: str = ""
     indices: int | None = None
     whole: WholeHashes | None = None
+
+    @property
+    def lengths(self) -> list[int | None]:
+        """The number of selected rows, and that of each column."""
+        num_selected = None if self.whole is None else self.whole.num_selected
+        return [num_selected, *(column.length for column in self.columns.values())]
 
 
 class DataSketcher:
@@ -117,7 +124,11 @@ class DataSketcher:
         self._selection = selections[0] if selections else None
         sampled = [int(one[at]) for one in selections[:1] for at in _sampled_positions(len(one))]
         self._whole = WholeHashes(
-            floats, row_hash(indices)[0] & _MASK, _hash_of_sets(selections), sampled
+            floats,
+            row_hash(indices)[0] & _MASK,
+            _hash_of_sets(selections),
+            sampled,
+            sum(map(len, selections[:1])),
         )
         self.sketch = Sketch(
             columns, _source_of(dataset), row_hash(first_indices)[0] & _MASK, self._whole

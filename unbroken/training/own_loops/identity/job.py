@@ -184,8 +184,16 @@ class JobCheck:
             self._sketcher.judge_other_length if change.has_other_samples else self._sketcher.judge
         )
         verdict = judge(created)
-        # A script may give each rank its own selection, which then follows from their number.
-        return "shuffled" if verdict == "resplit" and change.is_resized else verdict
+        is_share = verdict == "resplit" and self._may_be_share(created, change)
+        return "shuffled" if is_share else verdict
+
+    def _may_be_share(self, created: data.Sketch, change: SplitChange) -> bool:
+        """Return True if the rows may be this rank's share, which the script has selected itself.
+
+        A share has another length on another number of ranks. An unseeded split does not.
+        """
+        has_other_length = change.has_other_samples or created.lengths != self._now.rows.lengths
+        return change.is_resized and has_other_length
 
     def _judge_weights(self, created: Identity) -> weights.Verdict:
         now = self._now
@@ -213,8 +221,8 @@ class JobCheck:
             text = "the initial weights differ, as if they were drawn with another seed or none"
             found.append(Difference(Kind.DOUBTFUL, text))
 
-        # A script may give each rank its own rows, which then follow from the number of ranks.
-        other_rows = Kind.JOB if change.is_resized else Kind.DATA
+        may_be_share = self._may_be_share(created.rows, change)
+        other_rows = Kind.JOB if may_be_share else Kind.DATA
         if created.data_name and now.data_name and now.data_name != created.data_name:
             text = f"the training data has changed from {created.data_name!r} to {now.data_name!r}"
             # The name may be that of a folder on the node's own disk.
@@ -225,7 +233,7 @@ class JobCheck:
         elif of_data == "resplit":
             found.append(Difference(Kind.SPLIT, _DATA_MESSAGES[of_data]))
         elif of_data not in ("same", "amended"):
-            moves_rows = of_data == "shuffled" and not change.is_resized
+            moves_rows = of_data == "shuffled" and not may_be_share
             found.append(Difference(Kind.DOUBTFUL, _DATA_MESSAGES[of_data], moves_rows=moves_rows))
         if change.has_other_samples:
             found.append(
