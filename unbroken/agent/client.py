@@ -101,9 +101,7 @@ class Patience:
                     if self._timeout_s > REPLY_TIMEOUT_S
                     else ""
                 )
-                logger.warning(
-                    f"waiting {self._until}, for at most {self._timeout_s:.0f} s{silent_s}"
-                )
+                logger.info(f"waiting {self._until}, for at most {self._timeout_s:.0f} s{silent_s}")
         if now_s - self._asked_s >= PING_S:
             self.ask()
 
@@ -412,7 +410,7 @@ class AgentClient:
         except errors.SaveFailed as error:
             warnings.warn(f"{error}; older checkpoints are untouched", SaveWarning, stacklevel=4)
         if self.superseded and aloud:
-            logger.warning(
+            logger.info(
                 f"{len(self.superseded)} of the snapshots were never on disk, because a newer one "
                 "came before they were written: raise UNBROKEN_LOSE_AT_MOST to take fewer"
             )
@@ -451,7 +449,8 @@ class AgentClient:
 
     def _note(self, message: Message) -> None:
         if isinstance(message, Note) and message.name == NEWS_KEY:
-            logger.warning("%s", message.facts.get("text"))
+            tell = logger.info if message.facts.get("is_over") else logger.warning
+            tell(message.facts.get("text"))
         if not self._is_worker:
             return
         if isinstance(message, Committed):
@@ -495,7 +494,7 @@ class AgentClient:
         elif isinstance(message, Note):
             self._wants_snapshot |= bool(message.facts.get("snapshot"))
         elif isinstance(message, Shortage):
-            logger.warning(f"WARNING: {message.text}")
+            logger.warning(message.text)
         elif isinstance(message, DamageFound):
             text = (
                 "a stored checkpoint is damaged, training continues, and the next start skips it: "

@@ -70,8 +70,8 @@ class CopyNews:
         client = listener or next((one for one in server if one.role == "launcher"), None)
         while client is not None and self._untold:
             news = self._untold[0]
-            text = str(news) if news.is_over else f"WARNING: {news}"
-            if not server.send(client, Note(name=NEWS_KEY, at={}, facts={"text": text})):
+            facts = {"text": str(news), "is_over": news.is_over}
+            if not server.send(client, Note(name=NEWS_KEY, at={}, facts=facts)):
                 return  # it has just gone, so the next turn tells another process
             self._untold.popleft()
 

@@ -138,7 +138,7 @@ class Copies:
         if not self._place.is_ours:  # what is in the folder then is its newest
             found = self._in_turn(
                 lambda: restore_from_copy(
-                    self._place, self.url, logger.warning, reports_wait=False, will_train=False
+                    self._place, self.url, logger.info, reports_wait=False, will_train=False
                 ),
                 TASK_TIMEOUT_S,
             )
@@ -184,7 +184,7 @@ class Copies:
         self._at_once = True
         self.go_on(self._saving)
         if not self._background.join(WAIT_NEWS_S):
-            logger.warning(
+            logger.info(
                 f"waiting until step {step} is copied to {self.url}, for at most "
                 f"{COPY_WAIT_S:.0f} s"
             )
@@ -305,7 +305,7 @@ class Copies:
             except _Busy as busy:
                 if waited_s > WAIT_NEWS_S and not is_told:
                     is_told = True
-                    logger.warning(
+                    logger.info(
                         f"{busy}; waiting for that process, because the copy in {self.url} is "
                         f"needed, for at most {timeout_s:.0f} s"
                     )

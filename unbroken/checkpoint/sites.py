@@ -99,7 +99,7 @@ def open_replica(
         if facts and keep_as is not None:
             if has_diverged(run.log, log):
                 keep_as_branch(run.log, log, keep_as, writer=writer, clock=clock)
-                logger.warning(f"Kept the history of {name_of(destination)} as branch {keep_as!r}.")
+                logger.info(f"Kept the history of {name_of(destination)} as branch {keep_as!r}.")
                 log = Log.open(destination, lineage)
             withdraw_deleted(log, writer=writer, clock=clock)
             CheckpointCopier(

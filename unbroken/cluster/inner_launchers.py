@@ -72,8 +72,7 @@ def patch_deepspeed(module: ModuleType) -> None:
         )
         if args.bind_cores_to_rank:
             logger.warning(
-                "WARNING: --bind_cores_to_rank is ignored. Pass --numa-binding to `unbroken run` "
-                "instead."
+                "--bind_cores_to_rank is ignored. Pass --numa-binding to `unbroken run` instead."
             )
         rank_argument = [] if args.no_local_rank else [f"--local_rank={LOCAL_RANK}"]
         _launch(
@@ -121,7 +120,7 @@ def _attachment() -> Attachment | None:
         return None
     if threading.current_thread() is not threading.main_thread():
         logger.warning(
-            "WARNING: a launcher outside the main thread cannot be replaced. A failure restarts "
+            "a launcher outside the main thread cannot be replaced. A failure restarts "
             "the whole command."
         )
         return None
@@ -171,7 +170,7 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
     if not (outcome.exit_code or outcome.end_signal):
         return
     if not is_reported:
-        logger.warning(outcome.reason)
+        _say(outcome.reason)
     # After a stop, the command must not go on as if the training had finished. The supervisor exits
     # with the outcome's own code.
     sys.exit(outcome.exit_code or 128 + signal.Signals[str(outcome.end_signal)])

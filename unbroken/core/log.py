@@ -1,6 +1,8 @@
 """The library's logger.
 
-It writes to standard error: standard output belongs to the user's script and to `--json`.
+It writes to standard error: standard output belongs to the user's script and to `--json`. The
+handler puts "WARNING: " or "ERROR: " before a message, so use `warning` only for what a person
+should act on, and `info` for progress.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import os
 import re
 import sys
 import threading
+import weakref
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
@@ -44,8 +47,18 @@ logger.__class__ = _AlwaysEnabled  # the application may have created this logge
 # undecodable file names.
 _UNSAFE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
+_warned: weakref.WeakKeyDictionary[object, set[str]] = weakref.WeakKeyDictionary()
+
 _refusals: list[str] = []
 _refusals_lock = threading.Lock()
+
+
+def warn_once(owner: object, text: str, *, about: str = "") -> None:
+    """Log a warning, unless `owner` has logged one `about` the same thing."""
+    subjects = _warned.setdefault(owner, set())
+    if about not in subjects:
+        subjects.add(about)
+        logger.warning(text)
 
 
 def terminal_safe(text: str) -> str:
@@ -152,7 +165,8 @@ class _StandardError(logging.Handler):
                 # The bar may be another rank's, or another thread's.
                 if "tqdm.std" in sys.modules:
                     start_own_line()
-                sys.stderr.write(f"unbroken: {terminal_safe(self.format(record))}\n")
+                level = f"{record.levelname}: " if record.levelno >= logging.WARNING else ""
+                sys.stderr.write(f"unbroken: {level}{terminal_safe(self.format(record))}\n")
                 sys.stderr.flush()
         except (OSError, ValueError, RuntimeError):
             self.handleError(record)

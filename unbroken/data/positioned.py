@@ -37,7 +37,7 @@ STREAM = (
     "the data set is iterable, so a restart reads it again up to the saved position and relies on "
     "it to yield the same samples"
 )
-REPEATS = "WARNING: {why}, this epoch uses up to {num:,} samples twice, and leaves out as many."
+REPEATS = "{why}, this epoch uses up to {num:,} samples twice, and leaves out as many."
 
 _MOST_PARTS = 64
 

@@ -114,7 +114,7 @@ class SplitChange:
             else ", unless the script adjusts its gradient accumulation"
         )
         return (
-            f"WARNING: on {self.now['world_size']} processes instead of "
+            f"on {self.now['world_size']} processes instead of "
             f"{self.before['world_size']}, the global batch is {self.step_ratio:.3g} times as "
             f"large{unless}. The learning rate is not adapted, so the training changes. To avoid "
             "that, use a spare node, or keep the product of batch size, accumulation and "

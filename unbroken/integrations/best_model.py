@@ -108,7 +108,7 @@ def _can_restore(loop: OwnLoop, step: int | None, path: str, *, reports: bool) -
         )
     elif reports:
         logger.warning(
-            f"WARNING: the best checkpoint {path} is missing, and the run has not kept its step. "
+            f"the best checkpoint {path} is missing, and the run has not kept its step. "
             "Copy it from the earlier node."
         )
     return is_stored

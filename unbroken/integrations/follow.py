@@ -268,7 +268,7 @@ class FollowedRun(Controls):
         )
         if has_peers and self._is_first_rank and not has_reducer:
             logger.warning(
-                "WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, "
+                "model= has no DistributedDataParallel wrapper. If the script uses one, "
                 "pass it, or resumes may differ"
             )
 

@@ -99,7 +99,7 @@ def warn_of_old_libraries(objects: Iterable[object]) -> None:
     }
     for package in sorted({_PACKAGE_OF_DRIVER[key] for key in classes & _PACKAGE_OF_DRIVER.keys()}):
         if text := too_old(package, installed(package)):
-            logger.warning(f"WARNING: {text}.")
+            logger.warning(f"{text}.")
 
 
 def live_objects(*given: Any) -> list[object]:
@@ -148,9 +148,7 @@ def _go_on_unprotected(directory: str, error: MissingNames, wish: str | None) ->
         raise _refusal(error) from error
     train_without_run(directory, str(error))
     if process_rank() == 0:
-        logger.warning(
-            f"WARNING: the job trains without snapshots, because {error}. {_remedy(error)}."
-        )
+        logger.warning(f"the job trains without snapshots, because {error}. {_remedy(error)}.")
 
 
 def _refusal(error: MissingNames) -> Refused:

@@ -138,13 +138,13 @@ class ObjectCodec:
         """
         for path, name in self._missing.items():
             logger.warning(
-                f"WARNING: {path}: a restart cannot create this {name}, so it is what the set-up "
+                f"{path}: a restart cannot create this {name}, so it is what the set-up "
                 "has made. Create the object before training begins, or save its state_dict()."
             )
         self._missing.clear()
         for path in chain.from_iterable(self._differing_tables.values()):
             logger.warning(
-                f"WARNING: {path}: this table cannot be stored, and the set-up has made it with "
+                f"{path}: this table cannot be stored, and the set-up has made it with "
                 "other values than it had. Use numbers, tensors, or an object with state_dict() "
                 "and load_state_dict()."
             )

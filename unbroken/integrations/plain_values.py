@@ -148,7 +148,7 @@ def _encode(
         if (path[0], type(part)) not in _named:
             _named.add((path[0], type(part)))
             logger.warning(
-                f"WARNING: {where}: this {type(part).__qualname__} cannot be stored, so "
+                f"{where}: this {type(part).__qualname__} cannot be stored, so "
                 "a restart does not restore it. All other state is saved. If training changes "
                 "it, use numbers, tensors, or an object with state_dict() and load_state_dict()."
             )

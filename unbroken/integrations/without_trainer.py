@@ -20,7 +20,7 @@ from unbroken.worker.job_files.own_checkpoints import is_turned_off, stepped_unp
 from unbroken.worker.link import Ask, tell
 
 NOT_ATTACHED = """\
-WARNING: this loop has no trainer to attach to. It gets restarts, health checks and failure \
+this loop has no trainer to attach to. It gets restarts, health checks and failure \
 reports, but no snapshots: a restart begins at the script's first line, and is stopped if it \
 does not load the checkpoints that the script has saved."""
 
@@ -45,7 +45,7 @@ MANAGED = """\
 checkpoints, or use unbroken.follow. See docs/attach.md#ray"""
 
 KERAS = """\
-WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure \
+unbroken cannot attach to Keras. The job gets restarts, health checks and failure \
 reports, but no snapshots: a restart begins at the script's first line. Add \
 keras.callbacks.BackupAndRestore, so that it resumes by itself."""
 
@@ -180,4 +180,4 @@ def skip_training(what: str, rank: int) -> None:
     global _is_settled
     _is_settled = True
     if rank == 0:
-        logger.warning(f"WARNING: not attached to {what}. A restart repeats it.")
+        logger.warning(f"not attached to {what}. A restart repeats it.")

@@ -89,7 +89,7 @@ class _SafePickle:
                 self.should_load(data, "the FP8 state")
             except RuntimeError as refusal:
                 logger.warning(
-                    "WARNING: a restart will fail, because Transformer Engine's FP8 state can "
+                    "a restart will fail, because Transformer Engine's FP8 state can "
                     f"only be unpickled ({refusal.__cause__}). Set {OPT_IN_VARIABLE}=1 if you "
                     "trust everyone who can write to the run folder."
                 )

@@ -720,7 +720,7 @@ def warn_of_lost_types(pieces: Pieces, objects: Sequence[str]) -> None:
                 names.append(f"{pointer.rpartition('/')[0]} ({name})")
     if names:
         logger.warning(
-            f"WARNING: saved as objects, but restored as dicts: {abbreviate(names, 3)}. "
+            f"saved as objects, but restored as dicts: {abbreviate(names, 3)}. "
             "Create the object before training begins, or save its state_dict() instead."
         )
 

@@ -65,7 +65,7 @@ def describe_scheduler(
         is_short or (name == "ExponentialLR" and min(scheduler.gamma, 1) ** steps_per_epoch < 0.5)
     ):
         logger.warning(
-            f"WARNING: {name} looks like a schedule in epochs, but it is stepped "
+            f"{name} looks like a schedule in epochs, but it is stepped "
             f"{steps_per_epoch:.0f} times per epoch. Pass "
             'scheduler_interval="epoch" to Run, or scheduler_interval="step" if this is intended'
         )
@@ -89,6 +89,6 @@ def warn_of_unsaved_plateau(parts: Parts) -> None:
             and id(found) not in saved
         ):
             logger.warning(
-                "WARNING: the optimizer has a ReduceLROnPlateau that is not saved, so a restart "
+                "the optimizer has a ReduceLROnPlateau that is not saved, so a restart "
                 "resets it. Pass it as scheduler="
             )

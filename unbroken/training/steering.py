@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.cluster.advisor import Request
-from unbroken.core.log import logger
+from unbroken.core.log import warn_once
 from unbroken.core.ports import unix_time, whole_environment
 from unbroken.core.protocol.messages import Plan
 from unbroken.health.files import job_directory, read_json, write_json
@@ -83,7 +83,6 @@ class Steering:
         self._recovery_s = settings.clock.monotonic() - began_s
         self._decisions: deque[tuple[Decision, bool]] = deque()
         self._closing = threading.Event()
-        self._has_warned = False
         threading.Thread(target=self._work, name="unbroken-steering", daemon=True).start()
 
     def take(self) -> tuple[Decision, bool] | None:
@@ -193,9 +192,9 @@ class Steering:
             )
             return msgspec.json.decode(done.stdout, type=Decision)
         except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
-            if not self._has_warned and not self._closing.is_set():
-                self._has_warned = True
-                logger.warning(
-                    f"Steering failed, and training continues with the current settings: {error}"
+            if not self._closing.is_set():
+                warn_once(
+                    self,
+                    f"Steering failed, and training continues with the current settings: {error}",
                 )
             return None

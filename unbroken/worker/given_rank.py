@@ -23,7 +23,7 @@ from unbroken.worker.recording import join_job
 POLL_S = 0.05
 
 USES_MPI = (
-    "WARNING: the script has initialized MPI, which a restarted process cannot do again. After a "
+    "the script has initialized MPI, which a restarted process cannot do again. After a "
     "failure, run mpirun again to resume. For restarts in place, start the script with torchrun"
 )
 

@@ -154,7 +154,7 @@ def promote() -> None:
         return
     for path in record.call(record.inputs.edited_since_read) or ():
         if record.process.takes_edits:
-            logger.warning(
+            logger.info(
                 f"{path} has changed since the hot standby read it, so the workers start once more"
             )
             os.kill(os.getpid(), signal.SIGKILL)

@@ -228,8 +228,8 @@ def before(step):
 SLOW_EXIT = """
 from unbroken.training.session import membership
 membership.REPLICA_EXIT_S = 60
-warn, connect = membership.logger.warning, membership.Membership._connect
-membership.logger.warning = lambda text, *more: ("its replica" in text and time.sleep(1), warn(text, *more))
+warn, connect = membership.logger.info, membership.Membership._connect
+membership.logger.info = lambda text, *more: ("its replica" in text and time.sleep(1), warn(text, *more))
 membership.Membership._connect = lambda self: (mark("group", lost=sorted(self.view.lost)), connect(self))[1]
 """  # noqa: E501
 

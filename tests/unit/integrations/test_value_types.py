@@ -362,7 +362,7 @@ def test_a_training_whose_state_holds_objects_resumes_twice(train, directory, tm
     end_agent(directory)
     assert resumed == train(tmp_path / "plain")
     assert [step for step, _ in starts(directory)] == [0, *CRASHES]
-    assert "WARNING:" not in " ".join(said.messages)
+    assert not said.messages
 
 
 def test_private_state_has_no_time_and_nothing_of_a_callback_with_a_progress_bar():

@@ -24,7 +24,7 @@ from unbroken.cluster.health.preemption import NoticeReader
 from unbroken.cluster.health.schedulers import SCHEDULERS
 from unbroken.core.errors import describe
 from unbroken.core.journal.events import HEALTH
-from unbroken.core.log import logger
+from unbroken.core.log import logger, warn_once
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.protocol.messages import Note
 from unbroken.health import drains
@@ -85,7 +85,6 @@ class Drainer:
         self._glanced_s = -math.inf
         self._quiet: tuple[Placement, Path, object] | None = None
         """The placement, the shared directory and the requests of a tick that left nothing open."""
-        self._warned: set[str] = set()
 
     def run(
         self, placement: Callable[[], Placement | None], closing: threading.Event, delay_s: float
@@ -267,9 +266,7 @@ class Drainer:
         return "drain" not in done.values()
 
     def _warn_once(self, what: str, error: Exception) -> None:
-        if what not in self._warned:
-            self._warned.add(what)
-            logger.warning("%s, which does not affect the job: %s", what, describe(error))
+        warn_once(self, f"{what}, which does not affect the job: {describe(error)}", about=what)
 
 
 def _requests(base: Path, placement: Placement) -> object:

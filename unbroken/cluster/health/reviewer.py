@@ -306,7 +306,7 @@ class Reviewer:
             and (base := placement.shared_directory(options))
         ):
             advice += f" To move the job off the node: unbroken drain {quote(str(base))} {live[0]}"
-        self._report(f"WARNING: health: {alert.text}{advice}", facts)
+        self._report(f"health: {alert.text}{advice}", facts)
 
     def _consider_draining(self, now_s: float, reports: Sequence[NodeReport]) -> None:
         """Have an unhealthy node drained or cordoned, if the options and the spares allow it."""

@@ -25,7 +25,7 @@ from unbroken.cluster.leader.silent_nodes import known_job, missed_leader, shoul
 from unbroken.core.errors import Refused, UnbrokenError, describe
 from unbroken.core.host.hosts import is_loopback, listen, own_addresses
 from unbroken.core.host.os import hostname
-from unbroken.core.log import logger
+from unbroken.core.log import logger, warn_once
 from unbroken.core.ports import Clock
 from unbroken.core.restarts.restart_policy import Options
 from unbroken.store.logs.register import Register
@@ -59,7 +59,7 @@ class Rendezvous(Meeting):
         self._last: JobState | None = None
         self._last_s = clock.monotonic()
         self._lease_finder = LeaseFinder(endpoint, attached)
-        self._has_warned = self._lacks_secret = False
+        self._lacks_secret = False
         self._store: Any = None
         self._signpost: LeaderMailbox | None = None
         """While another launcher leads, it names that one in this launcher's store."""
@@ -285,12 +285,11 @@ class Rendezvous(Meeting):
                 if self._last is None and self._lease is None and is_unanswered:
                     election.leader = self._lease_finder.living_leader(now_s) or election.leader
         except (UnbrokenError, ImportError, *ERRORS) as error:
-            if not self._has_warned:
-                logger.warning(
-                    "the leader's lease is unavailable, so this launcher cannot lead until it is "
-                    f"back: {describe(error)}"
-                )
-            self._has_warned = True
+            warn_once(
+                self,
+                "the leader's lease is unavailable, so this launcher cannot lead until it is "
+                f"back: {describe(error)}",
+            )
         self._look_for(self._missed(role, now_s))
         is_stuck = (
             isinstance(role, FollowerRole)

@@ -155,7 +155,7 @@ class MetricFilter:
         # A script may put the step into its names.
         if self._warns and name not in self._named and len(self._named) < _MAX_WARNINGS:
             self._named.add(name)
-            logger.warning(f"WARNING: the journal leaves out {reason}.")
+            logger.warning(f"the journal leaves out {reason}.")
 
 
 def checked(values: Mapping[str, Any]) -> dict[str, Value]:

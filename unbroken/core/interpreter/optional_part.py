@@ -85,7 +85,7 @@ class OptionalPart:
 
 def warn_of(text: str) -> None:
     """Log the warning about a part that is turned off."""
-    logger.warning(f"WARNING: {text}. Training continues. {REPORT}")
+    logger.warning(f"{text}. Training continues. {REPORT}")
 
 
 def _place(error: Exception) -> str:

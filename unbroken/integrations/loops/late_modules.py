@@ -31,7 +31,7 @@ from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.worker.attach.wrapping import process_rank
 
 IMPORTED_LATE = (
-    "WARNING: {} cannot be saved, because the module is first imported during the training. A "
+    "{} cannot be saved, because the module is first imported during the training. A "
     "restart would stop. Import the module before the loop"
 )
 

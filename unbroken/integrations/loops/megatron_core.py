@@ -37,7 +37,7 @@ from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.worker.attach.wrapping import process_rank
 
 GRAPHS_LOST = (
-    "WARNING: the job has resumed after the iteration in which its loop captures the graphs for "
+    "the job has resumed after the iteration in which its loop captures the graphs for "
     "cuda_graph_impl=transformer_engine. It continues without CUDA graphs, and may be slower. With "
     "cuda_graph_impl=local, each process captures its own"
 )

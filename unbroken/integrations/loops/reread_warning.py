@@ -83,7 +83,7 @@ def _report(name: str, cursor: Cursor) -> None:
         advice=ASSIGN_ITERATOR if _reads_map_style(cursor) and not streams else USE_LOADER,
     )
     if item_s >= SLOW_ITEM_S:
-        logger.warning(f"WARNING: {text}")
+        logger.warning(text)
     elif streams or any(map(_computes_items, cursor.inner_iterators())):
         logger.info(text)
 

@@ -162,7 +162,7 @@ class SetupCheck:
             with open(trial.unsaved_file, "a", encoding="utf-8") as file:
                 file.write("".join(f"{path}\n" for path in new))
         if new and not is_silent and process_rank() == 0:
-            logger.warning(f"WARNING: {CANNOT_BE_SAVED.format(abbreviate(new, limit=MAX_NAMED))}")
+            logger.warning(f"{CANNOT_BE_SAVED.format(abbreviate(new, limit=MAX_NAMED))}")
 
 
 def _sizes_of(loader: Any) -> dict[str, int]:

@@ -25,7 +25,7 @@ from unbroken.worker.attach.trainings import has_run
 from unbroken.worker.attach.unprotected import show_unprotected
 
 UNPROTECTED = (
-    "WARNING: unbroken cannot take snapshots of {program} with {feature}. The job gets restarts, "
+    "unbroken cannot take snapshots of {program} with {feature}. The job gets restarts, "
     "health checks and failure reports. Let it save and load checkpoints (--save and --load in "
     "Megatron-LM), so that a restart resumes from those."
 )

@@ -65,7 +65,7 @@ class NodeLink:
             return cls(ray.get_actor(driver.launch, NAMESPACE), driver)
         except (ValueError, RayError) as error:
             logger.warning(
-                "WARNING: this worker cannot reach `unbroken run`, so a restart will load the "
+                "this worker cannot reach `unbroken run`, so a restart will load the "
                 f"newest checkpoint instead of a snapshot: {describe(error)}"
             )
             return None

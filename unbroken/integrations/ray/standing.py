@@ -34,7 +34,7 @@ _SECRETS = ("_TOKEN", "_NOTIFY", "_NOTIFY_SECRET")
 """Ray's dashboard shows a job's variables, and only the launcher needs these."""
 
 LOCAL_FOLDER = (
-    "WARNING: {directory} is in Ray's copy of the working directory, which other nodes do not see "
+    "{directory} is in Ray's copy of the working directory, which other nodes do not see "
     "and Ray removes later. Give --attach a folder on a shared file system, or a bucket"
 )
 

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import UnbrokenError, describe
-from unbroken.core.log import logger
+from unbroken.core.log import warn_once
 from unbroken.core.ports import Tier
 from unbroken.state import packing
 
@@ -25,7 +25,6 @@ class KeptBatches:
 
     def __init__(self, tier: Tier) -> None:
         self._tier = tier
-        self._has_warned = False
         self._base_step = 0
 
     def keep(self, step: int, stage: Stage, contents: dict[str, Any]) -> bool:
@@ -39,11 +38,7 @@ class KeptBatches:
                 return True
             except (OSError, UnbrokenError) as error:
                 reason = describe(error)
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                f"WARNING: rollouts are not kept, so a failure repeats its step: {reason}"
-            )
+        warn_once(self, f"rollouts are not kept, so a failure repeats its step: {reason}")
         return False
 
     def read(self, step: int, stage: Stage) -> dict[str, Any] | None:

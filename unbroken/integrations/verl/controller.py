@@ -41,7 +41,7 @@ from unbroken.worker.attach.trainings import next_directory
 LOWEST, UNTESTED = (0, 9), (0, 10)
 
 ONLY_RESTARTS = (
-    "WARNING: verl gets no snapshots and no hang detection with {reason}. A failure restarts the "
+    "verl gets no snapshots and no hang detection with {reason}. A failure restarts the "
     "command, and verl resumes from its own last save, so set trainer.save_freq=1."
 )
 

@@ -116,7 +116,7 @@ class Watch:
             self._require_actors()
         if failed := sorted(self._trainer.replay_buffer.failure_keys[partition_id]):
             logger.warning(
-                f"WARNING: in {phase} of step {self._trainer.global_steps}, responses to "
+                f"in {phase} of step {self._trainer.global_steps}, responses to "
                 f"{len(failed)} of the prompts have failed, and verl goes on with the other "
                 f"{len(batch.keys)} responses. One such prompt is {self._quoted(failed[0])}"
             )

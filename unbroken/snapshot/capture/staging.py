@@ -192,5 +192,5 @@ def _parts_of(waiting: deque[tuple[Transfer, xxh3_128]]) -> Iterator[_Part]:
 @functools.cache
 def _warn_once(reason: str) -> None:
     logger.warning(
-        f"WARNING: no host memory could be pinned ({reason}), so snapshots are copied more slowly."
+        f"no host memory could be pinned ({reason}), so snapshots are copied more slowly."
     )

@@ -324,7 +324,7 @@ class Differences:
             for member in self._members.values()
         ):
             logger.warning(
-                "WARNING: weights differ between the ranks, so each rank saves its own. If they "
+                "weights differ between the ranks, so each rank saves its own. If they "
                 "should be equal, seed all ranks alike before building the model, and reduce the "
                 "gradients"
             )

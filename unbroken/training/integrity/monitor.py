@@ -248,7 +248,7 @@ class IntegrityMonitor:
 
     def _warn(self, text: str) -> None:
         if self._exchange.rank == 0:
-            logger.warning(f"WARNING: {text}")
+            logger.warning(text)
 
     def _has_spare(self, ranks: tuple[int, ...]) -> bool:
         """Return True if the launcher of any of these ranks has a spare."""

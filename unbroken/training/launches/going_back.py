@@ -76,7 +76,7 @@ def switch_to(
     write_heads(
         directory, structs.replace(heads, branches=(*heads.branches, branch)), config.copy_to
     )
-    logger.warning(
+    logger.info(
         f"Going back to {checkpoint}, on the new branch {branch.name}. The later steps are kept "
         f"as {directory}@{left.name}."
     )

@@ -421,7 +421,7 @@ class Relaunch:
         return Progress.UNFINISHED
 
     def _warning(self, found: _Assessment, step: int) -> str:
-        lines = [f"WARNING: this launch differs from the run, which continues from step {step}:"]
+        lines = [f"this launch differs from the run, which continues from step {step}:"]
         lines += [f"  {one.effect}: {one.text}" for one in found.differences]
         lines += filter(None, [found.branch_advice])
         advice = _anew_advice("To train anew:", self._copy_to) or (

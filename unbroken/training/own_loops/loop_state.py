@@ -244,7 +244,7 @@ class LoopState:
         self._session.context.relaunch.require_own_result(step)
         if job.may_refuse and self._session.exchange.rank == 0:
             logger.warning(
-                f"WARNING: this run is already finished at step {step}, so nothing is left to "
+                f"this run is already finished at step {step}, so nothing is left to "
                 "train. The script continues with its stored result. To train anew, use a new run "
                 "folder."
             )

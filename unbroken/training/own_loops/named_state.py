@@ -17,7 +17,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.core.journal.inexact import Finding
-from unbroken.core.log import logger
+from unbroken.core.log import warn_once
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.decoder import Missing
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
@@ -63,7 +63,6 @@ class NamedState:
         self._names = names
         self._objects = objects
         self._device = device
-        self._warned: set[str] = set()
 
     def state(self, *, has_stepped: bool) -> dict[str, Any]:
         """Return the contents by name. The first step may still create an attribute."""
@@ -134,9 +133,8 @@ class NamedState:
         return graph
 
     def _warn(self, text: str) -> None:
-        if text not in self._warned and process_rank() == 0:
-            self._warned.add(text)
-            logger.warning(f"WARNING: {text}")
+        if process_rank() == 0:
+            warn_once(self, text, about=text)
 
 
 def _moves_buckets_of_hook(ddp: DistributedDataParallel) -> bool:

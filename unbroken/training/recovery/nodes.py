@@ -53,7 +53,7 @@ T = TypeVar("T")
 Echoed = TypeVar("Echoed", Join, FindSlots, Resumed)
 
 NOT_ONE_JOB = (
-    "WARNING: the launchers of these ranks could not form one job, so a failure may leave ranks "
+    "the launchers of these ranks could not form one job, so a failure may leave ranks "
     "waiting for each other. Run `unbroken run` once for each rank with RANK and WORLD_SIZE "
     "exported before it, or start the ranks with torchrun"
 )

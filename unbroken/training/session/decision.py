@@ -112,6 +112,6 @@ def log_finding(finding: Finding, rank: int = 0) -> None:
     where = f" on rank {rank}" if rank else ""
     text = f"{where}: {finding.reason}. {finding.advice}".rstrip()
     if finding.is_inexact:
-        logger.warning(f"WARNING: {INEXACT_RESUME}{text}")
+        logger.warning(f"{INEXACT_RESUME}{text}")
     else:
         logger.info(f"This resume is not verified{text}")

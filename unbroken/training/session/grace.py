@@ -61,4 +61,4 @@ class GraceCheck:
             write_s=committed.seconds,
             grace_s=grace_period_s(),
         ):
-            logger.warning(f"WARNING: {text}")
+            logger.warning(text)

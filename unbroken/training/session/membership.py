@@ -124,7 +124,7 @@ class Membership:
         Called in the launcher link's thread.
         """
         if self.rank not in survivors(self.world_size, notice.lost, self.replica_size):
-            logger.warning(f"rank {self.rank} exits, because its replica has lost a rank")
+            logger.info(f"rank {self.rank} exits, because its replica has lost a rank")
             os._exit(1)  # FSDP2's own collectives cannot be interrupted
         with self._changed:
             exchange = self._context.exchange

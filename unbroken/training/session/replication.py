@@ -47,7 +47,7 @@ def wait_for_copy(
                 return _lack(facts)
             if waited_s >= _QUIET_S and not is_told:
                 is_told = True
-                logger.warning(
+                logger.info(
                     f"waiting up to {timeout_s:g} s for the last checkpoint to be in {facts['to']}"
                 )
             clock.sleep(_LOOK_S)

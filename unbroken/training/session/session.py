@@ -517,7 +517,7 @@ class Session:
             STOPPED.record(self.counters.step, {"paused_by": self.paused_by})
         )
         if self.exchange.rank == 0:
-            logger.warning(
+            logger.info(
                 f"{self.paused_by} has paused the unfinished training at step "
                 f"{self.counters.step}: start again to resume"
             )

@@ -7,7 +7,7 @@ import torch
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.journal.step_point import StepPoint
-from unbroken.core.log import logger
+from unbroken.core.log import logger, warn_once
 from unbroken.core.ports import COST_CLOCK
 from unbroken.core.protocol.lag import LagCause
 from unbroken.training.collectives.flags import Flags
@@ -100,7 +100,6 @@ class MemoryPolicy:
         self._lag = LagReporter(connections, step)
         self._obstacle: tuple[LagCause, str] | None = None
         self._failure = ""  # of the last attempt
-        self._has_warned = False
 
     # For the step's flags
 
@@ -235,13 +234,12 @@ class MemoryPolicy:
         warning.
         """
         self._failure = f"the memory snapshot of step {step} was discarded: {describe(error)}"
-        if self._has_warned or isinstance(error, UnbrokenError | OSError | ValueError):
-            logger.debug(self._failure)
-        else:
-            self._has_warned = True
-            logger.warning(
+        logger.debug(self._failure)
+        if not isinstance(error, UnbrokenError | OSError | ValueError):
+            warn_once(
+                self,
                 f"{self._failure}. If this recurs, training waits for each copy, and snapshots "
-                "are less frequent."
+                "are less frequent.",
             )
 
     def _may_trail(self) -> bool:

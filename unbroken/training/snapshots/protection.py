@@ -56,7 +56,7 @@ class Protection:
             since=since, step=step, reason=reason[:MAX_REASON_CHARS].rstrip("."), remedy=remedy
         )
         if is_new or self._connections.exchange.rank == 0:
-            logger.warning(f"WARNING: {self.problem}")
+            logger.warning(self.problem)
         if link.lost is None:
             # The log has it, and the next snapshot tries a new agent.
             with contextlib.suppress(AgentLost):

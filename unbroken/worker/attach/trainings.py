@@ -220,7 +220,7 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
         logger.info(f"Attached to {trainer}.")
         if attachment.standby and not attachment.is_rank and number == 1:
             logger.warning(
-                f"WARNING: --standby {attachment.standby} has no effect, because the command "
+                f"--standby {attachment.standby} has no effect, because the command "
                 "trains without a launcher. Start the script with torchrun --nproc-per-node 1."
             )
     del os.environ[ATTACHMENT]

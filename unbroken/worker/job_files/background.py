@@ -61,15 +61,15 @@ from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.launch_record import LaunchRecord
 
 INTERRUPTED = (
-    "WARNING: {what} may be incomplete. The job was still writing it in the background when it "
+    "{what} may be incomplete. The job was still writing it in the background when it "
     "ended, and resumes after step {step}, which began that work. Check it before you use it"
 )
 HALF_WRITTEN = (
-    "WARNING: {what} was half written when the job ended, and is now {what}.incomplete. The job "
+    "{what} was half written when the job ended, and is now {what}.incomplete. The job "
     "resumes after step {step}, which began that save"
 )
 ABANDONED = (
-    "WARNING: {what} is still being written in the background, and the grace period is nearly "
+    "{what} is still being written in the background, and the grace period is nearly "
     "over, so it may stay incomplete. To wait longer, raise UNBROKEN_GRACE_S"
 )
 

@@ -42,7 +42,7 @@ from unbroken.worker.record.callers import calling_module
 
 REMOVED = "Removed the lock {path}, because the process that held it has ended."
 WAITING = (
-    "WARNING: the set-up has waited {seconds:.0f} s for the lock {path}, which no process of this "
+    "the set-up has waited {seconds:.0f} s for the lock {path}, which no process of this "
     "job holds on this host. If no other job or node is using it, remove it"
 )
 

@@ -135,7 +135,7 @@ class Outputs:
         self._storage.add(self._own[path])
         if len(self._recorded) == MAX_OUTPUTS:
             logger.warning(
-                f"WARNING: the job has created {MAX_OUTPUTS:,} files and folders. A restart's "
+                f"the job has created {MAX_OUTPUTS:,} files and folders. A restart's "
                 "set-up will see any further ones"
             )
 

@@ -50,7 +50,7 @@ SETTINGS = (
 )
 
 NOT_USED = (
-    "WARNING: {path} has changed since this launch began. The restart ignores that, unless "
+    "{path} has changed since this launch began. The restart ignores that, unless "
     "UNBROKEN_IF_CHANGED has the word `edits`"
 )
 NOT_AVAILABLE = (

@@ -78,7 +78,7 @@ def test_a_wrong_token_is_reported_and_not_retried(name, capsys):
         box.put(alert())
         box.close(60)
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("unbroken: health_notify failed: ") and "WRONG" not in line
+    assert line.startswith("unbroken: WARNING: health_notify failed: ") and "WRONG" not in line
     assert len(mock.requests) == 1 and not mock.messages
 
 

@@ -46,7 +46,7 @@ class SaveReporter:
         self._reported_lost.update(newly_lost)
         if newly_lost and _is_rank_zero():
             logger.warning(
-                f"WARNING: {abbreviate(newly_lost, MAX_NAMES_IN_WARNING)} has changed and cannot "
+                f"{abbreviate(newly_lost, MAX_NAMES_IN_WARNING)} has changed and cannot "
                 "be saved, so a restart may change the result. Create it before training begins, "
                 "or set UNBROKEN_VARIABLES=-NAME if the training does not depend on it"
             )
@@ -56,7 +56,7 @@ class SaveReporter:
         if self._must_report_older_version and stored:
             self._must_report_older_version = False
             logger.warning(
-                f"WARNING: an earlier version of unbroken did not save {_listed_objects(stored)}, "
+                f"an earlier version of unbroken did not save {_listed_objects(stored)}, "
                 "so this resume has started it from the script's values. It is saved from now on."
             )
 
@@ -96,8 +96,7 @@ def left_to_script(paths: Sequence[str]) -> Finding:
 def report_failed_scan(error: Exception) -> None:
     """Warn that the search for changes has ended on this rank, because of `error`."""
     logger.warning(
-        "WARNING: the state beside the model is no longer saved, so a restart would stop: "
-        f"{describe(error)}"
+        f"the state beside the model is no longer saved, so a restart would stop: {describe(error)}"
     )
 
 

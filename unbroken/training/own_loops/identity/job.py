@@ -130,7 +130,7 @@ class JobCheck:
         except Exception as error:  # noqa: BLE001
             # A data set may be any object, and the job would run without this check.
             logger.warning(
-                "WARNING: the initial weights and the data cannot be compared with the run's: "
+                "the initial weights and the data cannot be compared with the run's: "
                 f"{describe(error)}"
             )
         self.stored = msgspec.msgpack.encode(self._now)
