@@ -39,13 +39,13 @@ if TYPE_CHECKING:
     from unbroken.core.errors import StoreError as StoreError
     from unbroken.core.errors import Transient as Transient
     from unbroken.core.errors import UnbrokenError as UnbrokenError
-    from unbroken.data.loader import Batches as Batches
-    from unbroken.data.loader import Sampler as Sampler
-    from unbroken.data.loader import keyed as keyed
-    from unbroken.data.stripes import Stripes as Stripes
     from unbroken.integrations.follow import follow as follow
     from unbroken.training.anomalies import Anomalies as Anomalies
     from unbroken.training.anomalies import Spike as Spike
+    from unbroken.training.run_loop.data.loader import Batches as Batches
+    from unbroken.training.run_loop.data.loader import Sampler as Sampler
+    from unbroken.training.run_loop.data.loader import keyed as keyed
+    from unbroken.training.run_loop.data.stripes import Stripes as Stripes
     from unbroken.training.run_loop.run import Run as Run
 
 __version__ = "0.6.0"
@@ -53,10 +53,10 @@ __version__ = "0.6.0"
 _HOME = {
     "Run": "unbroken.training.run_loop.run",
     "follow": "unbroken.integrations.follow",
-    "Batches": "unbroken.data.loader",
-    "Sampler": "unbroken.data.loader",
-    "keyed": "unbroken.data.loader",
-    "Stripes": "unbroken.data.stripes",
+    "Batches": "unbroken.training.run_loop.data.loader",
+    "Sampler": "unbroken.training.run_loop.data.loader",
+    "keyed": "unbroken.training.run_loop.data.loader",
+    "Stripes": "unbroken.training.run_loop.data.stripes",
     "Anomalies": "unbroken.training.anomalies",
     "Spike": "unbroken.training.anomalies",
     "Store": "unbroken.checkpoint.store",

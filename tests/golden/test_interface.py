@@ -31,11 +31,11 @@ from tests.rigs.pinned import key_paths
 from tests.scripts import plain_loops
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
-from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.journal import events as journal_events
 from unbroken.core.options.permissions import Permission
 from unbroken.core.options.settings import OTHER_VARIABLES
 from unbroken.core.ports import SystemClock
+from unbroken.launch_options import LAUNCH
 from unbroken.planner.quantities import Money
 from unbroken.training.config import RUN
 from unbroken.web.server import make_app
@@ -366,7 +366,7 @@ PRINTED_RECORDS = {
     "leave": "unbroken.cli.leave.OwnCheckpoint",
     "doctor": "unbroken.health.doctor.examine.Report",
     "health evaluate": "unbroken.health.learning.scoring.Score",
-    "materialize": "unbroken.training.run_loop.materialize.Materialized",
+    "materialize": "unbroken.cluster.materialize.Materialized",
     "selftest": "unbroken.cli.selftest.main.SelfTestResult",
     "preflight": "unbroken.health.job.preflight.Preflight",
 }

@@ -19,7 +19,7 @@ import psutil
 from tests.rigs.launch import read_outcome, start_job
 from tests.rigs.waiting import wait_until
 from tests.rigs.warm import search_path
-from unbroken.cluster.flags.settings import PRELOAD
+from unbroken.launch_options import PRELOAD
 
 MARK = """
 import json, os, signal, sys, time

@@ -21,8 +21,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from tests.rigs.step_rank import raw
 from unbroken.core.order.units import blocks
-from unbroken.data.loader import Batches, Sampler, Source, Unit, as_source, keyed
 from unbroken.state.tree import flatten, rebuild
+from unbroken.training.run_loop.data.loader import Batches, Sampler, Source, Unit, as_source, keyed
 
 
 class Augmented:

@@ -21,9 +21,9 @@ from tests.rigs.hosts import PATH, Network
 from tests.rigs.nodes import Cluster
 from tests.rigs.paths import SCRIPTS
 from unbroken.cluster.health.monitor import NodeMonitor
-from unbroken.cluster.health.options import HealthOptions, Placement, Update
 from unbroken.core.ports import SystemClock
 from unbroken.health.job.reports import read_health
+from unbroken.health.options import HealthOptions, Placement, Update
 
 RATE_MBIT = 200
 

@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 
 from unbroken.core.order.units import blocks
-from unbroken.data.loader import Source, Unit, as_source
 from unbroken.state.flatten import flatten, view
 from unbroken.state.rebuild import rebuild
+from unbroken.training.run_loop.data.loader import Source, Unit, as_source
 
 
 def shuffled_rows(rows: dict[str, list[Any]], indices: list[int]) -> dict[str, list[Any]]:

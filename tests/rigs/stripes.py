@@ -8,11 +8,11 @@ import torch
 
 from tests.rigs.loader_lives import Resumable, as_stored
 from unbroken.core.order.units import blocks
-from unbroken.data.cursor import Cursor
-from unbroken.data.loader import as_source
 from unbroken.data.source import Source, Unit
-from unbroken.data.stripes import Stripes
 from unbroken.state.rebuild import rebuild
+from unbroken.training.run_loop.data.cursor import Cursor
+from unbroken.training.run_loop.data.loader import as_source
+from unbroken.training.run_loop.data.stripes import Stripes
 
 UNITS = 4
 

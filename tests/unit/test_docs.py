@@ -21,10 +21,10 @@ from tests.rigs.spec_reader import Broken, Folder
 from tests.tiers import all_areas
 from unbroken.cli.app import app
 from unbroken.cluster.flags.command import parser
-from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core import errors
 from unbroken.core.journal import records
 from unbroken.core.options.settings import SettingsFile, Table, gather
+from unbroken.launch_options import LAUNCH
 from unbroken.same_training.preparations import PreparationNote
 from unbroken.same_training.runs import RunNote
 from unbroken.same_training.settings import LaunchSettings

@@ -64,9 +64,9 @@ def command(
         if config:
             _show_options(as_json)
             return
-        from unbroken.cluster.flags.settings import preload_in_force
         from unbroken.health.doctor.examine import examine
         from unbroken.health.doctor.object_store import examine_place
+        from unbroken.launch_options import preload_in_force
         from unbroken.store.tiers.choose import is_object
         from unbroken.store.tiers.disk import local_path
 
@@ -87,10 +87,10 @@ def command(
 
 
 def _send_test_alert() -> Report:
-    from unbroken.cluster.alerts.delivery import deliver
-    from unbroken.cluster.alerts.job_events import event_alert
     from unbroken.cluster.end_alert import options_in_force
     from unbroken.core.host.os import hostname
+    from unbroken.health.alerts.delivery import deliver
+    from unbroken.health.alerts.job_events import event_alert
     from unbroken.health.doctor.examine import Report
     from unbroken.health.doctor.findings import judged
 
@@ -124,11 +124,11 @@ def _build() -> Finding:
 
 
 def _timeouts() -> Finding:
-    from unbroken.cluster.flags.settings import LAUNCH
     from unbroken.core.host.hosts import Timeouts
     from unbroken.core.options.settings import find_file, gather, read_file
     from unbroken.health.doctor import checks
     from unbroken.health.doctor.findings import judged
+    from unbroken.launch_options import LAUNCH
     from unbroken.training.config import RUN
 
     try:

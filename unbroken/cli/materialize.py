@@ -19,7 +19,7 @@ from unbroken.cli.output import (
 from unbroken.core.journal.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
-    from unbroken.training.run_loop.materialize import Materialized
+    from unbroken.cluster.materialize import Materialized
 
 
 def command(  # noqa: PLR0917  (typer reads the signature)
@@ -67,7 +67,7 @@ def command(  # noqa: PLR0917  (typer reads the signature)
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
-        from unbroken.training.run_loop.materialize import materialize
+        from unbroken.cluster.materialize import materialize
 
         directory, lineage = chosen_lineage(directory, lineage)
         made = materialize(

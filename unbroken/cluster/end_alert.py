@@ -5,15 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 
-from unbroken.cluster.alerts.delivery import Destination
-from unbroken.cluster.alerts.job_events import event_alert, restarts_text
-from unbroken.cluster.alerts.outbox import flush, notify
-from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.outcome import Outcome
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.options.settings import find_file, gather, read_file
 from unbroken.core.ports import SystemClock, environment
+from unbroken.health.alerts.delivery import Destination
+from unbroken.health.alerts.job_events import event_alert, restarts_text
+from unbroken.health.alerts.outbox import flush, notify
+from unbroken.health.options import HealthOptions, health_options
+from unbroken.launch_options import LAUNCH
 
 EXIT_WAIT_S = 15.0
 CTRL_C_WAIT_S = 3.0

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
-from unbroken.cluster.alerts.delivery import Destination
-from unbroken.cluster.alerts.outbox import notify
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.core.errors import NoCheckpoint, Refused
 from unbroken.core.journal.events import GAVE_UP
 from unbroken.core.ports import Clock
 from unbroken.diagnosis.causes import GiveUpReport
+from unbroken.health.alerts.delivery import Destination
+from unbroken.health.alerts.outbox import notify
 from unbroken.health.job.alerts import Alert
 
 

@@ -14,7 +14,6 @@ from functools import partial
 import msgspec
 from msgspec import structs
 
-from unbroken.cluster.alerts.outbox import notify
 from unbroken.cluster.attached.service import SCRATCH_PREFIX
 from unbroken.cluster.attached.state import State
 from unbroken.cluster.end_alert import EndAlert, events_destination
@@ -43,6 +42,7 @@ from unbroken.core.log import ignore_write_errors
 from unbroken.core.options.settings import early_option
 from unbroken.core.ports import SystemClock
 from unbroken.core.scheduler.scheduler_job import launch_of_job
+from unbroken.health.alerts.outbox import notify
 from unbroken.reporting.launches import LaunchRecorder
 from unbroken.worker import head_start
 from unbroken.worker.attach.plugins import export_plugins

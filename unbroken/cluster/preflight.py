@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from torch.distributed.rendezvous import rendezvous
 
 from unbroken.cluster.device_check import check_own_device
-from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.host.hosts import node_name
 from unbroken.core.options.settings import find_file, gather, read_file
 from unbroken.core.ports import environment
@@ -25,6 +24,7 @@ from unbroken.health.job.preflight import RESULT_VARIABLE, DeviceResult, judge_p
 from unbroken.health.job.reports import NodeReport
 from unbroken.health.network.links import WINDOW
 from unbroken.health.network.prober import Prober, neighbours
+from unbroken.launch_options import LAUNCH
 
 TIMEOUT = timedelta(seconds=180)
 

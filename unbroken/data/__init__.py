@@ -1,3 +1,4 @@
-"""Resumable data loading: each rank's units of each step, in an order independent of ranks and
-workers.
+"""Save and restore the position of a script's or trainer's own loader, and its dataset's state.
+
+Start at `framework.FrameworkLoader`. `Run` has its own loaders, in `training/run_loop/data`.
 """

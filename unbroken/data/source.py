@@ -188,7 +188,7 @@ def _drawn(seed: int) -> tuple[int, float, float]:
 
 
 class Keyed(Dataset[Any]):
-    """See `unbroken.data.loader.keyed`."""
+    """See `unbroken.training.run_loop.data.loader.keyed`."""
 
     def __init__(self, dataset: Any) -> None:
         self.dataset = dataset

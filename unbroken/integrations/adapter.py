@@ -46,8 +46,8 @@ from unbroken.core.interpreter.restore_parts import TRAINING_DATA, is_left_out
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.options.permissions import Permission
 from unbroken.core.order.ledger import UNKNOWN_UNIT
+from unbroken.data.batch_size import num_samples
 from unbroken.data.failed import loaded
-from unbroken.data.foreign import num_samples
 from unbroken.data.kept_batch import KeptBatch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing

@@ -30,8 +30,8 @@ from unbroken.core.interpreter.restore_parts import TRAINING_DATA, run_part
 from unbroken.core.launch.trial import trial_in_force
 from unbroken.core.log import logger
 from unbroken.core.order.ledger import UNKNOWN_UNIT
+from unbroken.data.batch_size import num_samples
 from unbroken.data.failed import loaded
-from unbroken.data.foreign import num_samples
 from unbroken.data.loader_graph import ids_below
 from unbroken.data.plain import PlainLoader
 from unbroken.data.split import SplitChange

@@ -1,50 +1,12 @@
-"""Apply `batch_scaling` to a run's data and optimizers."""
+"""Apply `batch_scaling` to a run's optimizers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Literal
+from typing import Any
 
-import msgspec
 import torch
 from torch.utils.hooks import RemovableHandle
-
-from unbroken.core.order.scaling import BatchScaling
-from unbroken.data.loader import OrderedSource, Source
-from unbroken.training.external_source import ExternalSource
-
-
-def scaling_options(
-    rule: Literal["keep", "linear", "sqrt", "per_rank"], source: Source, units: int, world_size: int
-) -> dict[str, Any]:
-    """Return what a new run stores about its rule.
-
-    A loop outside `Run` stores nothing, because each of its launches may choose.
-
-    Raises ValueError if the data cannot follow it.
-    """
-    if rule == "keep" or isinstance(source, ExternalSource):
-        return {}
-    if rule == "per_rank":
-        raise ValueError(
-            'batch_scaling="per_rank" is for loops outside unbroken.Run: use "linear" or "sqrt", '
-            "or leave it out"
-        )
-    if not isinstance(source, OrderedSource):
-        raise ValueError(
-            f"batch_scaling={rule!r} needs unbroken.Run with unbroken.Batches or "
-            "unbroken.Sampler: use those, or leave it out"
-        )
-    global_batch = source.facts()["global_batch"]
-    if global_batch % units:
-        raise ValueError(
-            f"batch_scaling={rule!r} needs units of equal size: make global_batch={global_batch} "
-            f"a multiple of units={units}"
-        )
-    scaling = BatchScaling(
-        rule=rule, world_size=world_size, units=units, unit_size=global_batch // units
-    )
-    return {"batch_scaling": msgspec.to_builtins(scaling)}
 
 
 def scale_learning_rates(

@@ -18,7 +18,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.checkpoint.importing.spec import StartFrom, check_start_from
-from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.errors import MissingExtra
 from unbroken.core.journal.records import MAIN_LINEAGE, Best, Keep
 from unbroken.core.launch.replay import Replay, replay_in_force
@@ -58,6 +57,7 @@ from unbroken.core.options.settings import (
 from unbroken.core.options.values import as_choice
 from unbroken.core.order.streams import check_seed
 from unbroken.core.ports import environment, whole_environment
+from unbroken.launch_options import LAUNCH
 from unbroken.loggers.choose import JSON_LINES, LogTo, Target, targets
 from unbroken.planner.tuning import AutoInterval
 from unbroken.state.discovery.selected import Variables, parse_variables

@@ -10,7 +10,7 @@ from torch import nn
 
 from unbroken.core.order.ledger import SKIPS
 from unbroken.core.protocol.messages import Plan
-from unbroken.data.loader import Source
+from unbroken.data.source import Source
 from unbroken.state import environment as facts
 from unbroken.state import peft_adapters, sharded
 from unbroken.state.training_state import TrainingState

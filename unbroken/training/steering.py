@@ -1,6 +1,6 @@
 """Rank 0's side of `--steer`.
 
-A thread consults `cluster.advisor` in a child process, and the training loop picks up finished
+A thread consults `health.job.advisor` in a child process, and the training loop picks up finished
 decisions.
 """
 
@@ -16,11 +16,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from unbroken.cluster.advisor import Request
 from unbroken.core.log import warn_once
 from unbroken.core.ports import unix_time, whole_environment
 from unbroken.core.protocol.messages import Plan
 from unbroken.health.files import job_directory, read_json, write_json
+from unbroken.health.job.advisor import Request
 from unbroken.planner.steering import RECENT_FAILURES, Decision, Situation
 from unbroken.planner.tuning import MAX_INTERVAL_S, AutoInterval
 from unbroken.store.tiers.choose import absolute, local_folder
@@ -34,7 +34,7 @@ MIN_GAP_S = 5.0
 """The least time between two decisions, which applies after a failure."""
 
 TIMEOUT_S = 60.0
-COMMAND = (sys.executable, "-m", "unbroken.cluster.advisor")
+COMMAND = (sys.executable, "-m", "unbroken.health.job.advisor")
 HISTORY_FILE = "steering.json"
 _POLL_S = 0.2
 _FIRST_STALLS = 3

@@ -16,10 +16,9 @@ from unbroken.agent.heartbeat import Heartbeat, Phase
 from unbroken.core.host.os import process_age_s
 from unbroken.core.ports import Clock, environment
 from unbroken.core.scheduler.scheduler_job import job_facts
-from unbroken.data.loader import Source
+from unbroken.data.source import Source
 from unbroken.planner.tuning import Observed
 from unbroken.training.connections import Connections
-from unbroken.training.external_source import ExternalSource
 from unbroken.training.launches.recorded_launch import has_compared_inputs
 from unbroken.training.settings import RunSettings
 from unbroken.worker.attach.shown_command import own_command
@@ -32,12 +31,13 @@ _starts = itertools.count()
 
 
 def start_facts(
-    settings: RunSettings, source: Source, origin: dict[str, Any] | None = None
+    settings: RunSettings, source: Source, max_steps: int | None, origin: dict[str, Any] | None
 ) -> dict[str, Any]:
     """Return the fields of the journal's `start` event that `unbroken report` and `unbroken status`
     need.
 
     Args:
+        max_steps: See `Driver`.
         origin: The checkpoint that the run was created from, if any.
     """
     facts: dict[str, Any] = {
@@ -54,9 +54,9 @@ def start_facts(
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an
     # import, its count is not known here.
     is_imported = bool(origin and origin["root"])
-    if isinstance(source, ExternalSource) and source.max_steps and not is_imported:
+    if max_steps and not is_imported:
         first = (origin or {}).get("step") or 0
-        facts |= {"total_steps": source.max_steps - first, "may_end_early": True}
+        facts |= {"total_steps": max_steps - first, "may_end_early": True}
     # Otherwise the process was not started for this run.
     if next(_starts) == 0 and not hasattr(sys, "ps1"):
         launcher = environment("UNBROKEN_LAUNCHER_PID")
@@ -66,11 +66,9 @@ def start_facts(
     return facts
 
 
-def total_steps(settings: RunSettings, source: Source) -> int | None:
+def total_steps(settings: RunSettings, source: Source, max_steps: int | None) -> int | None:
     """Return the most steps that the run will have, if that is known."""
-    return (source.max_steps if isinstance(source, ExternalSource) else None) or _planned_steps(
-        settings, source
-    )
+    return max_steps or _planned_steps(settings, source)
 
 
 def _planned_steps(settings: RunSettings, source: Source) -> int | None:

@@ -28,7 +28,7 @@ ENV = {
 REVIEW = """
 import sys
 from pathlib import Path
-from unbroken.cluster.health.options import HealthOptions, Placement
+from unbroken.health.options import HealthOptions, Placement
 from unbroken.cluster.health.reviewer import Reviewer
 from unbroken.core.ports import SystemClock
 from unbroken.health.job.reports import NodeReport

@@ -17,7 +17,7 @@ from tests.rigs.ranks import run_ranks
 from tests.rigs.tiny_run import OneWeight, numbered_samples
 from unbroken.core.order.ledger import check_same
 from unbroken.core.order.units import blocks
-from unbroken.data.loader import Batches, as_source
+from unbroken.training.run_loop.data.loader import Batches, as_source
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")
 

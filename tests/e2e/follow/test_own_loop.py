@@ -19,7 +19,7 @@ from tests.rigs.struck import kills, launch
 from tests.rigs.tiny_run import Tiny, end_agent, units_by_step
 from tests.scripts.followed_run import follow, train
 from unbroken.agent.client import AgentClient
-from unbroken.training.own_loops import own_data
+from unbroken.training.own_loops import driver
 from unbroken.training.own_loops.own_loop import OwnLoopData, content_digest
 from unbroken.training.session import session
 
@@ -106,15 +106,13 @@ def test_an_order_of_adding_that_may_change_limits_the_claim(
     loose, fixed = (DistributedDataParallel.__new__(DistributedDataParallel) for _ in range(2))
     loose.find_unused_parameters, fixed.find_unused_parameters = False, True
     told = [
-        own_data.moves_buckets((model,), ranks)
+        driver.moves_buckets((model,), ranks)
         for model in (loose, fixed, Tiny())
         for ranks in (2, 3)
     ]
     assert told == [False, True, False, False, False, False]
     for moves in (False, True):
-        monkeypatch.setattr(
-            own_data, "moves_buckets", lambda wrapped, world_size, moves=moves: moves
-        )
+        monkeypatch.setattr(driver, "moves_buckets", lambda wrapped, world_size, moves=moves: moves)
         follow(tmp_path / str(moves), Tiny()).close()
         differences = unbroken.open(tmp_path / str(moves)).certify().differences
         assert any("DDP rebuilds its buckets" in text for text in differences) == moves

@@ -223,7 +223,7 @@ def test_I9_a_sink_that_fails_is_one_warning_and_a_line_at_the_end(
         "RuntimeError: no server here"
     ]
     assert (
-        "unbroken: metrics: Broken holds steps up to 0: RuntimeError: no server here; the next "
+        "WARNING: metrics: Broken holds steps up to 0: RuntimeError: no server here; the next "
         "start" in capsys.readouterr().err
     )
     assert sink.num_opened > 2

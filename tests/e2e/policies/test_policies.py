@@ -226,7 +226,7 @@ def before(step):
 
 
 SLOW_EXIT = """
-from unbroken.training.session import membership
+from unbroken.training.run_loop.policies import membership
 membership.REPLICA_EXIT_S = 60
 warn, connect = membership.logger.info, membership.Membership._connect
 membership.logger.info = lambda text, *more: ("its replica" in text and time.sleep(1), warn(text, *more))

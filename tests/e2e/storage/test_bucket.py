@@ -26,9 +26,9 @@ from unbroken.agent.channel import agent_environment
 from unbroken.agent.folder import RunFolder
 from unbroken.cli.app import app
 from unbroken.cluster.health.monitor import NodeMonitor
-from unbroken.cluster.health.options import HealthOptions
 from unbroken.core.errors import ForeignFolder, Permanent
 from unbroken.core.ports import SystemClock, SystemNonces
+from unbroken.health.options import HealthOptions
 from unbroken.store.logs.lease import read_lease
 from unbroken.store.tiers.choose import tier_at
 

@@ -18,11 +18,11 @@ from unbroken.agent.copy_news import CopyNews
 from unbroken.agent.server import Server
 from unbroken.cli.app import app
 from unbroken.cluster.health.monitor import NodeMonitor
-from unbroken.cluster.health.options import HealthOptions
 from unbroken.core.host.os import AT_FDCWD, _system_call
 from unbroken.core.journal.events import COPIED, COPY_COLLECT_FAILED, COPY_FAILED, COPY_REFUSED
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol.messages import Hello
+from unbroken.health.options import HealthOptions
 from unbroken.store.logs.lease import read_lease
 from unbroken.web.concerns import concerns_of
 from unbroken.web.watcher import Options, Watcher

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from tests.rigs.synthetic_run import interrupted
-from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.interpreter.build import build_id
+from unbroken.launch_options import LAUNCH
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import RUN
 

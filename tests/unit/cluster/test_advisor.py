@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from unbroken.cluster.advisor import read_risks
 from unbroken.health.files import job_directory, write_json
+from unbroken.health.job.advisor import read_risks
 from unbroken.health.job.reports import SUMMARY_FILE, JobHealth
 from unbroken.health.predictor import Predictor
 from unbroken.health.records import Device, Sample

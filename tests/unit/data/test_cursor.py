@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from unbroken.data.cursor import Cursor
-from unbroken.data.loader import Batches, as_source
 from unbroken.data.source import Source, Unit
+from unbroken.training.run_loop.data.cursor import Cursor
+from unbroken.training.run_loop.data.loader import Batches, as_source
 
 
 def bound(block: range, *, units: int = 4, epochs: int | None = None) -> tuple[Cursor, Source]:

@@ -14,8 +14,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from tests.rigs.loader_lives import as_stored
 from tests.rigs.sources import shuffled_rows
-from unbroken.data.loader import Source, as_source
 from unbroken.state.rebuild import rebuild
+from unbroken.training.run_loop.data.loader import Source, as_source
 
 # In torchdata's own constructor.
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")

@@ -27,7 +27,7 @@ from tests.rigs.order_digests import expected_digests
 from tests.rigs.sources import bound_source, comparable, take, units_of_all_ranks
 from unbroken.core.order.ledger import check_same, digests, unit_digest
 from unbroken.core.order.units import SampleOrder
-from unbroken.data.loader import Batches, Sampler, as_source, keyed
+from unbroken.training.run_loop.data.loader import Batches, Sampler, as_source, keyed
 
 
 def streams() -> tuple[Any, ...]:

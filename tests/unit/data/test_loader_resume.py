@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.rigs.loader_lives import Life, Setting, in_new_process, live, make
-from unbroken.data.foreign import IndexedLoader
+from unbroken.training.run_loop.data.foreign import IndexedLoader
 
 EPOCH = 100
 VALIDATE_AT = tuple(epoch * EPOCH + item for epoch in range(3) for item in (50, 100))

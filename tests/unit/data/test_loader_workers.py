@@ -21,8 +21,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from tests.rigs.loader_lives import Augmented
 from tests.rigs.waiting import wait_for_exit, wait_until
-from unbroken.data.loader import Batches, as_source
 from unbroken.data.source import Source
+from unbroken.training.run_loop.data.loader import Batches, as_source
 
 pytestmark = [
     pytest.mark.long,

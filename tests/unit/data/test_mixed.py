@@ -17,8 +17,8 @@ from unbroken.core.errors import LayoutMismatch
 from unbroken.core.limits import MAX_SHARES, MAX_SKIPPED
 from unbroken.core.order.ledger import check_same, parse, unit_digest
 from unbroken.core.order.skips import Skips
-from unbroken.data.loader import Batches, as_source, keyed
-from unbroken.data.mixed import read_skips, whole_shares
+from unbroken.training.run_loop.data.loader import Batches, as_source, keyed
+from unbroken.training.run_loop.data.mixed import read_skips, whole_shares
 
 
 class Offset(Augmented):

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.rigs.loader_lives import as_stored
-from unbroken.data.loader import Batches, Source, as_source
 from unbroken.state.rebuild import rebuild
+from unbroken.training.run_loop.data.loader import Batches, Source, as_source
 
 spec = importlib.util.find_spec("streaming")
 assert spec is not None, "mosaicml-streaming is not installed: `make setup` does it"

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from unbroken.data.batch_copy import copy_batch, copy_containers
-from unbroken.data.foreign import num_samples
+from unbroken.data.batch_size import num_samples
 from unbroken.training.own_loops.batch_digest import (
     PendingDigest,
     content_digest,

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from unbroken.data.loader import as_source
+from unbroken.training.run_loop.data.loader import as_source
 
 # In torchdata's own constructor.
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")

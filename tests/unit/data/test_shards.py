@@ -20,7 +20,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from tests.rigs.sources import shuffled_rows
 from tests.rigs.stripes import UNITS, lives
-from unbroken.data.stripes import Stripes
+from unbroken.training.run_loop.data.stripes import Stripes
 
 pytestmark = [
     pytest.mark.long,

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from tests.rigs.sources import bound_source, comparable, take
-from unbroken.data.loader import Batches
+from unbroken.training.run_loop.data.loader import Batches
 
 
 class Many:

@@ -9,8 +9,8 @@ import pytest
 from tests.rigs.stripes import UNITS, lives, stripes
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.order.ledger import check_same
-from unbroken.data.loader import as_source
-from unbroken.data.stripes import Stripes
+from unbroken.training.run_loop.data.loader import as_source
+from unbroken.training.run_loop.data.stripes import Stripes
 
 
 @pytest.mark.long

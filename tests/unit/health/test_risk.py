@@ -3,9 +3,9 @@
 import pytest
 
 from bench.scale.risk import measure
-from unbroken.cluster.advisor import read_risks
 from unbroken.cluster.health.reviewer import LOST
 from unbroken.health.files import job_directory, write_json
+from unbroken.health.job.advisor import read_risks
 from unbroken.health.job.reports import SUMMARY_FILE, JobHealth
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import MAX_HISTORY, NodeVerdict, Repair

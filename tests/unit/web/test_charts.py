@@ -11,13 +11,13 @@ import pytest
 from tests.rigs.large_job import HOT, write_health
 from tests.rigs.monitors import MonitoredJob, placement
 from tests.rigs.timed_run import TimedRun
-from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.reviewer import Reviewer
 from unbroken.core.journal.records import EventRecord, StepRecord
 from unbroken.core.ports import SystemClock
 from unbroken.health.files import job_directory
 from unbroken.health.job.readings import node_readings
 from unbroken.health.job.reports import NodeReport, RankTimes, read_health
+from unbroken.health.options import HealthOptions
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import Device, Sample
 from unbroken.reporting.timeline import to_utc

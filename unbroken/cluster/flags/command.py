@@ -15,8 +15,6 @@ from msgspec import Struct, structs
 from unbroken.cluster.dashboard import require_dashboard
 from unbroken.cluster.flags.attach import as_one_job, attach, only_launches, tasks_to_compare
 from unbroken.cluster.flags.own_imports import may_import_unbroken
-from unbroken.cluster.flags.settings import LAUNCH, modules
-from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.launcher.budget import Budget, budget_options
 from unbroken.cluster.launcher.signals import named
 from unbroken.cluster.leader.endpoint import Endpoint, endpoint_of, leaves_on_signal, own_endpoint
@@ -47,6 +45,8 @@ from unbroken.core.ports import whole_environment
 from unbroken.core.restarts.devices import VARIABLES, Devices, visible
 from unbroken.core.restarts.restart_policy import Options
 from unbroken.core.scheduler.platforms import Copy
+from unbroken.health.options import HealthOptions, health_options
+from unbroken.launch_options import LAUNCH, modules
 from unbroken.worker.link import Ranked
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ import time
 
 import msgspec
 
-from unbroken.cluster.alerts.outbox import flush
 from unbroken.cluster.health.monitor import NodeMonitor
-from unbroken.cluster.health.options import Update
 from unbroken.core.errors import describe
 from unbroken.core.host.mounts import guard_folders
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, stop_signals
+from unbroken.health.alerts.outbox import flush
+from unbroken.health.options import Update
 
 FINISH_TIMEOUT_S = 1.5
 

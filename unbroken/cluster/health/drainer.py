@@ -18,8 +18,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from unbroken.agent.client import ask_agent
-from unbroken.cluster.alerts.outbox import notify
-from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.preemption import NoticeReader
 from unbroken.cluster.health.schedulers import SCHEDULERS
 from unbroken.core.errors import describe
@@ -28,8 +26,10 @@ from unbroken.core.log import logger, warn_once
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.protocol.messages import Note
 from unbroken.health import drains
+from unbroken.health.alerts.outbox import notify
 from unbroken.health.drains import Drain, Launcher
 from unbroken.health.files import node_directory, read_json, read_new_json, write_json
+from unbroken.health.options import HealthOptions, Placement
 from unbroken.health.records import MAX_MESSAGE_CHARS
 from unbroken.health.verdicts import FILE_NAME, NodeVerdict
 

@@ -6,7 +6,6 @@ import os
 from typing import TYPE_CHECKING
 
 from unbroken.cluster.health.drainer import Standing
-from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.cluster.launcher.loop import Launcher
 from unbroken.cluster.leader.meeting import Meeting
@@ -15,6 +14,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.host.hosts import node_name
 from unbroken.core.host.os import hostname
 from unbroken.core.ports import SystemNonces
+from unbroken.health.options import HealthOptions, Placement
 
 if TYPE_CHECKING:
     from torch.distributed.launcher.api import LaunchConfig

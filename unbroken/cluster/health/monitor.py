@@ -15,9 +15,6 @@ import psutil
 from msgspec.structs import asdict, replace
 
 from unbroken.agent.client import ask_agent
-from unbroken.cluster.alerts.job_events import copy_alert
-from unbroken.cluster.alerts.outbox import notify
-from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.reviewer import LOST, Reviewer
 from unbroken.core.errors import MissingExtra
 from unbroken.core.host.os import HANG_EXIT_CODE
@@ -28,6 +25,8 @@ from unbroken.core.protocol.copy_failure import NEWS_KEY, CopyFailure
 from unbroken.core.protocol.messages import StatusReply
 from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.core.restarts.failures import Failure
+from unbroken.health.alerts.job_events import copy_alert
+from unbroken.health.alerts.outbox import notify
 from unbroken.health.collectors.sampler import collect, node_collectors
 from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.indicators import INDICATORS
@@ -46,6 +45,7 @@ from unbroken.health.monitor import Monitor
 from unbroken.health.network.links import Link
 from unbroken.health.network.prober import Prober, neighbours
 from unbroken.health.network.routes import Routes, routes_path
+from unbroken.health.options import HealthOptions, Placement
 from unbroken.health.predictor import Predictor
 from unbroken.health.recorder import Recorder
 from unbroken.health.records import MIB, Device, Finding, worst

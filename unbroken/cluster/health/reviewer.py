@@ -17,8 +17,6 @@ from typing import Any
 from msgspec.structs import asdict
 
 from unbroken.agent.client import ask_agent
-from unbroken.cluster.alerts.outbox import notify
-from unbroken.cluster.health.options import HealthOptions, Placement
 from unbroken.cluster.health.schedulers import SCHEDULERS, cordon
 from unbroken.core.journal.events import HEALTH
 from unbroken.core.log import logger
@@ -26,6 +24,7 @@ from unbroken.core.ports import Clock, unix_time
 from unbroken.core.protocol.messages import Note
 from unbroken.core.protocol.unprotected import Unprotected
 from unbroken.health import drains
+from unbroken.health.alerts.outbox import notify
 from unbroken.health.files import read_json, write_json
 from unbroken.health.job.alerts import Alert, AlertHistory, decide
 from unbroken.health.job.diagnosis import (
@@ -44,6 +43,7 @@ from unbroken.health.job.reports import (
     NodeReport,
     RankTimes,
 )
+from unbroken.health.options import HealthOptions, Placement
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import PROBATION_S, update_verdict
 

@@ -14,10 +14,10 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.health.drainer import Drainer, Standing
-from unbroken.cluster.health.options import HealthOptions, Placement, Update
 from unbroken.cluster.sidecar import start_sidecar, supervise
 from unbroken.core.ports import SystemClock
 from unbroken.core.restarts.failures import Failure
+from unbroken.health.options import HealthOptions, Placement, Update
 
 START_DELAY_S = 10.0
 """The monitor does not compete with the workers' start, and a shorter launch never pays for it."""

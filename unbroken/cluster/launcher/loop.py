@@ -15,7 +15,6 @@ import math
 import signal
 from collections.abc import Callable
 
-from unbroken.cluster.alerts.job_events import RecoveryAlerts
 from unbroken.cluster.attached.events import Pausing, RunExpected
 from unbroken.cluster.launcher.announcer import Announcer
 from unbroken.cluster.launcher.evidence import Evidence
@@ -39,6 +38,7 @@ from unbroken.core.host.os import HANG_EXIT_CODE, wait_any
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.restarts.failures import OUTAGES, Failure
 from unbroken.diagnosis.causes import Cause
+from unbroken.health.alerts.job_events import RecoveryAlerts
 from unbroken.worker.attached_link import Waiting, ask
 from unbroken.worker.link import Notice
 

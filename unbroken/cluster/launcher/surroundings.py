@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from unbroken.cluster.alerts.delivery import Destination
 from unbroken.cluster.launcher.budget import BudgetWatch
 from unbroken.cluster.launcher.bulletin import Bulletin
 from unbroken.cluster.launcher.node_tester import NodeTester
@@ -13,6 +12,7 @@ from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import SignalInbox
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.ports import Clock
+from unbroken.health.alerts.delivery import Destination
 from unbroken.reporting.launches import LaunchRecorder
 
 LOOK_INTERVAL_S = 1.0

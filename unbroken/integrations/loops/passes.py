@@ -42,8 +42,8 @@ from unbroken.core.interpreter.meter import metered, unmetered_next
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.options.permissions import Permission
 from unbroken.data.batch_copy import copy_batch, copy_containers
+from unbroken.data.batch_size import num_samples
 from unbroken.data.failed import FailedBatch, loaded
-from unbroken.data.foreign import num_samples
 from unbroken.data.framework import FrameworkLoader
 from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.frames import is_under_construction

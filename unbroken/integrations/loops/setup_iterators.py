@@ -23,7 +23,7 @@ from unbroken.worker.attach.trainings import before_training, has_run, nearest_t
 from unbroken.worker.job_files.own_checkpoints import is_turned_off
 
 FIRST_LOOP_VERSION = 3
-"""The first `own_data.LOOP_VERSION` whose runs track these iterators."""
+"""The first `own_loops.driver.LOOP_VERSION` whose runs track these iterators."""
 
 
 def should_track(iterable: Any) -> bool:

@@ -1,6 +1,4 @@
-"""Describe a loop that belongs to the script or a framework: its data, its options, and how its
-batch split may change.
-"""
+"""Describe a loop that belongs to the script or a framework: its data and its options."""
 
 from __future__ import annotations
 
@@ -10,50 +8,28 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
-from msgspec import msgpack, structs
+from msgspec import structs
 from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.core.errors import Refused
 from unbroken.core.journal.inexact import Finding
-from unbroken.core.journal.records import Piece
 from unbroken.core.log import logger
 from unbroken.core.options.permissions import Permission
+from unbroken.core.options.policy_options import WITHOUT_RUN, policy_in_force
 from unbroken.core.order.scaling import RULES
-from unbroken.core.protocol.messages import Plan
-from unbroken.core.readable.amounts import counted
 from unbroken.data.kept_batch import KEPT_BATCH, KeptBatch
 from unbroken.data.source import Grade, Unit
-from unbroken.data.split import SplitChange, split_of, with_split
-from unbroken.same_training.settings import BATCH_FACTORS
+from unbroken.data.split import SplitChange, split_of
 from unbroken.state import sharded
-from unbroken.state.flatten import flatten, view
 from unbroken.state.parts import Parts
-from unbroken.state.rebuild import rebuild
-from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import Options, RunConfig, configure
-from unbroken.training.external_source import ExternalSource
-from unbroken.training.launches.relaunch import JobComparison, JobFacts
-from unbroken.training.own_loops.batch_digest import DIGEST_ELEMENTS
-from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, unsynced
+from unbroken.training.own_loops.ddp_buckets import BucketOrder, unsynced
 from unbroken.training.own_loops.findings import ResumeFindings
 from unbroken.training.own_loops.identity.job import JobCheck
-from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
 from unbroken.worker.link import Fits, tell
 
 _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
-
-LOOP_VERSION = 3
-"""Recorded when a run is created.
-
-A run keeps the behaviour of its version, and so its bits and state roots.
-
-Version 1 overwrote every rank's buffers with the first rank's after each step, counted only
-`optimizer.step()` as an update, and under Accelerate took an epoch's last snapshot before the code
-at the end of the epoch.
-
-Up to version 2, `--loops` did not track the iterators that `loops.setup_iterators` describes.
-"""
 
 
 class HeldRecord(Protocol):
@@ -65,7 +41,7 @@ class HeldRecord(Protocol):
 
 
 @dataclass
-class OwnLoopData(ExternalSource):
+class OwnLoopData:
     """Describes the data of an external loop.
 
     Attributes:
@@ -190,123 +166,6 @@ class OwnLoopData(ExternalSource):
 
     def close(self) -> None: ...
 
-    def agree_on_length(self, exchange: Exchange) -> None:
-        """If each rank has a dataset of its own length, describe the data by the total, so that all
-        ranks describe it alike.
-        """
-        lengths = exchange.share(
-            (self.given.get("num_samples", -1), self.given.get("batches", -1)), tuple[int, int]
-        )
-        samples, batches = zip(*lengths, strict=True)
-        if len(set(samples)) > 1:
-            common = {"num_samples": sum(samples), "batches": max(batches)}
-            self.given = {name: common.get(name, value) for name, value in self.given.items()}
-
-    def loop_options(self, world_size: int) -> dict[str, Any]:
-        """Return what a new run stores about the loop."""
-        options: dict[str, Any] = {
-            "loop": "foreign",
-            "gathered_ranks": MAX_GATHERED_RANKS,
-            "digest_elements": DIGEST_ELEMENTS,
-            "loop_version": LOOP_VERSION,
-        }
-        if moves_buckets(
-            tuple(model for model in self.reducers if not can_replay(model)), world_size
-        ):
-            options["buckets"] = "moving"
-        if self.origin:
-            options["started_from"] = self.origin
-        if self.kept_batch is not None:
-            options[KEPT_BATCH] = structs.asdict(self.kept_batch.plan)
-        return options
-
-    def accept_split(self, plan: Plan) -> Plan:
-        """Return the plan as if the run had today's batch split and number of processes.
-
-        `convert_position` reports a change.
-        """
-        if plan.options.get("loop") != "foreign":
-            return plan
-        if KEPT_BATCH not in plan.options:
-            self.kept_batch = None
-        created = plan.options["data"]
-        now = self.facts()
-        data = with_split(created, now)
-        was_single = created.get("world_size") == 1
-        is_single = now.get("world_size") == 1
-        if "sampler_seed" in now and was_single != is_single:
-            # Lightning adds a seeded sampler only for several processes.
-            data["sampler_seed"] = now["sampler_seed"]
-        self.is_resplit = data != created
-        return structs.replace(
-            plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.per_step}
-        )
-
-    def describe_job(self) -> JobFacts:
-        hyperparameters = {} if self.job is None else dict(self.job.hyperparameters)
-        # On another number of ranks, the batch is converted or warned about.
-        for name in BATCH_FACTORS:
-            if name in self.given:
-                ranks = counted(self.given.get("world_size", 1), "rank")
-                hyperparameters[f"{name} on {ranks}"] = str(self.given[name])
-        first = self.origin.get("step") or 0
-        return JobFacts(
-            hyperparameters=hyperparameters,
-            start="" if self.job is None else self.job.digest,
-            sampled_start="" if self.job is None else self.job.sampled_digest,
-            can_extend=not self.is_state_guessed,
-            max_steps=self.max_steps - first if self.max_steps else None,
-        )
-
-    def compare_job(
-        self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange
-    ) -> JobComparison:
-        """See `JobCheck.compare`."""
-        if self.job is None:
-            return JobComparison()
-        change = self._change(plan, saved, exchange)
-        differences = self.job.compare(saved.get("job", b""), plan.step, change, exchange)
-        return JobComparison(differences, self.job.may_refuse)
-
-    def convert_position(
-        self, plan: Plan, saved: dict[str, Any], exchange: Exchange, *, is_automatic: bool
-    ) -> tuple[dict[str, Any], SplitChange | None]:
-        """Return this rank's position under today's batch split, and how that split differs from
-        the saved one. Call on all ranks.
-        """
-        # The new ranks have no position of their own.
-        if exchange.world_size > plan.stored_world_size:
-            of_rank_0 = broadcast_state(saved, exchange)
-            if exchange.rank >= plan.stored_world_size:
-                saved = of_rank_0
-        self.is_resplit |= "split" in saved
-        change = self._change(plan, saved, exchange)
-        if split_of(change.before) == split_of(change.now):
-            return saved, None
-        change = dataclasses.replace(change, is_automatic=is_automatic)
-        converted = self.resplit(saved, change) if self.resplit else None
-        return saved, dataclasses.replace(change, converted=converted)
-
-    def _change(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> SplitChange:
-        """Return the saved batch split and today's, which may be equal. Call on all ranks."""
-        created = plan.options["data"]
-        before = with_split(created, saved.get("split", created))
-        before["world_size"] = plan.stored_world_size
-        now = self.facts() | {"world_size": exchange.world_size}
-        if self.loader_change is not None and plan.stored_world_size == exchange.world_size:
-            own = self.loader_change(saved)
-            sides = None if own is None else (dict(own.before), dict(own.now))
-            # The ranks must agree, also if only one has lost a sample.
-            of_ranks = exchange.share(sides, tuple[dict[str, int], dict[str, int]] | None)
-            if sides := sides or next(filter(None, of_ranks), None):
-                before, now = before | sides[0], now | sides[1]
-        return SplitChange(before, now)
-
-    def step_ratio(self, plan: Plan, world_size: int) -> float:
-        """Return the samples of a step, for each one that the run was created with."""
-        now = self.facts() | {"world_size": world_size}
-        return SplitChange({"world_size": world_size} | plan.options["data"], now).step_ratio
-
     def announce_batch(
         self, change: SplitChange | None, config: RunConfig, world_size: int
     ) -> None:
@@ -337,25 +196,6 @@ class OwnLoopData(ExternalSource):
             logger.warning(warning)
 
 
-def broadcast_state(state: dict[str, Any], exchange: Exchange) -> Any:
-    """Return rank 0's `state` on every rank, without pickling it."""
-    encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
-    size = exchange.share(len(encoded), int)[0]
-    own = torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size)
-    data = exchange.broadcast(own.to(exchange.device))
-    pieces = msgpack.decode(data.cpu().numpy().tobytes(), type=list[tuple[Piece, bytes]])
-    return rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
-
-
-def moves_buckets(wrapped: tuple[Any, ...], world_size: int) -> bool:
-    """Return True if DDP rebuilds its buckets, which changes the order of additions on three or
-    more ranks.
-    """
-    return world_size > 2 and any(
-        isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped
-    )
-
-
 def config_of(
     lose_at_most: str | None, resume: str | None, options: Options, *, goes_on: bool
 ) -> RunConfig:
@@ -372,6 +212,11 @@ def config_of(
     if config.replay is not None:
         raise Refused(
             "unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop"
+        )
+    if (policy := policy_in_force()).continues:
+        raise Refused(
+            f"--policy {policy.name} moves micro-batches between ranks, which needs "
+            f"unbroken.Run. {WITHOUT_RUN}"
         )
     if config.start_from is not None and goes_on:
         config = dataclasses.replace(

@@ -35,8 +35,8 @@ from unbroken.core.interpreter.garbage import without_collections
 from unbroken.core.interpreter.meter import METER
 from unbroken.core.interpreter.restore_parts import parts_run_by
 from unbroken.core.ports import COST_CLOCK, SystemClock, failpoint, position
+from unbroken.data.batch_size import num_samples
 from unbroken.data.failed import FailedBatch
-from unbroken.data.foreign import num_samples
 from unbroken.diagnosis import batch
 from unbroken.state import sharded
 from unbroken.state.optimizer_state import unwrapped
@@ -50,6 +50,7 @@ from unbroken.training.launches.attempts import launch_id
 from unbroken.training.live_state import LiveState
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.deepspeed_engines import DroppedUpdates
+from unbroken.training.own_loops.driver import OwnLoopDriver
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Job
 from unbroken.training.own_loops.joins import JoinWatcher
@@ -66,7 +67,7 @@ from unbroken.training.rescue.first_results import FirstResults
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
-from unbroken.training.session.session import DriverHooks, Session
+from unbroken.training.session.session import Session
 from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.exitcode import use_exit_codes
@@ -167,16 +168,15 @@ class OwnLoop:
         self._hooks.enter_context(parts_run_by(self.restore_errors))
         self._scaling = ExitStack()
         """Stays in force if saving is turned off."""
-        live = LiveState(self.state.training, data, self.state.device)
-        self.session = Session(
-            RunContext(directory, config, live, self._clock, began_s=began_s),
-            DriverHooks(
-                enter=self._adopt_options,
-                finish=self._finish,
-                hand_over=self.abandon,
-                release=self._hooks.close,
-            ),
+        driver = OwnLoopDriver(
+            live=LiveState(self.state.training, data, self.state.device),
+            data=data,
+            enter=self._adopt_options,
+            finish=self._finish,
+            hand_over=self.abandon,
+            release=self._hooks.close,
         )
+        self.session = Session(RunContext(directory, config, driver, self._clock, began_s=began_s))
         self._uneven = UnevenSteps(self.session)
         try:
             self._open()

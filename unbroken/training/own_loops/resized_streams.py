@@ -6,10 +6,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+from msgspec import msgpack
+
+from unbroken.core.journal.records import Piece
+from unbroken.state.flatten import flatten, view
+from unbroken.state.rebuild import rebuild
 from unbroken.state.rng import HostRngState, RngState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.own_loops.batch_digest import content_digest
-from unbroken.training.own_loops.own_data import broadcast_state
 
 
 def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
@@ -44,3 +49,13 @@ def reseed_like(
     streams.write(
         {name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch}
     )
+
+
+def broadcast_state(state: dict[str, Any], exchange: Exchange) -> Any:
+    """Return rank 0's `state` on every rank, without pickling it."""
+    encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
+    size = exchange.share(len(encoded), int)[0]
+    own = torch.frombuffer(bytearray(encoded.ljust(size)), dtype=torch.uint8, count=size)
+    data = exchange.broadcast(own.to(exchange.device))
+    pieces = msgpack.decode(data.cpu().numpy().tobytes(), type=list[tuple[Piece, bytes]])
+    return rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")

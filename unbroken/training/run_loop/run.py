@@ -29,8 +29,6 @@ from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import EnvironmentChanged, Refused, SaveWarning, StepLost
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock
-from unbroken.data.foreign import IndexedLoader
-from unbroken.data.loader import OrderedSource, as_source
 from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import TrainingState
@@ -39,10 +37,12 @@ from unbroken.training.config import Options, configure
 from unbroken.training.live_state import LiveState, device_of
 from unbroken.training.rewind import Rewind
 from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
+from unbroken.training.run_loop.data.foreign import IndexedLoader
+from unbroken.training.run_loop.data.loader import OrderedSource, as_source
+from unbroken.training.run_loop.driver import RunDriver
 from unbroken.training.run_loop.manual_update import ManualStepper, OwnUpdate
 from unbroken.training.run_loop.policies.base import FirstAttempt
 from unbroken.training.run_loop.policies.choose import choose_policy
-from unbroken.training.run_loop.reduction import RunReduction
 from unbroken.training.run_loop.step.micro import Batch
 from unbroken.training.schedulers import (
     check_interval,
@@ -51,7 +51,7 @@ from unbroken.training.schedulers import (
 )
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation
-from unbroken.training.session.session import DriverHooks, Session
+from unbroken.training.session.session import Session
 from unbroken.training.snapshots.decision import SaveRequest
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.interrupt import Interrupt, left_by_error
@@ -144,21 +144,15 @@ class Run:
         self._boundary_open = False  # a step was applied, and its boundary has not been reached
         self._loop: CodeType | None = None
         self._versions_left: Any = None
+        driver = RunDriver(
+            live=LiveState(self._state, self._source, device),
+            enter=self._enter,
+            finish=self._finish,
+            hand_over=self._hand_over,
+            release=self._release,
+        )
         self._session = Session(
-            RunContext(
-                self._directory,
-                config,
-                LiveState(self._state, self._source, device),
-                self._clock,
-                began_s=began_s,
-                reduction=RunReduction,
-            ),
-            DriverHooks(
-                enter=self._enter,
-                finish=self._finish,
-                hand_over=self._hand_over,
-                release=self._release,
-            ),
+            RunContext(self._directory, config, driver, self._clock, began_s=began_s)
         )
         self._policy = choose_policy(self._session)
         first = self._policy.open()
@@ -650,7 +644,7 @@ class Run:
             self._session.hand_over()
         self._versions_left = self._state.versions()
 
-    # -- the session's hooks, see `DriverHooks` ----------------------------------------------------
+    # -- the session's hooks, see `Driver` ---------------------------------------------------------
 
     def _enter(self, generation: Generation) -> int:
         self._make_stepper(FirstAttempt())

@@ -21,8 +21,6 @@ from unbroken.core.order.deal import Deal, Report, regular_deal
 from unbroken.core.order.ledger import unit_digest
 from unbroken.core.order.schedule import ranks_per_host
 from unbroken.core.ports import failpoint, position
-from unbroken.data.cursor import Cursor
-from unbroken.data.loader import OrderedSource
 from unbroken.data.source import Unit
 from unbroken.training.anomalies import Action
 from unbroken.training.batch_scaling import scale_learning_rates
@@ -32,6 +30,8 @@ from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Applied
 from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
+from unbroken.training.run_loop.data.cursor import Cursor
+from unbroken.training.run_loop.data.loader import OrderedSource
 from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
 from unbroken.training.run_loop.policies.shadow_check import ShadowCheck
 from unbroken.training.run_loop.step.clipping import Clipper

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
-from unbroken.core.order.deal import NO_STATE, Report
-from unbroken.training.session.membership import Membership
+from msgspec import Struct
+
+from unbroken.training.session.context import RunContext
+from unbroken.training.session.generation import Generation, Handover, Owed
 
 
 class Cause:
@@ -43,20 +48,49 @@ class LostAgent(Cause):
     keeps_state = True
 
 
-@dataclass(frozen=True)
-class Regroup(Cause):
-    """Ranks have left or are joining, under a policy that continues.
-
-    See `Policy.regroup` for `report` and `admit`.
+class Identity(Struct, frozen=True, array_like=True):
+    """What a replacement must know to open a generation: the run, the root at its last start, and
+    its `start_from`.
     """
+
+    run_id: str
+    root: str
+    origin: dict[str, Any]
+
+
+class Met(NamedTuple):
+    """What the members of a new group have agreed on."""
+
+    identity: Identity
+    owed: Owed
+    has_joiners: bool
+
+
+class Regroup(Cause, ABC):
+    """Ranks have left or are joining, under a policy that continues. That policy has a subclass."""
 
     keeps_state = True
 
-    membership: Membership
-    report: Report
-    admit: bool = False
-
     @property
+    @abstractmethod
     def is_replacement(self) -> bool:
         """True if this rank has no state yet."""
-        return self.report.step == NO_STATE
+
+    @property
+    @abstractmethod
+    def met(self) -> Met:
+        """The result of `meet`."""
+
+    @abstractmethod
+    def connect(self) -> None:
+        """Form the process group of the ranks that continue."""
+
+    @abstractmethod
+    def meet(self, own: tuple[Owed, Identity] | None) -> None:
+        """Tell the group what this rank has. A replacement has nothing."""
+
+    @abstractmethod
+    def level_state(
+        self, context: RunContext, generation: Generation, own: Callable[[], Handover]
+    ) -> Generation:
+        """Bring the ranks that are behind, and the replacements, to the newest live state."""

@@ -46,7 +46,6 @@ from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Generation, Handover, Owed
 from unbroken.training.session.interval_tuner import IntervalTuner
 from unbroken.training.session.persistence import Persistence
-from unbroken.training.session.replay import ReplayChecker
 from unbroken.training.session.step_journal import StepJournal
 from unbroken.training.snapshots.decision import (
     Action,
@@ -124,9 +123,7 @@ class Checkpointer:
         self._for_storage = attempt(on_off=self._report_error)
         self._for_memory = attempt(on_off=self._report_error_in_memory)
         self._has_reported_error = False
-        self._replay: ReplayChecker | None = None
-        if context.config.replay is not None:
-            self._replay = ReplayChecker(settings, connections, context.live, generation)
+        self._replay = context.driver.step_checker(settings, connections, generation)
 
         self.requested: SaveRequest | None = None
         self.trainer_saves: deque[int] = deque(maxlen=16)

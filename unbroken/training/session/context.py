@@ -28,13 +28,11 @@ from unbroken.training.collectives.together import on_rank_0
 from unbroken.training.collectives.transport import job_timeout_s
 from unbroken.training.config import RunConfig
 from unbroken.training.connections import Connections
-from unbroken.training.external_source import ExternalSource
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.launches.going_back import choose_head, current_head, on_branch
 from unbroken.training.launches.moved_folder import agree_on_folder
 from unbroken.training.launches.relaunch import JobFacts, Relaunch
-from unbroken.training.live_state import LiveState
-from unbroken.training.session.reduction import Reduction
+from unbroken.training.session.driver import Driver
 from unbroken.training.settings import RunSettings
 from unbroken.worker.exitcode import use_exit_codes
 from unbroken.worker.start_reason import attempt
@@ -57,23 +55,23 @@ class RunContext:
         self,
         directory: str,
         config: RunConfig,
-        live: LiveState,
+        driver: Driver,
         clock: Clock,
         *,
         began_s: float = 0.0,
-        reduction: type[Reduction] = Reduction,
     ) -> None:
+        live = driver.live
         self.settings = RunSettings(
             directory=directory if config.trial is None else config.trial.directory,
             config=config,
             device=live.device,
             clock=clock,
             policy=policy_in_force(),
-            is_followed=isinstance(live.source, ExternalSource),
+            is_followed=driver.is_followed,
         )
         self.connections = Connections(self.settings)
         self.live = live
-        self.reduction = reduction(live.state)
+        self.driver = driver
         self.moments = {"process": began_s}
         self.saving = OptionalPart("saving", is_own=is_own_fault)
         self.recording = OptionalPart("the recording of metrics and timings", is_own=is_own_fault)
@@ -146,8 +144,7 @@ class RunContext:
         return choose_head(directory, self.config)
 
     def _describe_job(self) -> JobFacts:
-        source = self.live.source
-        job = source.describe_job() if isinstance(source, ExternalSource) else JobFacts()
+        source, job = self.live.source, self.driver.describe_job()
         fixed = repr([job.start, self.config.seed, self.config.units, source.facts()])
         return replace(job, start=text_digest(fixed)[:16])
 
@@ -167,7 +164,7 @@ class RunContext:
 
     def record_facts(self, plan: Plan) -> None:
         """See `LiveState.record_facts`."""
-        parallelism = self.reduction.parallelism(self.exchange)
+        parallelism = self.driver.parallelism(self.exchange)
         self.live.record_facts(plan, self.exchange, self.config, parallelism)
 
     def leave(self, error: BaseException) -> None:

@@ -1,8 +1,8 @@
 """The training session: start-up, restore, checkpointing and shutdown of one run in one process.
 
-Two loop drivers use it. `Run` owns the step and reduces gradients itself; `OwnLoop` follows a loop
-that belongs to the script or to a framework. To follow a recovery, read `Session.recover`. To
-follow a snapshot, read `Session.boundary`.
+Two loops use it, each through a `Driver`. `Run` owns the step and reduces gradients itself.
+`OwnLoop` follows a loop that belongs to the script or to a framework. To follow a recovery, read
+`Session.recover`. To follow a snapshot, read `Session.boundary`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
 from weakref import WeakValueDictionary
@@ -24,7 +23,6 @@ from unbroken.agent.heartbeat import Phase
 from unbroken.core.errors import (
     Fenced,
     LayoutMismatch,
-    Refused,
     SaveWarning,
     StepLost,
     UnbrokenError,
@@ -34,7 +32,6 @@ from unbroken.core.journal.events import STOPPED
 from unbroken.core.launch.faults import arm_from_environment
 from unbroken.core.limits import EXIT_TIMEOUT_S, LEAVE_WAIT_S, PERSIST_TIMEOUT_S, SLOT_WAIT_S
 from unbroken.core.log import logger
-from unbroken.core.options.policy_options import WITHOUT_RUN
 from unbroken.core.ports import COST_CLOCK, environment, position
 from unbroken.core.protocol.messages import Plan
 from unbroken.core.scheduler.scheduler_job import with_stop_cause
@@ -57,9 +54,8 @@ from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.compile_caches import CompileCaches
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.ending import Ending, exit_if_given_up, finish_last_write
-from unbroken.training.session.generation import Generation
+from unbroken.training.session.generation import Generation, Handover
 from unbroken.training.session.grace import SAVE_SHARE_OF_GRACE, grace_period_s
-from unbroken.training.session.membership import Group
 from unbroken.training.session.memory_reports import DeviceReports, report_set_up
 from unbroken.training.session.stages import Stages
 from unbroken.training.session.step_journal import StepJournal
@@ -78,26 +74,6 @@ def has_open_session() -> bool:
     return any(session.is_active for session in _open_sessions.values())
 
 
-@dataclass(frozen=True, kw_only=True)
-class DriverHooks:
-    """The calls that a session makes to its loop driver.
-
-    Attributes:
-        enter: Prepare for a new generation, whose state is in the live objects. Returns the bytes
-            held for gradients.
-        finish: End the step in progress because the session closes. Returns True if the state is
-            consistent and may be saved.
-        hand_over: This process is about to open the same run again, as when a notebook cell is run
-            twice.
-        release: Free the driver's resources. Also called after a failed start.
-    """
-
-    enter: Callable[[Generation], int]
-    finish: Callable[[], bool]
-    hand_over: Callable[[], None]
-    release: Callable[[], None]
-
-
 class Session:
     """One process's part in a run.
 
@@ -111,7 +87,7 @@ class Session:
         first_results: The results of the step in progress, if the driver keeps them for a rescue.
     """
 
-    def __init__(self, context: RunContext, driver: DriverHooks) -> None:
+    def __init__(self, context: RunContext) -> None:
         self.context = context
         self.heartbeat = context.connections.watchdog.heartbeat
         self.stop = StopRequest(context.settings.clock)
@@ -132,7 +108,7 @@ class Session:
         trial = context.config.trial
         self._trial = None if trial is None else TrialCourse(trial, context.settings.clock)
         self._checkpointer: Checkpointer | None = None
-        self._driver = driver
+        self._driver = context.driver
         self._owner = os.getpid()
 
     @property
@@ -183,7 +159,7 @@ class Session:
 
         # Survivors that have only lost ranks train on at once. They open a generation when they
         # next need the agent.
-        is_detached = isinstance(cause, Regroup) and not cause.membership.group.joined
+        is_detached = isinstance(cause, Regroup) and not cause.met.has_joiners
         if not is_detached:
             with stages.reporting_failure(cause, generation.counters.step):
                 stages.attach_agent(cause)
@@ -200,7 +176,7 @@ class Session:
         # The live state travels after the last collective, so that its sender can compute the next
         # step meanwhile.
         if isinstance(cause, Regroup):
-            generation = stages.send_or_receive(cause.membership, generation, self._checkpointer)
+            generation = cause.level_state(self.context, generation, self._handover)
         self.generation = generation
         return generation
 
@@ -221,9 +197,8 @@ class Session:
         self.journal.start()
         if context.settings.device.type != "cpu":
             self._device_reports = DeviceReports(context.settings.device, self.exchange.rank)
-        if (
-            not context.settings.policy.continues
-        ):  # such a policy handles the launcher's notices itself
+        # Such a policy handles the launcher's notices itself.
+        if not context.settings.policy.continues:
             exchange = self.exchange
             context.connections.launcher.on_notice = lambda notice: exchange.interrupt()
         context.connections.launcher.report("stays" if context.can_stay() else "leaves")
@@ -243,14 +218,6 @@ class Session:
             if earlier is not None and earlier.is_active:
                 earlier._driver.hand_over()
                 self.context.relaunch.takes_over = True
-            if (
-                self.context.settings.is_followed
-                and (policy := self.context.settings.policy).continues
-            ):
-                raise Refused(
-                    f"--policy {policy.name} moves micro-batches between ranks, which needs "
-                    f"unbroken.Run. {WITHOUT_RUN}"
-                )
             if join is None:
                 self.recover(Start())
                 recorded_launch.run_opened(
@@ -311,7 +278,9 @@ class Session:
             self._device_reports.stepped()
         if step > self.generation.plan.step:
             self._compiled.store_if_due()
-        num_steps = partial(total_steps, context.settings, context.live.source)
+        num_steps = partial(
+            total_steps, context.settings, context.live.source, context.driver.max_steps
+        )
         self._pace.stepped(
             context.settings.device, step, num_steps, self.checkpointer.tuner.write_s
         )
@@ -453,16 +422,15 @@ class Session:
                 f"to step {plan.step}"
             )
 
-    def regroup(self, cause: Regroup) -> Group:
+    def regroup(self, cause: Regroup) -> None:
         """Continue with the newest live state in another process group."""
         handover = self.recover(cause).handover
         assert handover is not None
-        group = cause.membership.group
+        met = cause.met
         self._replace_checkpointer()
-        if group.joined:
+        if met.has_joiners:
             self._arm_faults()
-        self.checkpointer.take_over(handover, group.owed, is_attached=bool(group.joined))
-        return group
+        self.checkpointer.take_over(handover, met.owed, is_attached=met.has_joiners)
 
     def leave_corruption(self) -> None:
         """Give up this generation's snapshots and roll back. See `IntegrityMonitor.roll_back`."""
@@ -521,6 +489,9 @@ class Session:
                 f"{self.paused_by} has paused the unfinished training at step "
                 f"{self.counters.step}: start again to resume"
             )
+
+    def _handover(self) -> Handover:
+        return self.checkpointer.handover()
 
     def _replace_checkpointer(self) -> None:
         if self._checkpointer is not None:

@@ -12,8 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from msgspec import structs
-
 from unbroken.core.errors import Fenced, NoCheckpoint, SaveFailed, UnbrokenError, describe
 from unbroken.core.interpreter.garbage import with_collections, without_collections
 from unbroken.core.journal.records import MAIN_LINEAGE
@@ -29,7 +27,6 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.collectives.exchange import leave_world
 from unbroken.training.collectives.together import on_rank_0, together
-from unbroken.training.external_source import ExternalSource
 from unbroken.training.launches.attempts import (
     launchers_notes,
     must_find,
@@ -42,24 +39,20 @@ from unbroken.training.launches.recorded_launch import (
     oldest_harmless_step,
     recorded_program,
 )
-from unbroken.training.launches.relaunch import JobComparison
 from unbroken.training.progress import Counters
 from unbroken.training.recovery.resident import Resident
-from unbroken.training.session.causes import Cause, Regroup, Rejoin, Rollback, Start
+from unbroken.training.session.causes import Cause, Identity, Regroup, Rejoin, Rollback, Start
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.context import RunContext
+from unbroken.training.session.driver import Scaling
 from unbroken.training.session.environment_changes import environment_changes
 from unbroken.training.session.generation import Generation
-from unbroken.training.session.heal import receive_state, send_state
-from unbroken.training.session.membership import Identity, Member, Membership
 from unbroken.training.session.options import (
     adopt_options,
     new_run_options,
     require_place,
     require_sound_parts,
     rules_of,
-    scale_batch,
-    scale_own_loop,
 )
 from unbroken.training.session.restore import Restorer
 from unbroken.training.session.standby import follow_until_promoted
@@ -109,21 +102,16 @@ class Stages:
                 self._meet_all_ranks()
             case Rollback():
                 self._mark("process")
-            case Regroup(membership, report, admit):
+            case Regroup():
                 context.use_branch()
-                membership.connect(admit=admit)
+                cause.connect()
                 if checkpointer is None:  # a replacement
-                    membership.meet(Member(report))
-                    self._run_id = membership.group.identity.run_id
+                    cause.meet(None)
+                    self._run_id = cause.met.identity.run_id
                     self._newest_tried = -1
                 else:
-                    membership.meet(
-                        Member(
-                            report,
-                            checkpointer.owed(),
-                            Identity(self._run_id, previous.root, previous.origin),
-                        )
-                    )
+                    identity = Identity(self._run_id, previous.root, previous.origin)
+                    cause.meet((checkpointer.owed(), identity))
 
     @contextmanager
     def reporting_failure(self, cause: Cause, step: int) -> Iterator[None]:
@@ -207,7 +195,7 @@ class Stages:
             context.connections.link.fenced = f"{context.settings.directory}: {text}"
             raise Fenced(context.connections.link.fenced)
         if isinstance(cause, Regroup) and cause.is_replacement:
-            identity = cause.membership.group.identity
+            identity = cause.met.identity
             previous = replace(previous, root=identity.root, origin=identity.origin)
         return replace(previous, plan=plan, differences=(), notes=(), source=None, handover=None)
 
@@ -229,7 +217,11 @@ class Stages:
                 context.settings.clock,
                 is_first=not self._run_id,
             )
-        restorer.notes += scale_batch(context, plan, restorer.counters)
+        restorer.notes += self._scale(
+            context.driver.scale_batch(
+                context.settings, plan, restorer.counters, context.exchange.world_size
+            )
+        )
         context.record_facts(plan)
         return plan, restorer
 
@@ -239,7 +231,7 @@ class Stages:
         read (I3, I5).
         """
         context = self._context
-        source = self._context.live.source
+        driver = context.driver
         counters = restorer.counters
         loader_state = restorer.loader_state
         split_change = None
@@ -257,20 +249,21 @@ class Stages:
             )
             if context.live.state.other_precision:
                 differences += (context.live.state.other_precision,)
-            job = JobComparison()
-            if isinstance(source, ExternalSource):
-                job = source.compare_job(plan, loader_state, context.exchange)
+            job = driver.compare_job(plan, loader_state, context.exchange)
             folder = context.settings.directory
             differences += context.relaunch.check(
                 folder, context.config, plan, job, context.exchange
             )
-            if isinstance(source, ExternalSource):
-                loader_state, split_change = source.convert_position(
-                    plan, loader_state, context.exchange, is_automatic=context.relaunch.is_automatic
-                )
+            loader_state, split_change, scaling = driver.convert_position(
+                context.settings,
+                plan,
+                loader_state,
+                context.exchange,
+                is_automatic=context.relaunch.is_automatic,
+            )
             if split_change is not None:
                 differences += (str(split_change),)
-            differences += scale_own_loop(context, plan)
+            differences += self._scale(scaling)
         elif context.config.anomalies.nan != "ignore":
             # Of a sharded state each rank sees its own part.
             together(context.exchange, partial(self._require_finite, counters))
@@ -288,8 +281,7 @@ class Stages:
             and not context.settings.policy.continues
             and context.live.state.parts.divider is None
         ):
-            reducers = source.reducers if isinstance(source, ExternalSource) else None
-            context.live.differences.begin(context.exchange, reducers, restorer.distrust)
+            context.live.differences.begin(context.exchange, driver.reducers, restorer.distrust)
             context.live.differences.compare_live(pieces)
         if plan.source == "fresh":
             pieces = context.live.differences.as_stored(pieces)
@@ -314,13 +306,9 @@ class Stages:
         self._newest_tried = plan.generation
         root = plan.state_root or generation.root
         differences, origin = generation.differences, generation.origin
-        if (
-            not origin
-            and "started_from" in plan.options
-            and isinstance(context.live.source, ExternalSource)
-        ):
+        if not origin and "started_from" in plan.options:
             # A run without a snapshot must start from the same checkpoint again.
-            origin = context.live.source.origin
+            origin = context.driver.origin
         opened = Opened(
             generation=plan.generation,
             step=plan.step,
@@ -355,33 +343,12 @@ class Stages:
                     adopt_options(context, plan)
                 context.record_facts(plan)
 
-    def send_or_receive(
-        self, membership: Membership, generation: Generation, checkpointer: Checkpointer | None
-    ) -> Generation:
-        """Bring the ranks that are behind, and the replacements, to the newest live state."""
-        context = self._context
-        donors = membership.group.donors
-        timeout_s = context.collective_timeout_s
-        if context.exchange.rank in donors:
-            counters, handover = receive_state(
-                context.live, membership.store, context.exchange.rank, timeout_s=timeout_s
-            )
-        else:
-            assert checkpointer is not None
-            counters, handover = generation.counters, checkpointer.handover()
-            if receivers := [
-                receiver for receiver, donor in donors.items() if donor == context.exchange.rank
-            ]:
-                send_state(
-                    context.live,
-                    counters,
-                    handover,
-                    membership.store,
-                    receivers,
-                    timeout_s=timeout_s,
-                )
-        plan = structs.replace(generation.plan, last_step=0)  # no step is recomputed
-        return replace(generation, plan=plan, counters=counters, handover=handover)
+    def _scale(self, scaling: Scaling | None) -> tuple[str, ...]:
+        """Put the factor of the learning rate in force, and return the sentences about it."""
+        if scaling is None:
+            return ()
+        self._context.change_settings(lr_factor=scaling.lr_factor)
+        return scaling.notes
 
     def _wait_as_standby(self) -> None:
         """A hot standby follows the run's checkpoints here, until it is needed."""

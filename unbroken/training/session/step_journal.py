@@ -33,9 +33,8 @@ from unbroken.core.log import logger
 from unbroken.core.protocol.messages import Plan
 from unbroken.state.environment import nondeterminism
 from unbroken.store.tiers.choose import tier_at
-from unbroken.training.external_source import ExternalSource
 from unbroken.training.progress import Applied
-from unbroken.training.recomputed import Comparison, PartedDigest, RecomputedSteps, has_found_noise
+from unbroken.training.recomputed import Comparison, RecomputedSteps, has_found_noise
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.decision import is_allowed, log_finding, require_allowed
 from unbroken.training.session.differing_step import NOISE_ADVICE, finding_of, start_again
@@ -75,9 +74,8 @@ class StepJournal:
         self._client = JournalClient(
             context.connections.link, self.plan, exchange.rank, exchange.world_size
         )
-        self._client.keeps_backlog |= (
-            context.settings.policy.continues
-        )  # any rank may become rank 0
+        # Any rank may become rank 0.
+        self._client.keeps_backlog |= context.settings.policy.continues
         self._reporter = Reporter(context.settings, self.plan, exchange.rank)
         self._timer = EvaluationTimer(
             context.connections.watchdog.heartbeat, context.settings.clock.monotonic()
@@ -85,7 +83,7 @@ class StepJournal:
         self._metered_from: tuple[float, float] | None = None
         self._early: tuple[float, float] | None = None
         self._overhead_due_s = MIN_OVERHEAD_S
-        self._digest_parts = _digest_parts(context, generation)
+        self._digest_parts = context.driver.digest_parts(generation)
         models = context.live.state.parts.models.values()
         self.may_round = bool(nondeterminism(context.settings.device, models))
         self._has_changes = bool(generation.differences) or context.config.allow_lossy
@@ -108,7 +106,8 @@ class StepJournal:
         plan = self.plan
         origin = plan.options.get("started_from")
         moments = latest_moments(context.moments, context.connections, context.settings.clock)
-        self._client.start(moments, **start_facts(context.settings, context.live.source, origin))
+        source, max_steps = context.live.source, context.driver.max_steps
+        self._client.start(moments, **start_facts(context.settings, source, max_steps, origin))
         if plan.source == "fresh" and origin:
             facts: StartedFrom = {
                 "taken": ", ".join(origin["taken"]),
@@ -335,19 +334,6 @@ class StepJournal:
             return recomputed.is_noise(step, self._applied, comparison, self._digest_parts)
         tier = tier_at(context.settings.directory)
         return has_found_noise(tier, context.config.lineage, self.plan)
-
-
-def _digest_parts(context: RunContext, generation: Generation) -> list[str] | None:
-    """See `RecomputedSteps.compare`.
-
-    The first release of `--loops` stored no names, and its digests cannot be compared.
-    """
-    if (
-        not isinstance(context.live.source, ExternalSource)
-        or context.live.source.facts().get("loader") != "loops"
-    ):
-        return None
-    return str(generation.loader_state.get(PartedDigest.NAMES, "")).splitlines()
 
 
 def _must_repeat_steps(context: RunContext, generation: Generation) -> bool:

@@ -8,12 +8,12 @@ import pytest
 from tests.rigs.chat_services import CHATS, PATHS, SECRET, THROTTLED, TOKEN, MockService
 from tests.rigs.commands import run_command
 from tests.rigs.monitors import MonitoredJob
-from unbroken.cluster.alerts import outbox
-from unbroken.cluster.alerts.delivery import Destination, deliver
-from unbroken.cluster.alerts.outbox import Outbox
-from unbroken.cluster.alerts.services import SERVICES, resolve
-from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.options.settings import gather
+from unbroken.health.alerts import outbox
+from unbroken.health.alerts.delivery import Destination, deliver
+from unbroken.health.alerts.outbox import Outbox
+from unbroken.health.alerts.services import SERVICES, resolve
+from unbroken.launch_options import LAUNCH
 from unbroken.worker.record.credentials import has_credentials
 
 MENTIONS = '<!channel> <@U123> <@&42> @everyone @all <at user_id="all">x</at> ``` @here <#C1>'

@@ -5,13 +5,13 @@ import os
 import pytest
 
 from tests.rigs.chat_services import MockService
-from unbroken.cluster.alerts import job_events
-from unbroken.cluster.alerts.delivery import Destination
-from unbroken.cluster.alerts.job_events import RecoveryAlerts
 from unbroken.cluster.end_alert import END_TELLER_VARIABLE, EndAlert
 from unbroken.cluster.outcome import Outcome
 from unbroken.core.ports import SystemClock
 from unbroken.diagnosis.causes import Cause, GiveUpReport
+from unbroken.health.alerts import job_events
+from unbroken.health.alerts.delivery import Destination
+from unbroken.health.alerts.job_events import RecoveryAlerts
 
 FINISHED = Outcome(exit_code=0, reason="", directory="/runs/gpt", node_index=0)
 

@@ -14,9 +14,9 @@ from tests.rigs.scripts_in_process import Script
 from tests.scripts import held_state
 from tests.scripts.unmodified.loops.common import small_model
 from unbroken.cluster.flags.command import parse, parser
-from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.compat.torchrun import distributed
 from unbroken.core.launch.attachment import ATTACHMENT
+from unbroken.launch_options import LAUNCH
 from unbroken.training.config import RUN
 from unbroken.worker.attach import trainings
 

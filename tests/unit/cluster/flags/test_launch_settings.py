@@ -8,7 +8,7 @@ import pytest
 
 from unbroken.cluster import check
 from unbroken.cluster.flags.command import Command, UsageError, parse
-from unbroken.cluster.flags.settings import LAUNCH, PRELOAD
+from unbroken.launch_options import LAUNCH, PRELOAD
 
 
 @pytest.fixture(autouse=True)

@@ -20,11 +20,11 @@ from unbroken.cli.app import app
 from unbroken.cluster.health import preemption
 from unbroken.cluster.health.drainer import Drainer
 from unbroken.cluster.health.monitor import NodeMonitor
-from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.preemption import NoticeReader
 from unbroken.core.ports import SystemClock
 from unbroken.health.drains import read_drains
 from unbroken.health.job.migration import decide_drain
+from unbroken.health.options import HealthOptions
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import NodeVerdict
 from unbroken.worker.link import Fault, tell

@@ -4,12 +4,12 @@ import pytest
 
 from tests.rigs.monitors import MonitoredJob, SkippingClock, placement
 from unbroken.cluster.health import drainer, reviewer
-from unbroken.cluster.health.options import HealthOptions
 from unbroken.core.restarts.failures import NODE_LOST, Failure
 from unbroken.health import drains
 from unbroken.health.job import gathering, reports
 from unbroken.health.job.gathering import Gatherer
 from unbroken.health.job.reports import NodeReport, read_health, write_report
+from unbroken.health.options import HealthOptions
 
 
 def test_node_0_reads_one_file_per_group_unless_its_first_node_is_silent(tmp_path, monkeypatch):

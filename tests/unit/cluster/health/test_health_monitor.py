@@ -14,8 +14,6 @@ from typer.testing import CliRunner
 from tests.rigs.monitors import MonitoredJob
 from unbroken.cli.app import app
 from unbroken.cluster.device_check import check_device
-from unbroken.cluster.flags.settings import LAUNCH
-from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.supervisor import HealthSupervisor
 from unbroken.core.options.settings import gather
 from unbroken.core.restarts.failures import NODE_LOST, Failure
@@ -23,6 +21,8 @@ from unbroken.health import drains
 from unbroken.health.job.reports import read_health
 from unbroken.health.learning.dataset import load_dataset
 from unbroken.health.network.routes import Routes
+from unbroken.health.options import HealthOptions
+from unbroken.launch_options import LAUNCH
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ from tests.rigs.standing_by import prepare
 from tests.rigs.virtual_job import VirtualJob
 from unbroken.agent.directory import Directory
 from unbroken.cluster.health.drainer import Drainer
-from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.reviewer import LOST
 from unbroken.core.ports import unix_time
 from unbroken.core.protocol.messages import SnapshotPart
@@ -17,6 +16,7 @@ from unbroken.core.restarts.failures import NODE_LOST, Failure
 from unbroken.health.drains import read_drains
 from unbroken.health.files import NODES
 from unbroken.health.network.routes import Routes
+from unbroken.health.options import HealthOptions
 from unbroken.health.verdicts import daily_risks, update_verdict
 
 DAY_S = 86400

@@ -7,7 +7,7 @@ import pytest
 from tests.rigs.scripts_in_process import Script
 from unbroken.integrations.loops import reread_warning, setup_iterators
 from unbroken.integrations.loops.passes import LOADERS
-from unbroken.training.own_loops import own_data
+from unbroken.training.own_loops import driver
 
 DATA = """
 class Rows(torch.utils.data.Dataset):
@@ -101,7 +101,7 @@ def test_a_run_of_an_earlier_release_keeps_reading_them(tmp_path, set_up):
     script = script_of(tmp_path, SET_UPS[set_up])
     expected = script.plain()
     with (
-        mock.patch.object(own_data, "LOOP_VERSION", 2),
+        mock.patch.object(driver, "LOOP_VERSION", 2),
         mock.patch.object(setup_iterators, "should_track", return_value=False),
     ):
         script.attached(fail_after=14)

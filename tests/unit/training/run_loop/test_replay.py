@@ -23,13 +23,13 @@ from tests.scripts.anomalous_run import Case
 from unbroken.agent.channel import connect
 from unbroken.checkpoint.branch import make_branch
 from unbroken.checkpoint.certificate.replay import Proof, prove, recorded
+from unbroken.cluster.materialize import materialize
 from unbroken.core.errors import NoCheckpoint, Refused
 from unbroken.core.launch.replay import REPLAY, Parted, Replay
 from unbroken.core.ports import SystemClock, SystemNonces
 from unbroken.core.protocol.messages import Hello
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.training.run_loop.materialize import materialize
 
 pytestmark = pytest.mark.usefixtures("runtime")
 

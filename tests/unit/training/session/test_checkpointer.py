@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 from tests.rigs.agent_end import AgentEnd, HandClock, Said
 from tests.rigs.cost_clock import CLOCK
+from tests.rigs.drivers import driver_of
 from tests.rigs.step_rank import CPU, stack_of
 from unbroken.core.errors import GaveUp, SaveFailed, SaveWarning, StepLost, UnbrokenError
 from unbroken.core.journal.events import STOPPED
@@ -34,11 +35,11 @@ from unbroken.core.protocol.messages import (
     StatusReply,
     Verdict,
 )
-from unbroken.data.loader import Batches, as_source
 from unbroken.training.collectives.flags import Flags
 from unbroken.training.config import configure
 from unbroken.training.live_state import LiveState
 from unbroken.training.progress import Applied, Counters
+from unbroken.training.run_loop.data.loader import Batches, as_source
 from unbroken.training.run_loop.policies.barrier import ask_to_retry
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.session.context import RunContext
@@ -85,7 +86,7 @@ class CheckpointerRig:
         self.context = RunContext(
             "run",
             configure(interval, "auto", {"log_to": None}),
-            LiveState(stack, data, CPU),
+            driver_of(LiveState(stack, data, CPU)),
             self.clock,
         )
         self.context.moments["align"] = 1.0

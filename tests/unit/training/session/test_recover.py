@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from tests.rigs.drivers import driver_of
 from tests.rigs.thread_exchange import all_ranks
 from tests.rigs.tiny_run import end_agent, loss_of, open_run, train
 from unbroken.agent.client import AgentClient
@@ -15,7 +16,8 @@ from unbroken.core.order.deal import NO_STATE, Report
 from unbroken.core.protocol.messages import Begin, Hello, Opened
 from unbroken.training.config import configure
 from unbroken.training.live_state import LiveState
-from unbroken.training.session.causes import LostAgent, Regroup, Rollback
+from unbroken.training.run_loop.policies.regrouping import MembersChange
+from unbroken.training.session.causes import LostAgent, Rollback
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.stages import Stages
 
@@ -95,14 +97,14 @@ def test_a_replacement_leaves_a_divergence_to_the_rollback_as_the_survivors_do(m
         context = RunContext(
             "run",
             configure("60s", "auto", {"verify": "2%"}),
-            LiveState(None, None, exchange.device),
+            driver_of(LiveState(None, None, exchange.device)),
             SimpleNamespace(monotonic=int),
         )
         context.connections.exchange = exchange
         context.connections.nodes = SimpleNamespace(
             discover=lambda: None, connect=lambda stays: AgentClient(None, None)
         )
-        Stages(context).attach_agent(Regroup(None, Report(NO_STATE)))
+        Stages(context).attach_agent(MembersChange(None, Report(NO_STATE)))
         return context.connections.link.compares_replicas
 
     assert all_ranks(3, rank) == [True] * 3

@@ -17,12 +17,12 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from tests.rigs.drivers import driver_of
 from tests.rigs.step_rank import CPU, raw, stack_of
 from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.errors import EnvironmentChanged, LayoutMismatch, Refused
 from unbroken.core.ports import SystemClock
 from unbroken.core.protocol.messages import Plan
-from unbroken.data.loader import Batches, as_source
 from unbroken.health.doctor.capacity import Capacity
 from unbroken.state.tree import rebuild
 from unbroken.training.collectives.exchange import Exchange
@@ -30,7 +30,7 @@ from unbroken.training.config import configure
 from unbroken.training.live_state import LiveState, device_of
 from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.progress import Counters
-from unbroken.training.run_loop.reduction import RunReduction
+from unbroken.training.run_loop.data.loader import Batches, as_source
 from unbroken.training.run_loop.run import refuse_sync_batch_norm
 from unbroken.training.schedulers import refuse_metric_schedulers
 from unbroken.training.session.banner import announce
@@ -55,10 +55,9 @@ def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: 
     made = RunContext(
         "runs/x",
         configure("60s", "auto", options),
-        LiveState(stack_of(nn.Linear(2, 2), seed=9), source, CPU),
+        driver_of(LiveState(stack_of(nn.Linear(2, 2), seed=9), source, CPU)),
         SimpleNamespace(monotonic=lambda: 1.4),
         began_s=1.0,
-        reduction=RunReduction,
     )
     made.use_group(exchange or Exchange(CPU))
     return made
@@ -271,7 +270,7 @@ def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(
     err = capsys.readouterr().err
     assert "needs up to 4.0 MiB on disk" in err
     assert "0 of 2 stay in memory, and 2.1 MiB are staged on disk" in err
-    assert "unbroken: disk of the run: this does not fit: free space" in err
+    assert "WARNING: disk of the run: this does not fit: free space" in err
 
 
 def test_peer_copies_are_part_of_the_memory_that_is_reported(
@@ -390,7 +389,7 @@ def test_what_was_never_opened_can_be_closed() -> None:
     made = RunContext(
         "x",
         configure("60s", "auto", {}),
-        LiveState(stack_of(nn.Linear(1, 1)), source, CPU),
+        driver_of(LiveState(stack_of(nn.Linear(1, 1)), source, CPU)),
         SystemClock(),
     )
     made.connections.close()
@@ -453,7 +452,7 @@ def test_variables_that_nothing_reads_are_told_at_every_start(
         Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})),
         MEMORY,
     )
-    told = "unbroken: unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)\n"
+    told = "WARNING: unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)\n"
     assert (told in capsys.readouterr().err) is not by_launcher
 
 

@@ -6,8 +6,8 @@ Under the async and shadow policies (docs/python.md#recovery-policies), start at
 `training/run_loop/policies/` repeats it until it succeeds. The decisions are in
 `core/order/deal.py`.
 
-1. The survivors meet in a process group named after the launcher's notice
-   (`training/session/membership.py`), and are renumbered. To the agent they are a smaller job.
+1. The survivors meet in a process group named after the launcher's notice (`membership.py`), and
+   are renumbered. To the agent they are a smaller job.
 2. They compare what they have applied and computed. Ranks that are behind, and replacements,
    receive the newest live state (`heal.py`).
 3. Every rank keeps the journal records since the last checkpoint. When a snapshot is due or a

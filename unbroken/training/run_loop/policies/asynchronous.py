@@ -16,9 +16,9 @@ from unbroken.core.order.deal import NO_STATE, Deal, Report, approximate_deal, r
 from unbroken.core.ports import environment
 from unbroken.training.collectives.exchange import ExchangeFailed
 from unbroken.training.run_loop.policies.base import FirstAttempt, Policy
+from unbroken.training.run_loop.policies.membership import Membership
+from unbroken.training.run_loop.policies.regrouping import MembersChange
 from unbroken.training.run_loop.step.update import Finished
-from unbroken.training.session.causes import Regroup
-from unbroken.training.session.membership import Membership
 from unbroken.training.session.session import Session
 from unbroken.worker.link import REPLACED_VARIABLE
 from unbroken.worker.replacement_setup import end_setup
@@ -78,7 +78,7 @@ class Async(Policy):
         session, began_s = self._session, self._failed_s or self._context.settings.clock.monotonic()
         while True:
             try:
-                group = session.regroup(Regroup(self._membership, report, admit))
+                session.regroup(MembersChange(self._membership, report, admit))
                 break
             except ExchangeFailed as error:
                 self._context.exchange.abandon()
@@ -89,6 +89,7 @@ class Async(Policy):
             admit = False
         if report.step == NO_STATE:  # a replacement's wait to be admitted is no outage
             began_s = self._membership.connected_s
+        group = self._membership.group
         first = self._deal_first(group.reports, finished)
         num_kept = (
             sum(len(group.reports[rank].finished) for rank in first.deal.kept) if first.deal else 0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from unbroken.core.errors import Refused
 from unbroken.core.ports import environment
-from unbroken.data.loader import OrderedSource
 from unbroken.state import sharded
 from unbroken.training.connections import Connections
 from unbroken.training.live_state import LiveState
+from unbroken.training.run_loop.data.loader import OrderedSource
 from unbroken.training.run_loop.policies.asynchronous import Async
 from unbroken.training.run_loop.policies.barrier import Barrier
 from unbroken.training.run_loop.policies.base import Policy

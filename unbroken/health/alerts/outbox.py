@@ -9,10 +9,10 @@ import threading
 import time
 from typing import Any
 
-from unbroken.cluster.alerts.delivery import Destination, Undelivered, deliver
-from unbroken.cluster.alerts.services import MAX_TEXT_BYTES, message_text
 from unbroken.core.log import logger
 from unbroken.core.redaction import hide_in_values
+from unbroken.health.alerts.delivery import Destination, Undelivered, deliver
+from unbroken.health.alerts.services import MAX_TEXT_BYTES, message_text
 
 CHAT_GAP_S = 7.0
 """The time between two messages to a chat. Alerts that arrive meanwhile share the next message.

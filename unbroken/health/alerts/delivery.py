@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from unbroken import __version__
-from unbroken.cluster.alerts.services import Service, is_url, message_text, resolve
 from unbroken.core.ports import SystemClock, unix_time
+from unbroken.health.alerts.services import Service, is_url, message_text, resolve
 from unbroken.health.collectors import tools
 
 TIMEOUT_S = 10.0

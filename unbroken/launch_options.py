@@ -7,7 +7,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from unbroken.cluster.health.options import SETTINGS as HEALTH_SETTINGS
 from unbroken.core.host.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from unbroken.core.limits import GRACE_S
 from unbroken.core.options.intervals import to_seconds
@@ -23,12 +22,13 @@ from unbroken.core.options.settings import (
     whole,
 )
 from unbroken.core.restarts.restart_policy import OUTAGE_S
+from unbroken.health.options import SETTINGS as HEALTH_SETTINGS
 from unbroken.planner.quantities import Money, to_money
 
 MAX_HOT_STANDBYS = 64
 
 
-PRELOAD = "torch,unbroken.training.run_loop.run"
+PRELOAD = "torch,unbroken.training.session.session"
 """What the fork server imports before the first worker starts.
 
 `torch._dynamo` is as slow, but reads variables that a script may set after `import torch`. It is

@@ -7,11 +7,11 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from unbroken.cluster.alerts.delivery import Destination
-from unbroken.cluster.alerts.outbox import notify
 from unbroken.core.ports import Clock
 from unbroken.core.protocol.copy_failure import CopyFailure
 from unbroken.diagnosis.causes import Cause
+from unbroken.health.alerts.delivery import Destination
+from unbroken.health.alerts.outbox import notify
 
 RECOVERY_GAP_S = 900.0
 """After a recovery has been told, those of this long a time share one alert."""

@@ -14,8 +14,8 @@ from typing import Any
 from unbroken.core.limits import MAX_UNITS
 from unbroken.core.options.values import as_int
 from unbroken.core.order.streams import stream_seed
-from unbroken.data.foreign import StatefulLoader
 from unbroken.data.source import Grade, Unit, kept_streams, seed_streams
+from unbroken.training.run_loop.data.foreign import StatefulLoader
 
 
 class Stripes:

@@ -24,8 +24,6 @@ from unbroken.core.order.ledger import describe, lists
 from unbroken.core.order.streams import sample_seed, stream_seed
 from unbroken.core.order.units import SampleOrder
 from unbroken.core.ports import environment
-from unbroken.data.foreign import FIX, IndexedLoader, StatefulLoader, plain_batches
-from unbroken.data.mixed import Mixed, as_parts, check_dataset, unkeyed
 from unbroken.data.source import (
     Grade,
     IndexedUnits,
@@ -37,7 +35,14 @@ from unbroken.data.source import (
     UnitIndex,
     loader_settings,
 )
-from unbroken.data.stripes import StripedSource, Stripes
+from unbroken.training.run_loop.data.foreign import (
+    FIX,
+    IndexedLoader,
+    StatefulLoader,
+    plain_batches,
+)
+from unbroken.training.run_loop.data.mixed import Mixed, as_parts, check_dataset, unkeyed
+from unbroken.training.run_loop.data.stripes import StripedSource, Stripes
 
 __all__ = ["Batches", "Sampler", "Source", "Unit", "as_source", "keyed"]
 

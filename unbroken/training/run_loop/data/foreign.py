@@ -15,7 +15,6 @@ from itertools import count, islice
 from typing import Any
 
 import numpy as np
-import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -25,7 +24,7 @@ from torch.utils.data import (
 )
 
 from unbroken.core.order.streams import MAX_SEED, sample_seed, stream_seed
-from unbroken.data.mixed import unkeyed
+from unbroken.data.batch_size import num_samples
 from unbroken.data.source import (
     Grade,
     IndexedUnits,
@@ -39,6 +38,7 @@ from unbroken.data.source import (
     loader_settings,
     seed_streams,
 )
+from unbroken.training.run_loop.data.mixed import unkeyed
 
 FIX = (
     "let unbroken choose the order, for example\n"
@@ -489,23 +489,3 @@ class StatefulLoader(_Share):
 def _set(owner: Any, values: Mapping[str, Any]) -> None:
     for name, value in values.items():
         setattr(owner, name, value)
-
-
-def num_samples(data: Any) -> int:
-    """Samples in a collated batch: the length of its first tensor or array, 1 where there
-    is none.
-    """
-    try:
-        while type(data) is not torch.Tensor:
-            if type(data) is dict or isinstance(data, Mapping):
-                data = list(data.values())
-            elif isinstance(data, torch.Tensor | np.ndarray):
-                break
-            elif not isinstance(data, list | tuple):
-                return 1
-            if not data or isinstance(data[0], str | bytes | int | float):
-                return max(1, len(data))
-            data = data[0]
-        return int(data.shape[0]) if data.ndim else 1
-    except Exception:  # noqa: BLE001  (a nested tensor has no shape, and a lazy mapping may fail)
-        return 1

@@ -2,7 +2,7 @@
 
 Training is deterministic, so the user's script can replay from the nearest earlier checkpoint. The
 replay writes to a branch and never modifies the run's lineage. The journal is validated first, each
-replayed step is compared with it before anything is kept (`training/session/replay.py`), and both
+replayed step is compared with it before anything is kept (`training/run_loop/replay.py`), and both
 journals are compared again at the end.
 """
 

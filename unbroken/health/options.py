@@ -14,8 +14,6 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from unbroken.cluster.alerts.delivery import Destination
-from unbroken.cluster.alerts.services import SERVICES, is_url, resolve
 from unbroken.core.options.intervals import to_seconds
 from unbroken.core.options.settings import (
     Found,
@@ -28,6 +26,8 @@ from unbroken.core.options.settings import (
     whole,
 )
 from unbroken.core.restarts.failures import Failure
+from unbroken.health.alerts.delivery import Destination
+from unbroken.health.alerts.services import SERVICES, is_url, resolve
 from unbroken.health.files import NODES
 from unbroken.store.tiers.choose import is_object
 

@@ -25,6 +25,7 @@ from unbroken.core.log import logger
 from unbroken.core.order.deal import NO_STATE, Report, View, donors, survivors
 from unbroken.core.ports import SystemNonces, environment, set_environment
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed, renew_world
+from unbroken.training.session.causes import Identity
 from unbroken.training.session.context import RunContext
 from unbroken.training.session.generation import Owed
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
@@ -43,16 +44,6 @@ REPLICA_EXIT_S = 5.0
 
 _ADMIT = 1 << 32
 """Added to a roll call by a rank that asks to admit the replacements."""
-
-
-class Identity(Struct, frozen=True, array_like=True):
-    """What a replacement must know to open a generation: the run, the root at its last start, and
-    its `start_from`.
-    """
-
-    run_id: str
-    root: str
-    origin: dict[str, Any]
 
 
 class Member(Struct, frozen=True, array_like=True):

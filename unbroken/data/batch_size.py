@@ -1,0 +1,29 @@
+"""Count the samples of a batch in whatever form a collate function has given it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+
+def num_samples(data: Any) -> int:
+    """Samples in a collated batch: the length of its first tensor or array, 1 where there
+    is none.
+    """
+    try:
+        while type(data) is not torch.Tensor:
+            if type(data) is dict or isinstance(data, Mapping):
+                data = list(data.values())
+            elif isinstance(data, torch.Tensor | np.ndarray):
+                break
+            elif not isinstance(data, list | tuple):
+                return 1
+            if not data or isinstance(data[0], str | bytes | int | float):
+                return max(1, len(data))
+            data = data[0]
+        return int(data.shape[0]) if data.ndim else 1
+    except Exception:  # noqa: BLE001  (a nested tensor has no shape, and a lazy mapping may fail)
+        return 1
