@@ -9,7 +9,7 @@ from typing import Any
 
 from unbroken.core.host.hosts import MAX_NODE_TIMEOUT_S, MIN_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from unbroken.core.limits import GRACE_S
-from unbroken.core.options.intervals import to_seconds
+from unbroken.core.options.intervals import to_seconds_or_number
 from unbroken.core.options.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.core.options.settings import (
     Setting,
@@ -36,20 +36,8 @@ therefore among the imports that the server learns and checks.
 """
 
 
-def _seconds(value: Any) -> float:
-    with suppress(ValueError):
-        return to_seconds(value)
-    try:
-        seconds = -1.0 if isinstance(value, bool) else float(value)
-    except (TypeError, ValueError, OverflowError):
-        seconds = -1.0
-    if not 0 <= seconds < float("inf"):
-        raise ValueError("give a number of seconds, 0 or more")
-    return seconds
-
-
 def _node_timeout(value: Any) -> float:
-    if not MIN_NODE_TIMEOUT_S <= (seconds := _seconds(value)) <= MAX_NODE_TIMEOUT_S:
+    if not MIN_NODE_TIMEOUT_S <= (seconds := to_seconds_or_number(value)) <= MAX_NODE_TIMEOUT_S:
         raise ValueError(f"give {MIN_NODE_TIMEOUT_S:g} to {MAX_NODE_TIMEOUT_S:g} seconds")
     return seconds
 
@@ -115,7 +103,7 @@ LAUNCH = Table(
                 "How long the job is tried again during an outage of storage, the network or a "
                 "service. 0 treats one as any other error."
             ),
-            check=_seconds,
+            check=to_seconds_or_number,
         ),
         Setting(
             name="survivors",
@@ -151,7 +139,7 @@ LAUNCH = Table(
                 "What workers get to finish their step and commit after a signal, before they are "
                 "killed."
             ),
-            check=_seconds,
+            check=to_seconds_or_number,
         ),
         Setting(
             name="on_signal",

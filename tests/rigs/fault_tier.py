@@ -86,8 +86,11 @@ class FaultTier(WrappedTier):
             data = b"".join(parts)
             raise Transient(f"{path}: planned: broken off after {len(data) // 2} bytes")
         if _is(fault, "unconditional"):
-            self._tier.delete(path)
-        size = self._tier.create(path, parts)
+            with self._lock:  # or another thread's create could come between the two
+                self._tier.delete(path)
+                size = self._tier.create(path, parts)
+        else:
+            size = self._tier.create(path, parts)
         with self._lock:
             self._created[path] = self._clock.monotonic()
         _lose_answer(fault, path)

@@ -21,7 +21,7 @@ from unbroken.core.errors import MissingExtra, UnbrokenError
 from unbroken.core.journal.records import MAIN_LINEAGE
 from unbroken.core.launch.attachment import attachment_in_force
 from unbroken.core.log import start_own_line, terminal_safe
-from unbroken.core.options.intervals import to_seconds
+from unbroken.core.options.intervals import to_seconds_or_number
 from unbroken.core.readable.error_text import encodable
 
 
@@ -86,7 +86,7 @@ def seconds(option: str, text: str, *, at_most_h: int = 480, allow_zero: bool = 
     Raises ValueError otherwise.
     """
     with suppress(ValueError):
-        value = to_seconds(f"{text}s" if text.replace(".", "").isdigit() else text)
+        value = to_seconds_or_number(text)
         if (value or allow_zero) and value <= at_most_h * 3600:
             return value
     raise ValueError(

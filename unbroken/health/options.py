@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct
 
-from unbroken.core.options.intervals import to_seconds
+from unbroken.core.options.intervals import to_seconds_or_number
 from unbroken.core.options.settings import (
     Found,
     Setting,
@@ -33,7 +33,7 @@ from unbroken.store.tiers.choose import is_object
 
 
 def _interval(value: Any) -> float:
-    seconds = to_seconds(f"{value}s" if str(value).replace(".", "").isdigit() else value)
+    seconds = to_seconds_or_number(value)
     if not 0.1 <= seconds <= 600:
         raise ValueError("give a time from 0.1 to 600 seconds")
     return seconds

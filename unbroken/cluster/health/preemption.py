@@ -9,12 +9,12 @@ import contextlib
 import glob
 from datetime import datetime
 from email.utils import parsedate_to_datetime
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
 
+from unbroken.core.host.http import request
 from unbroken.core.log import logger
 from unbroken.core.restarts.devices import NVIDIA_FILES
 
@@ -141,15 +141,19 @@ class NoticeReader:
     def _request(
         self, method: str, path: str, headers: dict[str, str] | None = None
     ) -> tuple[int, bytes]:
-        connect = HTTPSConnection if self._url.scheme == "https" else HTTPConnection
+        url = urlsplit(f"{self._url.scheme}://{self._url.netloc}{path}")
         try:
-            with contextlib.closing(connect(self._url.netloc, timeout=TIMEOUT_S)) as connection:
-                connection.request(method, path, headers=headers or self._headers)
-                response = connection.getresponse()
-                return response.status, response.read(MAX_BYTES).strip()
-        except (HTTPException, ValueError) as error:
+            status, body, _ = request(
+                method,
+                url,
+                timeout_s=TIMEOUT_S,
+                max_bytes=MAX_BYTES,
+                headers=headers or self._headers,
+            )
+        except OSError:  # the token may be no valid header
             self._headers.pop("X-aws-ec2-metadata-token", None)
-            raise OSError(f"no valid HTTP answer ({type(error).__name__})") from None
+            raise
+        return status, body.strip()
 
 
 def _unix_time(text: str) -> float | None:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from unbroken.core.host.http import request
 from unbroken.core.ports import environment
 from unbroken.health.collectors import tools
 from unbroken.health.records import MAX_MESSAGE_CHARS
@@ -66,27 +67,15 @@ def _patch_from_pod(node: str, patch: bytes) -> int:
 
     Returns the HTTP status.
     """
-    import ssl
-    from http.client import HTTPException, HTTPSConnection
-
     headers = {
         "Authorization": f"Bearer {(SERVICE_ACCOUNT / 'token').read_text().strip()}",
         "Content-Type": "application/merge-patch+json",
     }
     host = environment("KUBERNETES_SERVICE_HOST")
-    port = int(environment("KUBERNETES_SERVICE_PORT", "443"))
-    connection = HTTPSConnection(
-        host,
-        port,
-        timeout=TIMEOUT_S,
-        context=ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt"),
-    )
-    try:
-        connection.request("PATCH", f"/api/v1/nodes/{quote(node, safe='')}", patch, headers)
-        return connection.getresponse().status
-    except HTTPException as error:
-        raise OSError(
-            f"the Kubernetes API server gave no valid answer ({type(error).__name__})"
-        ) from None
-    finally:
-        connection.close()
+    host = f"[{host}]" if ":" in host else host
+    port = environment("KUBERNETES_SERVICE_PORT", "443")
+    url = urlsplit(f"https://{host}:{port}/api/v1/nodes/{quote(node, safe='')}")
+    ca_file = SERVICE_ACCOUNT / "ca.crt"
+    return request(
+        "PATCH", url, timeout_s=TIMEOUT_S, headers=headers, body=patch, ca_file=ca_file
+    ).status

@@ -51,8 +51,6 @@ def _reap() -> dict[int, int]:
 
 
 def _has_agent() -> bool:
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
-            if b"unbroken.agent" in file.read():
-                return True
-    return False
+    from unbroken.core.host.os import command_lines
+
+    return any("unbroken.agent" in " ".join(words) for _, words in command_lines())

@@ -20,7 +20,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from unbroken.compat.python import module_flags
@@ -154,17 +154,21 @@ def _stat_fields(pid: int) -> list[str]:
 def orphans(name: str) -> list[int]:
     """Find processes with this name whose `--pid` argument names a process that has exited."""
     found = []
-    for path in glob.glob("/proc/[0-9]*/cmdline"):
-        try:
-            with open(path, "rb") as f:
-                words = f.read().split(b"\0")
-        except OSError:  # it ended meanwhile
-            continue
-        if os.path.basename(words[0]) == name.encode() and b"--pid" in words[:-1]:
-            owner = words[words.index(b"--pid") + 1]
-            if owner.isdigit() and not is_alive(int(owner)):
-                found.append(int(path.split("/")[2]))
+    for pid, words in command_lines():
+        if os.path.basename(words[0]) == name and "--pid" in words[:-1]:
+            owner = words[words.index("--pid") + 1]
+            if owner.isdecimal() and not is_alive(int(owner)):
+                found.append(pid)
     return found
+
+
+def command_lines() -> Iterator[tuple[int, list[str]]]:
+    """Yield the id and the words of each process of this host that shows any."""
+    import psutil  # the command's own process imports this module before its script
+
+    for process in psutil.process_iter(["cmdline"]):
+        if words := process.info["cmdline"]:
+            yield process.pid, words
 
 
 def descendants(pid: int) -> list[int]:
@@ -186,12 +190,7 @@ def descendants(pid: int) -> list[int]:
 
 def in_groups(groups: Container[int]) -> set[int]:
     """Return the ids of the living processes in these process groups."""
-    found = set()
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        with contextlib.suppress(OSError):
-            if os.getpgid(pid) in groups and is_alive(pid):
-                found.add(pid)
-    return found
+    return set(filter(is_alive, group_members(groups)))
 
 
 def set_oom_score(pid: int, score: int) -> int | None:
@@ -346,7 +345,7 @@ def reaped_code(fd: int) -> int | None:
     return os.waitstatus_to_exitcode(status) if mask & has_exit else None
 
 
-def group_members(groups: Collection[int]) -> list[int]:
+def group_members(groups: Container[int]) -> list[int]:
     """Return the processes of these process groups, including those that are exiting."""
     found = []
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):

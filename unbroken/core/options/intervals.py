@@ -5,6 +5,7 @@ a `timedelta`.
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 from dataclasses import dataclass
 from datetime import timedelta
@@ -92,6 +93,17 @@ def to_seconds(value: Any) -> float:
     if terms and not _TERM.sub("", text) and all(unit in _UNITS_S for _, unit in terms):
         return sum(float(number) * _UNITS_S[unit] for number, unit in terms)
     raise ValueError('give a time with a unit, such as "30s", "1h30m" or "7d"')
+
+
+def to_seconds_or_number(value: Any) -> float:
+    """Like `to_seconds`, for a flag or option whose bare number means seconds, such as 30."""
+    with contextlib.suppress(TypeError, ValueError, OverflowError):
+        if not isinstance(value, bool) and 0 <= (seconds := float(value)) < math.inf:
+            return seconds
+    try:
+        return to_seconds(value)
+    except ValueError:
+        raise ValueError("give a number of seconds, 0 or more") from None
 
 
 def to_steps(value: Any) -> int:

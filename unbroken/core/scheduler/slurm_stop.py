@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import re
 import subprocess
+from contextlib import suppress
 from typing import Literal
 
+from unbroken.core.options.intervals import to_seconds
 from unbroken.core.ports import environment
 
 StopCause = Literal["time_limit", "preemption", "cancelled", "requeued", "unknown"]
@@ -73,9 +75,10 @@ def stop_cause() -> StopCause:
         return "cancelled"
     if job.get("PreemptTime", "")[:1].isdigit():
         return "preemption"
-    limit_s, used_s = _seconds(job.get("TimeLimit", "")), _seconds(job.get("RunTime", ""))
-    if limit_s is not None and used_s is not None and limit_s - used_s <= _warning_s() + EARLY_S:
-        return "time_limit"
+    with suppress(ValueError):  # the limit may be UNLIMITED
+        left_s = to_seconds(job.get("TimeLimit")) - to_seconds(job.get("RunTime"))
+        if left_s <= _warning_s() + EARLY_S:
+            return "time_limit"
     return "unknown"
 
 
@@ -88,12 +91,3 @@ def _warning_s() -> int:
     asked = re.findall(r"^#SBATCH\s[^#\n]*--signal[= ][^\s@]+@(\d+)", script, re.MULTILINE)
     asked += re.findall(r"@(\d+)", environment("SBATCH_SIGNAL"))
     return max(map(int, asked), default=ASSUMED_WARNING_S)
-
-
-def _seconds(text: str) -> int | None:
-    """Read Slurm's [DAYS-]HH:MM:SS. Returns None for anything else, such as UNLIMITED."""
-    found = re.fullmatch(r"(?:(\d+)-)?(\d+):(\d+):(\d+)", text)
-    if found is None:
-        return None
-    days, hours, minutes, seconds = (int(part or 0) for part in found.groups())
-    return ((days * 24 + hours) * 60 + minutes) * 60 + seconds

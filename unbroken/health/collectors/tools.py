@@ -15,6 +15,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
+from unbroken.core.host.http import request
 from unbroken.core.host.os import kill_group, memory_file, wait_any
 from unbroken.health.formats import dcgm
 from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample
@@ -148,22 +149,13 @@ def exporter_url(text: str) -> SplitResult:
 
 
 def read_exporter(url: SplitResult, timeout_s: float) -> Sample:
-    """Scrape exactly this address: no proxy is used and no redirect is followed."""
-    from http.client import HTTPConnection, HTTPSConnection
-
-    connect = HTTPSConnection if url.scheme == "https" else HTTPConnection
-    with contextlib.closing(connect(url.netloc, timeout=timeout_s)) as connection:
-        connection.request(
-            "GET", (url.path.rstrip("/") or "/metrics") + (f"?{url.query}" if url.query else "")
-        )
-        with connection.getresponse() as response:
-            if response.status != 200:
-                raise ValueError(f"HTTP status {response.status}")
-            body = response.read(MAX_OUTPUT_BYTES + 1)
-            if len(body) > MAX_OUTPUT_BYTES or response.length:
-                raise ValueError(
-                    f"the response is truncated or exceeds {MAX_OUTPUT_BYTES // MIB} MiB"
-                )
+    """Scrape a DCGM exporter. Raises OSError or ValueError."""
+    url = url._replace(path=url.path.rstrip("/") or "/metrics")
+    status, body, is_whole = request("GET", url, timeout_s=timeout_s, max_bytes=MAX_OUTPUT_BYTES)
+    if status != 200:
+        raise ValueError(f"HTTP status {status}")
+    if not is_whole:
+        raise ValueError(f"the response is truncated or exceeds {MAX_OUTPUT_BYTES // MIB} MiB")
     sample = dcgm.parse(body.decode(errors="replace"))
     if not sample.devices:
         raise ValueError("the response has no GPU metrics")
