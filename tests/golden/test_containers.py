@@ -17,7 +17,7 @@ import torch
 from tests.rigs.held import held_state_of
 from tests.rigs.loop_variables import Variables
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
 

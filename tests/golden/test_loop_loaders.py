@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, Subset
 
 from tests.rigs.loop_variables import Variables
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
 

@@ -13,7 +13,7 @@ import torch
 from tests.rigs.loop_variables import Variables
 from tests.scripts.unmodified.loops.common import plain
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
 

@@ -91,6 +91,7 @@ Running the training:
     opening                  opens a run at the outermost training loop
     features                 records how a run's loop was found, for later releases
     run                      `LoopRun`, which turns the hooks' calls into steps and snapshots
+    updates                  counts the optimizers' steps
     exit_causes              tells a pause from the end, where one condition stands for both
     levels                   the nested loops that are running
     graph                    the objects that the set-up has made
@@ -101,10 +102,14 @@ Running the training:
 
 Saving and restoring:
 
+    variables                the loops' variables as a part of a snapshot
+    resuming                 leads a restart back to the saved iteration
     position                 the stored form, and the sequence of a resume
     saving, restoring        encode and decode the variables
     cursors, passes          replay iterators, and the DataLoaders below them
-    loader_methods           the loaders' own iterators, below the patch of `passes`
+    loader_registry          patches the loaders
+    loader_tracker           the position of one loader
+    loader_methods           the loaders' own iterators, below that patch
     iterator_factory         avoids a long replay, if the script keeps its data position itself
     iterator_stubs           replaces unsaved parts of an iterator that is about to be discarded
     new_loaders              loaders that the loop builds during training

@@ -43,14 +43,14 @@ from unbroken.integrations.loops.iterator_factory import (
     Bookmark,
     IteratorFactory,
 )
-from unbroken.integrations.loops.passes import (
-    LOADERS,
+from unbroken.integrations.loops.loader_registry import LOADERS
+from unbroken.integrations.loops.loader_tracker import (
     FetchGoal,
     LoaderTracker,
-    Pass,
     PassReplay,
     batch_digest,
 )
+from unbroken.integrations.loops.passes import Pass
 from unbroken.state.packing import fingerprint_of
 from unbroken.worker.stepped_down import allows_shortcuts
 

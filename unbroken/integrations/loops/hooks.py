@@ -169,7 +169,7 @@ def patch_data_loader(module: ModuleType) -> None:
         if not is_under_construction(loader) or not _hooks_are_active() or not _will_train():
             return plain_iter(loader)
         from unbroken.integrations.loops.loader_methods import is_in_plain_iter
-        from unbroken.integrations.loops.passes import LOADERS
+        from unbroken.integrations.loops.loader_registry import LOADERS
 
         if is_in_plain_iter(loader):  # the patch of `LOADERS` is above this one, and has called it
             return plain_iter(loader)

@@ -23,7 +23,7 @@ from unbroken.integrations.loops.indirect_loops import (
     optimizers_in_hooks,
 )
 from unbroken.integrations.loops.levels import Level
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.resume_option import resume_arguments
 from unbroken.integrations.loops.run import LoopRun
 from unbroken.integrations.loops.setup_iterators import keep_tracking

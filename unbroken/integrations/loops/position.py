@@ -36,7 +36,7 @@ from unbroken.integrations.loops.cursors import BodyStandIn, Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.iterator_factory import last_assigned, new_iterator
 from unbroken.integrations.loops.levels import Level, Stack
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.pauses import stop_variables
 from unbroken.integrations.loops.restoring import BetweenItemsRestorer, Restorer
 from unbroken.integrations.loops.saving import Capture, lost_paths

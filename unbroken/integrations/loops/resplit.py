@@ -47,7 +47,8 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import length_of
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
-from unbroken.integrations.loops.passes import LOADERS, LoaderTracker
+from unbroken.integrations.loops.loader_registry import LOADERS
+from unbroken.integrations.loops.loader_tracker import LoaderTracker
 from unbroken.integrations.loops.position import decode_position
 from unbroken.state import packing
 from unbroken.worker.attach.wrapping import process_rank

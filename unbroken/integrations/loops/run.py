@@ -24,32 +24,23 @@ import contextlib
 import os
 import traceback
 from collections.abc import Iterator, Mapping
-from itertools import filterfalse
 from types import FrameType
 from typing import Any, cast
 
-import msgspec
 import torch
 import torch.distributed as dist
-from torch.optim import Optimizer
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import Refused
 from unbroken.core.interpreter.meter import metered
-from unbroken.core.interpreter.restore_parts import is_left_out, restore_value
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.launch.trial import PROGRESS, trial_in_force
-from unbroken.core.options.permissions import Permission
 from unbroken.core.order.ledger import UNKNOWN_PART, UNKNOWN_UNIT
-from unbroken.core.readable.amounts import abbreviate
-from unbroken.core.restarts.step_down import StepDown
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.evidence import is_from_evaluation
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
-from unbroken.integrations.gradients import gradient_state, restore_gradients
+from unbroken.integrations.gradients import gradient_state
 from unbroken.integrations.loops import megatron_core
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.digests import StateDigests
 from unbroken.integrations.loops.exit_causes import Why, cause_of_pause, why_true
 from unbroken.integrations.loops.features import LoopFeature
 from unbroken.integrations.loops.generator_loops import follow_generator, runs_in
@@ -59,58 +50,25 @@ from unbroken.integrations.loops.indirect_loops import (
     training_bindings,
 )
 from unbroken.integrations.loops.iterator_factory import factory_of
-from unbroken.integrations.loops.late_modules import LateModules
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.losses import StepLoss
-from unbroken.integrations.loops.passes import LOADERS
-from unbroken.integrations.loops.position import Resume, is_whole, position_of
-from unbroken.integrations.loops.rank_drift import RankDrift, find_rank_drift
-from unbroken.integrations.loops.reread_warning import RereadWarning
 from unbroken.integrations.loops.resplit import (
-    convert_new_loader,
     convert_position,
-    end_accumulation,
     loaders_in_use,
 )
-from unbroken.integrations.loops.saving import Capture, capture
-from unbroken.integrations.loops.setup_check import SetupCheck
+from unbroken.integrations.loops.resuming import LoopResumer
+from unbroken.integrations.loops.saving import capture
 from unbroken.integrations.loops.sites import SOURCES, Bindings, Site
-from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
+from unbroken.integrations.loops.skipping import StepSkipper
 from unbroken.integrations.loops.trained_objects import TrainedObjects
-from unbroken.integrations.loops.unrestorable_variables import UnrestorableVariableWarning
-from unbroken.state.discovery.audited_changes import SNAPSHOT_S, audited_changes
-from unbroken.training.collectives.together import as_connection_lost
+from unbroken.integrations.loops.updates import LoopUpdates
+from unbroken.integrations.loops.variables import LoopVariables
 from unbroken.training.optimizer_hooks import after_each_step
 from unbroken.training.own_loops.safeguard import guarded
 from unbroken.training.recomputed import PartedDigest
-from unbroken.training.session.older_checkpoints import is_initial
 from unbroken.worker.attach.repeated_code import REPEATING
-from unbroken.worker.attach.wrapping import process_rank
-from unbroken.worker.exits import uncatchable
-from unbroken.worker.link import Ask, tell
-from unbroken.worker.plain_command import fallback_advice
-from unbroken.worker.suspects import whole_run
-
-NOT_REACHED = (
-    "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore "
-    "the script and its arguments, or use a new run folder with UNBROKEN_START_FROM={directory}. "
-    "{way_out}"
-)
-
-
-SHORT_CUT = "{iterators} is assumed to have no state beside its arguments"
-SHORT_CUT_ADVICE = (
-    "Reading it from the start would take minutes, so it continues from the position in its "
-    "arguments. A few items were compared."
-)
-NOT_RESTORED = "{} could not be restored"
-LEAVE_IT = "If the training does not depend on it, set UNBROKEN_VARIABLES=-NAME."
-LEAVE_OUT_TOGETHER = "Make all ranks leave out a batch together."
-
-
-_TOP_AUDIT_S = 0.002
-"""See `Audit.scan`. Unlike snapshots, the iterations of an outer loop cannot be made rarer."""
 
 _EPOCHS_UNTIL_TRUSTED = 2
 """A restore is suspected of causing errors until the resumed epoch and one more have ended."""
@@ -155,54 +113,25 @@ class LoopRun(Adapter):
         self._graph = graph
         graph.start_audit()
         self._trained = trained
-        self._setup_check = SetupCheck(graph)
         self._levels = [root]
         """The training loops that are running, from the outermost."""
         self._num_untracked_loops = 0
         """How many training loops are running inside the last level without being levels."""
-        self._pending_resume: Resume | None = None
+        self._pending_resume: LoopResumer | None = None
         """Set from the start of a restart until the script is back at the saved position."""
+        self._num_epochs = 0
+        """How many iterations of the outermost loop have run an inner loop in this process."""
         self._live_names: Names | None = None
         """The variables of the innermost frame that a snapshot saves.
 
         It is None while the run is being opened, when no snapshot can be taken.
         """
-        self._drift: RankDrift | None = None
-        """Set at a restart if one rank had got ahead of the others in its data."""
-        self._lost_position: Finding | None = None
         self._has_begun = self._is_finished = False
-        self._num_updates = self._updates_at_step_end = 0
-        self._stepped_optimizer_ids: set[int] = set()
-        """The optimizers that have stepped in the current step."""
-        self._learning_rate: float | None = None
-        self._referenced: set[str] | None = None
-        """The paths of the set-up's objects that the variables referred to at the last snapshot."""
-        self._digests = StateDigests(graph, trained)
+        self._updates = LoopUpdates(trained)
+        self._skipper = StepSkipper(trained, self._updates.stepped)
+        self._variables = LoopVariables(graph, trained, self._levels)
         self._loss = StepLoss()
-        self._reread_warning = RereadWarning()
-        self._unrestorable = UnrestorableVariableWarning()
-        self._late_modules = LateModules(graph)
-        self._setup_cursors = dict(graph.of_type(Cursor))
-
-        # For skipping a bad step
-        self._iterations_in_step = 0
-        self._iterations_per_step = 1
-        """How many iterations of the innermost loop the last step took."""
-        self._has_dropped_no_data = False
-        """True if the previous step was skipped by dropping items that were only integers.
-
-        In `for step in range(n): batch = get_batch()`, that does not move the data on. If the next
-        step is bad too, it is therefore skipped by running the body without an update.
-        """
-        self._suppression: contextlib.ExitStack | None = None
-        """Open while a skipped step's body runs with `optimizer.step` turned off."""
-
-        self._num_epochs = 0
-        """How many iterations of the outermost loop have run an inner loop in this process."""
-
-        self._paused_by = ""
-        self._updates_at_pause = -1
-        """The count of updates when a loop was last left for a pause, or -1."""
+        self._lost_position: Finding | None = None
 
     # -- what the base class asks for --------------------------------------------------------------
 
@@ -221,7 +150,7 @@ class LoopRun(Adapter):
             settings |= LoopFeature.INDIRECT_LOOPS.setting
         if megatron_core.is_left_out_of_project():
             settings |= LoopFeature.MEGATRON_CORE.setting
-        self._setup_check.measure_loaders(self._graph.loaders)
+        self._variables.setup_check.measure_loaders(self._graph.loaders)
         setup = TrainingSetup(
             model=trained.models,
             optimizer=trained.optimizers,
@@ -242,7 +171,7 @@ class LoopRun(Adapter):
 
     def holds(self) -> Mapping[str, Any]:
         """Return the untrained modules and loose tensors, which are saved when they change."""
-        return {"script": self._trained.untrained_state(self._referenced)}
+        return {"script": self._trained.untrained_state(self._variables.referenced)}
 
     def _discovery(self) -> Roots:
         """Configure the base class's search for further state, so that nothing is saved twice.
@@ -255,59 +184,31 @@ class LoopRun(Adapter):
         return Roots(
             ignored_ids=in_position,
             follows_code=False,
-            discarded=lambda: self._trained.discarded_tensors(self._referenced),
+            discarded=lambda: self._trained.discarded_tensors(self._variables.referenced),
             named=lambda: graph.objects,
         )
 
     def rank_state(self) -> dict[str, Any]:
-        """Return this rank's part of a snapshot: the loops' position, variables and gradients.
-
-        It also warns, once, of each variable that cannot be saved. The keys are stored.
-        """
+        """Return this rank's part of a snapshot: the loops' position, variables and gradients."""
         if self._live_names is None:  # the run is being opened
             return {}
-        now = self._capture(self._live_names)
-        self._referenced = now.referenced
         levels = self._levels if self._has_begun and not self._is_finished else []
-        self._late_modules.check()
-        late = self._late_modules.changed
-        position, tensors = position_of(
-            self._graph, levels, now, is_finished=self._is_finished, also_lost=late
-        )
-        if levels:
-            self._unrestorable.check(now, self._graph.variables, levels, self.own_loop.completed)
-        # These have just had a stronger warning, so the general one leaves them out.
-        warned = [path for path in position.lost if path in self._unrestorable.names | late]
-        self._setup_check.report_lost(warned, is_silent=True)
-        self._setup_check.note_unwatched([one for one in position.lost if one in self._graph.lost])
-        self._setup_check.report_lost(position.lost)
-        gradients = gradient_state(self._trained.optimizers.values(), self._stepped_optimizer_ids)
-        state: dict[str, Any] = {
-            "position": msgspec.msgpack.encode(position),
-            "tensors": tensors,
-            "gradients": gradients,
+        return {
+            **self._variables.state(
+                self._live_names, levels, self.own_loop.completed, is_finished=self._is_finished
+            ),
+            "gradients": gradient_state(
+                self._trained.optimizers.values(), self._updates.stepped_ids
+            ),
+            **self._skipper.state(),
+            **megatron_core.rank_state(self._trained.megatron),
         }
-        state |= {
-            "update_interval": self._iterations_per_step,
-            "has_dropped_no_data": self._has_dropped_no_data,
-        }
-        state[PartedDigest.NAMES] = self._digests.names
-        state |= megatron_core.rank_state(self._trained.megatron)
-        return state | self._setup_check.state(now)
-
-    def _capture(self, live: Names, audit_s: float = SNAPSHOT_S) -> Capture:
-        """Encode the variables of all frames. `live` names those of the innermost frame."""
-        remade = {identity for level in self._levels for identity in level.remade}
-        now = capture(self._graph, Stack(self._levels, live).read(), remade)
-        if audited := audited_changes(self._graph, self._graph.selected.leaves, audit_s):
-            now.data["audited"] = audited
-        return now
 
     def _loader_change(self, saved: Mapping[str, Any]) -> SplitChange | None:
         """Return how the size of the training loader differs from the snapshot's, or None."""
         if "position" not in saved:
             return None
-        return self._setup_check.loader_change(saved, loaders_in_use(saved))
+        return self._variables.setup_check.loader_change(saved, loaders_in_use(saved))
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         """Convert a saved rank state in place to another number of ranks or batch size."""
@@ -334,7 +235,7 @@ class LoopRun(Adapter):
         """
         LOADERS.install()
         LOADERS.end_setup(self._graph.path_of)
-        for cursor in self._setup_cursors.values():
+        for cursor in self._variables.setup_cursors.values():
             cursor.forget_dropped_loaders()  # those of an earlier training
         for path, loader in self._graph.loaders.items():
             LOADERS.track(loader, path)
@@ -352,15 +253,15 @@ class LoopRun(Adapter):
                 self._begin_resume()
             # A new run, or a snapshot from before the first step or after the last one. There is no
             # saved iteration to go back to.
-            if self._pending_resume is None or not self._pending_resume.position.levels:
+            if self._pending_resume is None or not self._pending_resume.resume.position.levels:
                 self._begin_training(root.live_after if self._is_finished else root.live_around)
             self._prepare_level(root)
         except BaseException as error:
             self.own_loop.find_cause(error)
             self.abandon()
             raise
-        self.exits.callback(after_each_step(self._optimizer_stepped).remove)
-        self.exits.callback(self._allow_updates)
+        self.exits.callback(after_each_step(self._updates.stepped).remove)
+        self.exits.callback(self._skipper.allow_updates)
         return True
 
     @metered
@@ -381,15 +282,15 @@ class LoopRun(Adapter):
         ):
             self._num_untracked_loops += 1
             return
-        level = Level(site, frame, outer.num_entered, self._count_updates())
+        level = Level(site, frame, outer.num_entered, self._updates.count())
         outer.num_entered += 1
-        resume = self._pending_resume
-        if resume is not None and not resume.is_saved_level(len(self._levels), level):
+        resumer = self._pending_resume
+        if resumer is not None and not resumer.resume.is_saved_level(len(self._levels), level):
             # This loop had ended before the snapshot. It trains again, and the restore undoes that.
             self._num_untracked_loops += 1
             return
         self._levels.append(level)
-        self._iterations_in_step = 0
+        self._skipper.iterations_in_step = 0
         with self.own_loop.safeguard.guard():
             # Record what the code before this loop has made. A restart runs that code again, so
             # those objects need not be saved.
@@ -454,7 +355,7 @@ class LoopRun(Adapter):
             level.first = iterable.start if level.first is None else level.first
             iterable = range(level.first, iterable.stop, iterable.step)
             if self._pending_resume is not None:
-                self._pending_resume.adjust_range_goal(level, iterable)
+                self._pending_resume.resume.adjust_range_goal(level, iterable)
         elif level is self._levels[0] and issubclass(type(iterable), Iterator):
             node = cast(ast.For, level.site.node).iter
             # If the body also reads the iterator's variable, `start` has attached the factory.
@@ -484,26 +385,28 @@ class LoopRun(Adapter):
         if self._pending_resume is not None:
             self._continue_resume(self._pending_resume, level)
         elif (
-            self._count_updates() > max(self._updates_at_step_end, level.updates_before)
-            and not self._is_paused
+            self._updates.count() > max(self._updates.at_step_end, level.updates_before)
+            and not self._updates.is_paused
         ):
             self._finish_step(level.live_at_head)
         if self._pending_resume is None:
             self._begin_step()
             while self.skips_step and self._skip_step(level):
                 self._begin_step()
-            self._iterations_in_step += 1
+            self._skipper.iterations_in_step += 1
         if level.num_entered and level is self._levels[0]:
             self._num_epochs += 1
         level.num_entered = 0
         if level.has_inner:
-            self.own_loop.safeguard.call(lambda: self._remember_top(level))
+            self.own_loop.safeguard.call(
+                lambda: self._variables.remember_top(level, self.own_loop.streams)
+            )
         return True
 
     @metered
     def assigned_loss(self, frame: FrameType, value: Any) -> None:
         """Offer a value as the step's loss. Called unless a loop assigns `loss` exactly once."""
-        has_updated = self._count_updates() > self._updates_at_step_end
+        has_updated = self._updates.count() > self._updates.at_step_end
         if frame is self._levels[-1].frame and self.loop_phase is LoopPhase.IN_STEP:
             self._loss.assigned(value, is_after_update=has_updated)
 
@@ -514,7 +417,7 @@ class LoopRun(Adapter):
         """
         if not PROGRESS.cuts or len(self._levels) == 1 or self._pending_resume is not None:
             return False
-        has_trained = self._count_updates() > self._levels[-1].updates_before
+        has_trained = self._updates.count() > self._levels[-1].updates_before
         return has_trained and self.own_loop.completed in PROGRESS.cuts
 
     @guarded
@@ -536,7 +439,7 @@ class LoopRun(Adapter):
         """
         level = self._levels[-1]
         tested = level.site.exits[number]
-        if is_true != tested.leaves_if or self._is_paused:
+        if is_true != tested.leaves_if or self._updates.is_paused:
             return
         exchange = self.own_loop.session.exchange
         condition = self.own_loop.safeguard.call(
@@ -544,24 +447,15 @@ class LoopRun(Adapter):
         )
         if condition is None:
             return
-        self._paused_by = f"`{ast.unparse(condition)}` in the loop at {level.site.place}"
-        self._updates_at_pause = self._count_updates()
+        self._updates.pause(f"`{ast.unparse(condition)}` in the loop at {level.site.place}")
         if (
             tested.is_at_end
             and self._pending_resume is None
-            and self._count_updates() > max(self._updates_at_step_end, level.updates_before)
+            and self._updates.count() > max(self._updates.at_step_end, level.updates_before)
         ):
             self._finish_step(level.live_at_head)
             self.save()
             self.boundary()
-
-    @property
-    def _is_paused(self) -> bool:
-        """True if the loop has paused, and no optimizer step has followed.
-
-        A later step shows that the exit has only cut one epoch short.
-        """
-        return self._count_updates() == self._updates_at_pause
 
     @metered
     def leave_level(self, *, has_failed: bool) -> None:
@@ -577,15 +471,15 @@ class LoopRun(Adapter):
         # The `for` statement's iterable has raised an error, so `over` has not removed the cursor.
         if level.cursor in LOADERS.active_cursors:
             LOADERS.active_cursors.remove(level.cursor)
-        self._iterations_in_step = 0
+        self._skipper.iterations_in_step = 0
         if self._pending_resume is None and not has_failed:
             self.boundary()  # only tells the watchdog that an evaluation may follow
 
     def end(self, error: BaseException | None) -> None:
         """Leave the outermost loop, and close the run. `error` is the exception that ends it."""
         # A pause may leave by `sys.exit`, whose `SystemExit` is no `Exception`.
-        if self._is_paused and not isinstance(error, Exception):
-            self.pause(self._paused_by)
+        if self._updates.is_paused and not isinstance(error, Exception):
+            self.pause(self._updates.paused_by)
         if error is not None:
             self._fail(error)
             return
@@ -606,7 +500,7 @@ class LoopRun(Adapter):
             # An error in the logging or the evaluation must not be blamed on a batch.
             if (
                 self.loop_phase is LoopPhase.IN_STEP
-                and self._count_updates() > self._updates_at_step_end
+                and self._updates.count() > self._updates.at_step_end
             ):
                 self.own_loop.session.context.bad_steps.report_error_moment("after_update")
                 self.boundary()
@@ -631,38 +525,11 @@ class LoopRun(Adapter):
         if isinstance(level.site.node, ast.For):
             level.cursor = Cursor()
         if self._pending_resume is not None:
-            self._prepare_replay(self._pending_resume, level)
+            self._pending_resume.prepare_level(level)
         if level.cursor is not None:
             # `enumerate(loader)` calls `iter(loader)` before `over` is reached. That pass must
             # already count as this cursor's.
             LOADERS.active_cursors.append(level.cursor)
-
-    def _optimizer_stepped(self, optimizer: Optimizer, *_: Any) -> None:
-        """Count an optimizer's step as an update, if it trains the model, and note its rate."""
-        if self._trained.is_update(optimizer):
-            if not self._stepped_optimizer_ids:
-                rate = optimizer.param_groups[0].get("lr")
-                # Reading a rate that is a tensor would wait for the device.
-                self._learning_rate = rate if isinstance(rate, float) else None
-            self._num_updates += 1
-            self._stepped_optimizer_ids.add(id(optimizer))
-
-    def _count_updates(self) -> int:
-        """Return a count that grows with each optimizer step. Only its changes have a meaning."""
-        return self._num_updates + self._trained.engine_steps()
-
-    def _remember_top(self, level: Level) -> None:
-        """Record the state at the start of an outer iteration, to which a restart goes first."""
-        level.top = self._capture(level.live_at_head, _TOP_AUDIT_S)
-        if level is self._levels[0]:
-            for factory in filter(None, (cursor.factory for cursor in level.top.cursors)):
-                factory.outer_bookmarks = factory.bookmarks
-        level.top_loaders = {
-            one.path: one.own_state()
-            for one in LOADERS.trackers.values()
-            if one.path and one.has_own_iter
-        }
-        level.top_streams = self.own_loop.streams.read()
 
     def _begin_step(self) -> None:
         """Begin a step, unless one is in progress. The previous step's snapshot is taken here."""
@@ -671,8 +538,8 @@ class LoopRun(Adapter):
         self.before_fetch()
         LOADERS.step = self.own_loop.completed + 1
         LOADERS.is_quiet = self.own_loop.is_quiet
-        self._stepped_optimizer_ids.clear()
-        self._iterations_in_step = 0
+        self._updates.stepped_ids.clear()
+        self._skipper.iterations_in_step = 0
         if not self.skips_step:
             self.own_loop.computing()
 
@@ -682,49 +549,30 @@ class LoopRun(Adapter):
         Returns True if the step's batches have been dropped, and the step has ended. Returns False
         if the loop's body must run, in which case the optimizers are turned off for this step.
         """
-        if can_drop(level) and not self._has_dropped_no_data and not self._iterations_in_step:
-            cursors = capture(self._graph, Stack(self._levels, level.live_at_head).read()).cursors
-            if batches := take_batches(level, self._iterations_per_step, cursors):
-                self._allow_updates()
-                self._has_dropped_no_data = all(type(batch) is int for batch in batches)
-                self._live_names = level.live_at_head
-                LOADERS.take_step_batches()
-                self.drop(batches)
-                self.end_step()
-                return True
-        if self._suppression is None:
-            trained = self._trained
-            self._suppression = contextlib.ExitStack()
-            self._suppression.enter_context(
-                suppressed_updates(
-                    trained.torch_optimizers, trained.models.values(), self._optimizer_stepped
-                )
-            )
-        return False
-
-    def _allow_updates(self) -> None:
-        """Turn the optimizers on again after a skipped step."""
-        if self._suppression is not None:
-            self._suppression.close()
-            self._suppression = None
+        stack = Stack(self._levels, level.live_at_head)
+        batches = self._skipper.skip(level, lambda: capture(self._graph, stack.read()).cursors)
+        if batches:
+            self._live_names = level.live_at_head
+            LOADERS.take_step_batches()
+            self.drop(batches)
+            self.end_step()
+        return bool(batches)
 
     def _finish_step(self, live: Names) -> None:
         """End the current step, and record its loss and digest in the journal.
 
         A snapshot may follow, which saves the variables `live` of the innermost frame.
         """
-        self._updates_at_step_end = self._count_updates()
+        self._updates.at_step_end = self._updates.count()
         self._live_names = live
-        self._allow_updates()
-        self._iterations_per_step = self._iterations_in_step or self._iterations_per_step
-        self._has_dropped_no_data = False
+        self._skipper.end_step()
         batches, samples = LOADERS.take_step_batches()
         digest = UNKNOWN_UNIT if LOADERS.is_quiet else self._step_digest(batches)
         loss = self._loss.take(self._levels[-1].frame)
         self.own_loop.unit(digest, samples, None if self.skips_step else loss)
         self.end_step()
-        if self._learning_rate is not None and not LOADERS.is_quiet:
-            self.log({"learning_rate": self._learning_rate})
+        if self._updates.learning_rate is not None and not LOADERS.is_quiet:
+            self.log({"learning_rate": self._updates.learning_rate})
 
     @guarded
     def _step_digest(self, batches: str) -> PartedDigest:
@@ -738,21 +586,8 @@ class LoopRun(Adapter):
         assert self._live_names is not None
         loop = self.own_loop
         with loop.checks.budget.spending():
-            variables = Stack(self._levels, self._live_names).read()
-            if process_rank() == 0:
-                self._reread_warning.check(self._cursors_in(variables))
-            of_state = self._digests.compute(loop.completed, variables, loop.streams.read())
+            of_state = self._variables.digests(self._live_names, loop.completed, loop.streams)
             return PartedDigest.of([text_digest(batches), *of_state])
-
-    def _cursors_in(self, variables: list[dict[str, Any]]) -> dict[str, Cursor]:
-        """Return the cursors that the innermost loop may read from, by a name for messages."""
-        cursors = self._setup_cursors | {
-            name: value for one in variables for name, value in one.items() if type(value) is Cursor
-        }
-        level = self._levels[-1]
-        if level.cursor is not None and isinstance(level.site.node, ast.For):
-            cursors[f"the iterable at {level.site.place}"] = level.cursor
-        return cursors
 
     def _finish(self) -> None:
         """Close the run after the outermost loop has ended without an exception.
@@ -760,17 +595,17 @@ class LoopRun(Adapter):
         Raises:
             Refused: A restart has left the loop without ever reaching the saved position.
         """
-        self._allow_updates()
+        self._skipper.allow_updates()
         # After a pause the run is unfinished, and the next launch continues at the last step's end.
         # `abandon` saves the state of that moment if it has not changed since.
-        if self._is_paused:
+        if self._updates.is_paused:
             self.abandon()
             return
         if self._pending_resume is not None:
-            raise self._not_reached_error(self._pending_resume)
+            raise self._pending_resume.not_reached_error()
         self._live_names = self._levels[0].live_after
         self._is_finished = True
-        if self._count_updates() > self._updates_at_step_end:
+        if self._updates.count() > self._updates.at_step_end:
             self._finish_step(self._live_names)
         self.boundary(last=True)
         self.close()
@@ -783,96 +618,27 @@ class LoopRun(Adapter):
         Raises:
             Refused: The run was not made with `--loops`, or was saved in another outermost loop.
         """
-        saved = self.own_loop.rank_state
-        if "position" not in saved:
-            raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
-        self.own_loop.state.findings.add(
-            self._setup_check.compare(saved, self.own_loop.completed, is_resplit=LOADERS.is_resplit)
+        self._pending_resume = resumer = LoopResumer(
+            self,
+            self._graph,
+            self._trained,
+            self._levels,
+            variables=self._variables,
+            skipper=self._skipper,
         )
-        self._iterations_per_step = saved.get("update_interval", 1)
-        self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
-        self._roll_back_if_ranks_drifted()
-        self._pending_resume = resume = Resume(
-            self._graph, saved["position"], saved["tensors"], self.own_loop.streams.device
-        )
-        self._is_finished = resume.position.is_finished
-        errors = self.own_loop.restore_errors
-        errors.at_work = whole_run(os.fspath(self.directory))
-        errors.is_untried = lambda: self._num_epochs < _EPOCHS_UNTIL_TRUSTED
-        REPEATING.set()
-        if self.own_loop.completed:
-            for optimizer in self._trained.optimizers.values():
-                # Otherwise torch warns if the scheduler is the first to step after the restart.
-                vars(optimizer)["_opt_called"] = True
-        if resume.position.levels and not resume.is_saved_level(0, self._levels[0]):
-            raise self._not_reached_error(resume)
+        self._is_finished = resumer.resume.position.is_finished
+        self.own_loop.restore_errors.is_untried = lambda: self._num_epochs < _EPOCHS_UNTIL_TRUSTED
+        resumer.begin()
 
-    def _prepare_replay(self, resume: Resume, level: Level) -> None:
-        """Give a level its saved position, unless the launcher has given up its data's replay."""
-        depth, errors = len(self._levels) - 1, self.own_loop.restore_errors
-        data = StepDown("data", f"the data of the loop at {level.site.place}")
-        num_items = resume.items_to_replay(depth)
-        begins_again = bool(num_items) and is_left_out(data)
-        resume.prepare_level(depth, level, replays=not begins_again)
-        if begins_again:
-            steps = num_items / self._iterations_per_step
-            errors.begin_epoch_again(data, self.own_loop.session, steps)
-        elif num_items:
-            errors.at_work = data
-
-    def _roll_back_if_ranks_drifted(self) -> None:
-        """Restart from an older checkpoint if a rank had left out a batch. See `rank_drift`.
-
-        It acts only after a failure in which the ranks' collectives did not match. Call it on all
-        ranks.
-        """
-        loop = self.own_loop
-        if loop.session.exchange.world_size == 1 or LOADERS.is_resplit:
-            return
-        launch = tell(Ask())
-        if launch is None or not launch.follows_mismatch:
-            return
-        with as_connection_lost("at the start,"):
-            self._drift = drift = find_rank_drift(loop.session, self._iterations_per_step)
-        if drift is not None and drift.common_step is not None:
-            with uncatchable(leave=self.leave):
-                reason = f"{drift.description}, so the ranks are at different batches"
-                loop.checks.restart_from(drift.common_step, reason)
-
-    def _catch_up(self, drift: RankDrift, level: Level) -> None:
-        """Drop as many batches as this rank is behind the foremost rank, if that is allowed.
-
-        This is the fallback when no checkpoint from before the drift is left. The foremost rank's
-        epoch ends first, so this rank could not train on all of its batches anyway.
-        """
-        problem = f"{drift.description}, and no recent checkpoint is from before that"
-        finding = Finding.lost(problem, LEAVE_OUT_TOGETHER, Permission.DATA)
-        self.own_loop.state.findings.add(finding)
-        if level.cursor is not None and level.cursor.trackers and can_drop(level):
-            take_batches(level, drift.lag, ())
-            LOADERS.take_step_batches()
-
-    def _continue_resume(self, resume: Resume, level: Level) -> None:
+    def _continue_resume(self, resumer: LoopResumer, level: Level) -> None:
         """Move the innermost level to its saved iteration, and restore the variables for it.
 
         If the snapshot was taken in this level, training then continues. Otherwise the script runs
         on to the next inner loop.
         """
-        depth = len(self._levels) - 1
-        # The level is at a second iteration, so the saved one has ended without entering the saved
-        # inner loop.
-        if level.top is not None:
-            with uncatchable(leave=self.leave):
-                raise self._not_reached_error(resume)
-        if level.cursor is not None and (change := convert_new_loader(level.cursor)):
-            self.own_loop.state.findings.add(Finding.changed(change.description))
-        resume.skip_iterations(self._levels)
-        if resume.is_innermost_depth(depth):
+        if resumer.move_to_saved_iteration(level):
             self._begin_training(level.live_at_head)
-            if self._drift is not None:
-                self._catch_up(self._drift, level)
-        else:
-            resume.restore_top(depth, Stack(self._levels, level.live_at_head))
+            resumer.catch_up(level)
 
     def _begin_training(self, live: Names) -> None:
         """Start counting steps, in a new run or at the saved position of a restart.
@@ -885,55 +651,19 @@ class LoopRun(Adapter):
         LOADERS.take_step_batches()  # batches that were fetched earlier belong to no step
         self.start_epoch()
         self.own_loop.restore_errors.at_work = None
-        self._updates_at_step_end = self._count_updates()
+        self._updates.at_step_end = self._updates.count()
         self._has_begun = True
         for level in self._levels:
-            level.updates_before = self._updates_at_step_end
+            level.updates_before = self._updates.at_step_end
 
     def _restore_snapshot_variables(self) -> None:
-        """Finish a resume: restore variables, loaders and gradients, and warn of any loss."""
-        resume = self._pending_resume
+        """Finish a resume, once the base class has undone the repeated code."""
+        resumer = self._pending_resume
         self._pending_resume = None
-        if resume is None:  # a new run that has only loaded weights, with `start_from`
+        if resumer is None:  # a new run that has only loaded weights, with `start_from`
             return
         assert self._live_names is not None
-        stack = Stack(self._levels, self._live_names)
-        resume.restore_snapshot(stack)
-        findings = self.own_loop.state.findings
-        if iterators := ", ".join(f"`{text}`" for text in resume.short_cuts):
-            findings.add(Finding.suspected(SHORT_CUT.format(iterators=iterators), SHORT_CUT_ADVICE))
-        saved = self.own_loop.rank_state
-        optimizers = self._trained.optimizers.values()
-        restore_value("the gradients", lambda: restore_gradients(optimizers, saved["gradients"]))
-        megatron_core.restore(self._trained.megatron, saved, is_resplit=LOADERS.is_resplit)
-        if LOADERS.is_resplit:
-            end_accumulation(self._graph)
-        self._referenced = self._capture(self._live_names).referenced
-        leaves = self._graph.selected.leaves
-        # After a resize, a rank's share of the data is meant to differ.
-        differing = [] if LOADERS.is_resplit else resume.differing
-        lost = set(filterfalse(leaves, [*resume.position.lost_data, *differing]))
-        unrestored = [*resume.position.lost, *resume.missing, *resume.differing]
-        doubtful = set(filterfalse(leaves, unrestored)) - lost
-        self._setup_check.report_lost(sorted(lost | doubtful), is_silent=True)
-        if lost:
-            finding = Finding.lost(NOT_RESTORED.format(abbreviate(sorted(lost))), LEAVE_IT)
-            findings.add(finding, lacks_loss=is_whole if lost.isdisjoint(differing) else None)
-        if doubtful:  # live things, which the comparison of a repeated step decides on
-            findings.add(Finding.suspected(NOT_RESTORED.format(abbreviate(sorted(doubtful)))))
-        findings.add(LOADERS.mismatch, lacks_loss=is_initial)
-
-    def _not_reached_error(self, resume: Resume) -> Refused:
-        """Return the error for a restarted script that has not come to the saved loop."""
-        key = resume.position.levels[-1].key
-        return Refused(
-            NOT_REACHED.format(
-                step=self.own_loop.completed,
-                key=key,
-                directory=self.directory,
-                way_out=fallback_advice(os.fspath(self.directory)),
-            )
-        )
+        resumer.finish(self._live_names)
 
 
 class _Iterations:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Any
 
 from unbroken.integrations.loops.cursors import is_loader, iterate
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.session.session import has_open_session

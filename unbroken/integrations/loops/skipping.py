@@ -15,7 +15,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -25,8 +25,9 @@ from torch.optim import Optimizer
 
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.levels import Level
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.integrations.loops.sites import last_name
+from unbroken.integrations.loops.trained_objects import TrainedObjects
 from unbroken.patching import table as declared
 from unbroken.patching.patch import Patch
 
@@ -113,3 +114,68 @@ def _prefetches(level: Level) -> bool:
             if assigned & level.live_at_head:
                 return True
     return False
+
+
+class StepSkipper:
+    """Knows how many iterations a step takes, such as 4 with accumulation, and skips that many.
+
+    Args:
+        on_step: Is told of each step of an optimizer that is turned off.
+
+    Attributes:
+        iterations_in_step: How many iterations of the innermost loop the current step has begun.
+        iterations_per_step: How many the last step took.
+    """
+
+    def __init__(self, trained: TrainedObjects, on_step: Callable[[Optimizer], None]) -> None:
+        self._trained = trained
+        self._on_step = on_step
+        self.iterations_in_step = 0
+        self.iterations_per_step = 1
+        self._has_dropped_no_data = False
+        """True if the previous step was skipped by dropping items that were only integers.
+
+        In `for step in range(n): batch = get_batch()`, that does not move the data on. If the next
+        step is bad too, it is therefore skipped by running the body without an update.
+        """
+        self._suppression: contextlib.ExitStack | None = None
+        """Open while a skipped step's body runs with `optimizer.step` turned off."""
+
+    def state(self) -> dict[str, Any]:
+        """Return the entries of a rank's snapshot. The keys are stored."""
+        return {
+            "update_interval": self.iterations_per_step,
+            "has_dropped_no_data": self._has_dropped_no_data,
+        }
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        self.iterations_per_step = saved.get("update_interval", 1)
+        self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
+
+    def skip(self, level: Level, cursors: Callable[[], Sequence[Cursor]]) -> list[Any]:
+        """Drop the step's batches and return them, or else turn the optimizers off for it."""
+        if can_drop(level) and not self._has_dropped_no_data and not self.iterations_in_step:
+            batches = take_batches(level, self.iterations_per_step, cursors())
+            if batches:
+                self.allow_updates()
+                self._has_dropped_no_data = all(type(batch) is int for batch in batches)
+                return batches
+        if self._suppression is None:
+            trained = self._trained
+            self._suppression = contextlib.ExitStack()
+            self._suppression.enter_context(
+                suppressed_updates(trained.torch_optimizers, trained.models.values(), self._on_step)
+            )
+        return []
+
+    def end_step(self) -> None:
+        """Call when a step ends whose body has run."""
+        self.allow_updates()
+        self.iterations_per_step = self.iterations_in_step or self.iterations_per_step
+        self._has_dropped_no_data = False
+
+    def allow_updates(self) -> None:
+        """Turn the optimizers on again after a skipped step."""
+        if self._suppression is not None:
+            self._suppression.close()
+            self._suppression = None

@@ -6,7 +6,7 @@ import pytest
 
 from tests.rigs.scripts_in_process import Script
 from unbroken.integrations.loops import reread_warning, setup_iterators
-from unbroken.integrations.loops.passes import LOADERS
+from unbroken.integrations.loops.loader_registry import LOADERS
 from unbroken.training.own_loops import driver
 
 DATA = """

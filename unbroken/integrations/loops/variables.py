@@ -1,0 +1,121 @@
+"""The variables of the running loops, such as `epoch` and `best_loss`, as a snapshot's part."""
+
+from __future__ import annotations
+
+import ast
+from typing import Any
+
+import msgspec
+
+from unbroken.integrations.loops.cursors import Cursor
+from unbroken.integrations.loops.digests import StateDigests
+from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.late_modules import LateModules
+from unbroken.integrations.loops.levels import Level, Stack
+from unbroken.integrations.loops.liveness import Names
+from unbroken.integrations.loops.loader_registry import LOADERS
+from unbroken.integrations.loops.position import position_of
+from unbroken.integrations.loops.reread_warning import RereadWarning
+from unbroken.integrations.loops.saving import Capture, capture
+from unbroken.integrations.loops.setup_check import SetupCheck
+from unbroken.integrations.loops.trained_objects import TrainedObjects
+from unbroken.integrations.loops.unrestorable_variables import UnrestorableVariableWarning
+from unbroken.state.discovery.audited_changes import SNAPSHOT_S, audited_changes
+from unbroken.state.rng import RngState
+from unbroken.training.recomputed import PartedDigest
+from unbroken.worker.attach.wrapping import process_rank
+
+_TOP_AUDIT_S = 0.002
+"""See `Audit.scan`. Unlike snapshots, the iterations of an outer loop cannot be made rarer."""
+
+
+class LoopVariables:
+    """Encodes and hashes the variables of one training, and warns of those that cannot be saved.
+
+    A method's `live` names the variables of the innermost frame that are still going to be read.
+
+    Args:
+        levels: The list of the running loops, which `LoopRun` keeps up to date.
+
+    Attributes:
+        referenced: The paths of the set-up's objects that the variables referred to at the last
+            snapshot.
+        setup_cursors: The iterators that the set-up has made, by their paths.
+    """
+
+    def __init__(self, graph: LoopGraph, trained: TrainedObjects, levels: list[Level]) -> None:
+        self._graph = graph
+        self._levels = levels
+        self.setup_check = SetupCheck(graph)
+        self.referenced: set[str] | None = None
+        self._digests = StateDigests(graph, trained)
+        self._reread_warning = RereadWarning()
+        self._unrestorable = UnrestorableVariableWarning()
+        self._late_modules = LateModules(graph)
+        self.setup_cursors = dict(graph.of_type(Cursor))
+
+    def state(
+        self, live: Names, levels: list[Level], step: int, *, is_finished: bool
+    ) -> dict[str, Any]:
+        """Return the entries of a rank's snapshot, which resumes in `levels`. The keys are stored.
+
+        It also warns, once, of each variable that cannot be saved.
+        """
+        now = self.capture(live)
+        self.referenced = now.referenced
+        self._late_modules.check()
+        late = self._late_modules.changed
+        position, tensors = position_of(
+            self._graph, levels, now, is_finished=is_finished, also_lost=late
+        )
+        if levels:
+            self._unrestorable.check(now, self._graph.variables, levels, step)
+        # These have just had a stronger warning, so the general one leaves them out.
+        warned = [path for path in position.lost if path in self._unrestorable.names | late]
+        self.setup_check.report_lost(warned, is_silent=True)
+        self.setup_check.note_unwatched([one for one in position.lost if one in self._graph.lost])
+        self.setup_check.report_lost(position.lost)
+        return {
+            "position": msgspec.msgpack.encode(position),
+            "tensors": tensors,
+            PartedDigest.NAMES: self._digests.names,
+            **self.setup_check.state(now),
+        }
+
+    def capture(self, live: Names, audit_s: float = SNAPSHOT_S) -> Capture:
+        """Encode the variables of all frames. `live` names those of the innermost frame."""
+        remade = {identity for level in self._levels for identity in level.remade}
+        now = capture(self._graph, Stack(self._levels, live).read(), remade)
+        if audited := audited_changes(self._graph, self._graph.selected.leaves, audit_s):
+            now.data["audited"] = audited
+        return now
+
+    def remember_top(self, level: Level, streams: RngState) -> None:
+        """Record the state at the start of an outer iteration, to which a restart goes first."""
+        level.top = self.capture(level.live_at_head, _TOP_AUDIT_S)
+        if level is self._levels[0]:
+            for factory in filter(None, (cursor.factory for cursor in level.top.cursors)):
+                factory.outer_bookmarks = factory.bookmarks
+        level.top_loaders = {
+            one.path: one.own_state()
+            for one in LOADERS.trackers.values()
+            if one.path and one.has_own_iter
+        }
+        level.top_streams = streams.read()
+
+    def digests(self, live: Names, step: int, streams: RngState) -> list[str]:
+        """Hash the state after a step, in the order of `StateDigests.names`."""
+        variables = Stack(self._levels, live).read()
+        if process_rank() == 0:
+            self._reread_warning.check(self._cursors_in(variables))
+        return list(self._digests.compute(step, variables, streams.read()))
+
+    def _cursors_in(self, variables: list[dict[str, Any]]) -> dict[str, Cursor]:
+        """Return the cursors that the innermost loop may read from, by a name for messages."""
+        cursors = self.setup_cursors | {
+            name: value for one in variables for name, value in one.items() if type(value) is Cursor
+        }
+        level = self._levels[-1]
+        if level.cursor is not None and isinstance(level.site.node, ast.For):
+            cursors[f"the iterable at {level.site.place}"] = level.cursor
+        return cursors
