@@ -162,7 +162,7 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         context.settings.is_followed and context.live.source.grade == "equal-world-size"
     )
     if not is_usual:
-        logger.warning(
+        logger.info(
             "exact resume is limited: "
             f"{getattr(context.live.source, 'limit', '') or GRADES[context.live.source.grade]}"
         )

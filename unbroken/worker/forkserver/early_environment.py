@@ -90,7 +90,7 @@ def watch(argv: Sequence[str]) -> None:
                         "before `unbroken run` instead"
                     )
                 if before.get("LOCAL_RANK") == "0":
-                    logger.warning(
+                    logger.info(
                         f"the script sets {', '.join(late)} before importing {name}, so workers "
                         "start without the warm fork server. For faster restarts, export the same "
                         "value before `unbroken run`"

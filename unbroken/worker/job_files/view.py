@@ -206,7 +206,7 @@ class View(ExitStack):
         may_be_checkpoint = is_of_kind(path, Kind.CHECKPOINT) or path in variables
         if may_be_checkpoint and self._files.is_from_later(path):
             self._has_announced = True
-            logger.warning(HIDDEN.format(path=path))
+            logger.info(HIDDEN.format(path=path))
 
     def hold_standby(
         self, file: Any, dir_fd: int | None = None, *, if_exists: bool | None = None
