@@ -38,8 +38,8 @@ from unbroken.state.rng import RngState
 from unbroken.state.tensors import DTYPES
 from unbroken.store.packs import loading
 from unbroken.training.bad_steps import BadSteps
-from unbroken.training.collectives.live_buffers import tensor_bytes
 from unbroken.training.config import configure
+from unbroken.training.run_loop.step.live_buffers import tensor_bytes
 from unbroken.training.session.metrics import Metrics
 from unbroken.worker.forkserver import preloading
 

@@ -29,7 +29,7 @@ class Stream(IterableDataset):
 def test_stored_counters_enter_their_epoch_and_begin_the_next():
     golden = json.loads(GOLDEN.read_text())
     loader = DataLoader(Stream(0))
-    position = PositionedLoader(loader, None, 0)
+    position = PositionedLoader(loader, 0)
     position.begin(0, STREAMS)
     saved = position.state() | {"epochs": golden["epochs"]}
     saved["at_pass"] = saved["at_pass"] | golden["at_pass"]
@@ -37,13 +37,13 @@ def test_stored_counters_enter_their_epoch_and_begin_the_next():
     assert [batch.item() for batch in loader] == [5]
 
     loader = DataLoader(Stream(0))
-    PositionedLoader(loader, None, 0).begin(5, STREAMS, saved)
+    PositionedLoader(loader, 0).begin(5, STREAMS, saved)
     assert [batch.item() for batch in loader] == [6]
 
 
 if __name__ == "__main__":
     loader = DataLoader(Stream(4))
-    position = PositionedLoader(loader, None, 0)
+    position = PositionedLoader(loader, 0)
     position.begin(4, STREAMS)
     list(loader)
     state = position.state()

@@ -33,7 +33,7 @@ def test_a_transform_that_is_needed_stops_the_resume():
 
 def test_a_streams_batches_have_their_stored_digests():
     loader = DataLoader(ChainDataset([]), num_workers=1)
-    tracked = FrameworkLoader(loader, 0, 0, digest_of=content_digest)
+    tracked = FrameworkLoader(loader, 0, digest_of=content_digest)
     for number in range(5):
         tracked._stream.fetched(torch.tensor([number]))
     assert tracked.state()["digests"] == GOLDEN["digests"]

@@ -46,15 +46,13 @@ class FrameworkLoader(PositionedLoader):
     def __init__(
         self,
         loader: Any,
-        seed: int,
         rank: int,
         previous: FrameworkLoader | None = None,
         *,
         digest_of: Callable[[Any], str],
     ) -> None:
-        super().__init__(loader, None, rank, previous)
+        super().__init__(loader, rank, previous)
         base = self._loader
-        self._seed = seed
         self.starts_early = bool(self.inexact)
         self.unskipped = 0
         self._skips_all = False
@@ -63,7 +61,6 @@ class FrameworkLoader(PositionedLoader):
         self._workers: ResumableWorkers | None = None
         self._fetches: _Fetches | None = None
         self._stream: _StreamCheck | None = None
-        self._seeds_fetches = False
         # Accelerate's dispatcher takes several batches for one, and its stateful loader has an
         # iterator before the sampler is tracked.
         self._is_stateful = base is not loader and hasattr(base, "state_dict")
@@ -87,11 +84,9 @@ class FrameworkLoader(PositionedLoader):
                 self._workers.on_batch = self._stream.fetched
         if self._workers is not None and self.inexact != STREAM:
             self.inexact = "" if getattr(base, "in_order", True) else UNORDERED
-        if previous is not None and previous._seeds_fetches:
-            self._seed_fetches()
 
     def state(self) -> dict[str, Any]:
-        state = super().state() | ({} if self._seeds_fetches else {"draws": "script"})
+        state = super().state()
         if self._fetches is not None:
             state["fetches"] = self._fetches.state()
         if self._workers is not None:
@@ -116,8 +111,6 @@ class FrameworkLoader(PositionedLoader):
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         super().restore(saved, is_resplit=is_resplit)
-        if "draws" not in saved:
-            self._seed_fetches()
         self._restored = saved
 
     def begin(
@@ -147,8 +140,6 @@ class FrameworkLoader(PositionedLoader):
     def enter(
         self, number: int, streams: RngState, saved: Mapping[str, Any], skip: int = 0
     ) -> None:
-        if "draws" not in saved:
-            self._seed_fetches()
         self._restored = None
         self._drop_first_iterator(number)
         position = 0 if self._reads_again else skip
@@ -205,15 +196,6 @@ class FrameworkLoader(PositionedLoader):
             return position > 0 and position >= len(self._whole)
         except (TypeError, NotImplementedError):
             return False
-
-    def _seed_fetches(self) -> None:
-        """Continue a run that was created with seeded fetches, whose bits must not change."""
-        self._seeds_fetches = True
-        if self._batches is not None and not self._loader.num_workers:
-            self._batches.seed = self._seed
-            if self._fetches is not None:
-                self._fetches.remove()
-                self._fetches = None
 
     def _drop_first_iterator(self, epoch: int) -> None:
         """Drop the iterator that Accelerate makes for a stateful loader's first epoch, if that

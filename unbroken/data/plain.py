@@ -49,7 +49,7 @@ class PlainLoader:
         loader, self._to_device = unwrap_ray(loader)
         self._loader = loader
         self._digest_of = digest_of
-        self._position = PositionedLoader(loader, seed=None, rank=0)
+        self._position = PositionedLoader(loader, rank=0)
         self._host = HostRngState()
 
         # Workers have generators of their own. Those of an iterable dataset matter only if they

@@ -5,8 +5,7 @@ position, without loading samples. Only the training loop's iterator is tracked.
 over the loader behave as they do in plain PyTorch.
 
 Frameworks fetch one batch ahead of training, so a restart loads that batch again, with the global
-generators that it had the first time. Runs that were created with seeded fetches keep them: each
-fetch is seeded from (seed, epoch, batch, rank).
+generators that it had the first time.
 """
 
 from __future__ import annotations
@@ -47,8 +46,6 @@ class PositionedLoader:
 
     Args:
         loader: The training loader.
-        seed: The seed for random numbers drawn during a fetch, or None to draw them from the global
-            generators as usual.
         rank: This process's rank.
         previous: The tracker of a loader that this one replaces.
 
@@ -56,9 +53,7 @@ class PositionedLoader:
         inexact: Why a restart may not reproduce the data, or "".
     """
 
-    def __init__(
-        self, loader: Any, seed: int | None, rank: int, previous: PositionedLoader | None = None
-    ) -> None:
+    def __init__(self, loader: Any, rank: int, previous: PositionedLoader | None = None) -> None:
         self._whole = loader
         self._rank = rank
         self._loader: Any = getattr(loader, "base_dataloader", loader)
@@ -79,15 +74,10 @@ class PositionedLoader:
             self.inexact = STREAM
             return
 
-        # Workers fetch in their own processes, where a seed that is set here has no effect.
-        has_workers = self._loader.num_workers > 0
-        self.inexact = WORKERS if has_workers else ""
-        fetch_seed = None if has_workers else seed
+        self.inexact = WORKERS if self._loader.num_workers else ""
 
         self._name = "sampler" if self._loader.batch_sampler is None else "batch_sampler"
-        self._batches = PositionedBatches(
-            getattr(self._loader, self._name), self._order, fetch_seed, rank
-        )
+        self._batches = PositionedBatches(getattr(self._loader, self._name), self._order)
         # Accelerate's dispatcher reads the batches of all ranks on the first.
         if hasattr(loader, "_fetch_batches"):
             self._batches.dealer = None
@@ -331,17 +321,11 @@ class PositionedLoader:
         self._write_order(saved.get("order"))
         self._order.dataset.compare(_dataset_of(saved))
 
-    def restore_rng(self) -> None:
-        """Restore the process's own global generators. Call it whenever a batch has arrived."""
-        if self._batches is not None:
-            self._batches.restore_rng()
-
     def remove(self) -> None:
         """Give the loader its own sampler back. Idempotent."""
         if self.can_skip and vars(self._loader).get("_get_iterator") == self._tolerant_iterator:
             del vars(self._loader)["_get_iterator"]
         if self._batches is not None and getattr(self._loader, self._name) is self._batches:
-            self._batches.restore_rng()
             _put(self._loader, self._name, self._batches._inner)
 
     def _is_replayed(self, saved: Mapping[str, Any]) -> bool:

@@ -19,27 +19,22 @@ The record, or *trace*, is stored in checkpoints. Its keys:
 
 from __future__ import annotations
 
-import random
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
-import numpy as np
-import torch
 from msgspec import Struct
 from torch.utils.data import BatchSampler
 
 from unbroken.core.interpreter.meter import metered
 from unbroken.core.journal.inexact import Finding
 from unbroken.core.options.permissions import Permission
-from unbroken.core.order.streams import stream_seed
 from unbroken.data.dataset_state import Attributes
 from unbroken.data.epoch_order import Dealer, Record, without_used
 from unbroken.data.kept_batch import DealtBatchSampler
 from unbroken.data.order_state import Numbers, OrderState
-from unbroken.data.source import seed_streams
 from unbroken.state.packing import fingerprint_of
 from unbroken.state.rng import HostRngState
 
@@ -99,14 +94,11 @@ class PositionedBatches(BatchSampler):
     Args:
         inner: The loader's batch sampler.
         order: The stateful objects below the loader.
-        seed: The seed for fetches, or None to leave the global generators alone.
-        rank: This process's rank.
     """
 
-    def __init__(self, inner: Any, order: OrderState, seed: int | None, rank: int) -> None:
+    def __init__(self, inner: Any, order: OrderState) -> None:
         self._inner = inner
         self._order = order
-        self.seed = seed
         self.records_fetches = False
         """Whether to save the global generators before the latest fetch, for a loop that fetches
         ahead of training.
@@ -114,14 +106,12 @@ class PositionedBatches(BatchSampler):
         self.shows_state = False
         """Whether iterators pass on the `state_dict` of the sampler's own."""
         self._replayed: Iterator[Any] | None = None
-        self._stream = f"fetch/{rank}"
         self._globals = HostRngState()
         self._is_custom = any(
             not type(one).__module__.startswith(("torch.", "accelerate."))
             for one in order.samplers.values()
         )
         self._expected: _Expected | None = None
-        self._rng_before_fetch: Any = None
         self._is_disturbed = False
         self._dataset_before: Attributes = {}
         self._owed_dataset: bytes | None = None
@@ -178,16 +168,6 @@ class PositionedBatches(BatchSampler):
             self._note_assignments(trace, trace["count"])
         return trace
 
-    def restore_rng(self) -> None:
-        """Restore the process's own global generators after a seeded fetch. Idempotent."""
-        if self._rng_before_fetch is None:
-            return
-        python, numpy, cpu = self._rng_before_fetch
-        self._rng_before_fetch = None
-        random.setstate(python)
-        np.random.set_state(numpy)
-        torch.default_generator.set_state(cpu)
-
     def restore_dataset(self) -> None:
         """Give the dataset the snapshot's attributes, once the replay's last batch is loaded.
 
@@ -221,9 +201,9 @@ class PositionedBatches(BatchSampler):
             if number == expected.skip > 0:
                 _count_as_read(number)
             # The loader fetches the samples between this yield and the next request.
-            self._before_fetch(expected.epoch, number)
+            if self.records_fetches:
+                self._before_fetch(number)
             yield batch
-            self.restore_rng()
 
     def _draw_epoch(self, batches: Iterator[Any], expected: _Expected) -> Iterator[Any]:
         """Return all batches of the epoch, including those that are skipped."""
@@ -253,21 +233,8 @@ class PositionedBatches(BatchSampler):
         return drawn
 
     @metered
-    def _before_fetch(self, epoch: int, number: int) -> None:
-        """Make the random numbers of a fetch repeatable: seed the global generators, or record
-        them.
-        """
-        if self.seed is not None:
-            self._rng_before_fetch = (
-                random.getstate(),
-                np.random.get_state(),
-                torch.default_generator.get_state(),
-            )
-            seed_streams(stream_seed(self.seed, epoch, number, self._stream))
-            return
-        if not self.records_fetches:
-            return
-
+    def _before_fetch(self, number: int) -> None:
+        """Make the random numbers of a fetch repeatable, by recording the global generators."""
         latest = self.trace.get("fetch")
         was_fetched_ahead = latest is not None and latest["number"] == number  # before the restart
         if was_fetched_ahead:
@@ -361,7 +328,7 @@ class PositionedBatches(BatchSampler):
         self._globals.write(saved["streams"])
         self._order.write_numbers(assigned)
         # The fetches that follow may draw.
-        self.has_new_draws = self.records_fetches and self.seed is None
+        self.has_new_draws = self.records_fetches
         self._is_disturbed = True  # it may have been just before the checkpoint
         yield from self._record(batches, trace["count"])
 

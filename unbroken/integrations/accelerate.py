@@ -391,7 +391,7 @@ class _AcceleratedLoop(Adapter):
         self.end_step(skipped=bool(self.trainer.optimizer_step_was_skipped))
         if self.trainer.gradient_state.end_of_dataloader:
             self.save()
-            self._is_at_end = self._iterates_epochs and self.own_loop.state.version > 1
+            self._is_at_end = self._iterates_epochs
 
     def _end_epoch(self) -> bool:
         """Count the epoch as finished if its last update is applied. Returns whether it was."""

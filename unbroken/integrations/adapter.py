@@ -250,7 +250,7 @@ class Adapter:
         self.run_options = options
         self.exit_stack = ExitStack()
         self.loop_phase = LoopPhase.UNOPENED
-        self.resume_order = ResumeOrder(lambda: self.run_options.get("seed") or 0)
+        self.resume_order = ResumeOrder()
 
         # The step in progress.
         self._digest: str | PendingDigest = ""

@@ -288,11 +288,7 @@ class FollowedRun(Controls):
     def _watch_updates(self, parts: Parts) -> None:
         loop = self._loop
         self._updates.watch(parts.optimizers.values(), loop.checks.on_any_shard)
-        # Such a run counts only `optimizer.step()` as an update.
-        if loop.state.version == 1 and loop.completed:
-            self._updates.interval = None
-        else:
-            self._updates.interval = loop.rank_state.get("update_interval", 1)
+        self._updates.interval = loop.rank_state.get("update_interval", 1)
 
     @property
     def epoch(self) -> int:
@@ -545,11 +541,9 @@ class FollowedRun(Controls):
 
     def _has_next(self, loader: PlainLoader, batches: Iterator[Any]) -> bool:
         """Look for the end of a stream, so that an epoch's last step is saved after the code at its
-        end. Older runs save it before.
+        end.
         """
-        return self._loop.state.version == 1 or self._loop.has_data(
-            lambda: loader.look_ahead(batches, self._loop.streams)
-        )
+        return self._loop.has_data(lambda: loader.look_ahead(batches, self._loop.streams))
 
     @metered
     def _begin_iteration(self) -> None:
@@ -607,11 +601,7 @@ class FollowedRun(Controls):
         """
         # A restart compares a stream's batch as it was fetched.
         is_compared = self._loader is not None and bool(self._loader.inexact)
-        can_wait = (
-            self._loop.state.version > 1
-            and self._loop.streams.device.type != "cpu"
-            and not is_compared
-        )
+        can_wait = self._loop.streams.device.type != "cpu" and not is_compared
         if can_wait or (self._loop.is_quiet and not is_compared):
             return ""
         return self._loop.safeguard.call(lambda: content_digest(batch)) or ""

@@ -5,7 +5,7 @@ An exact resume depends on it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -37,10 +37,9 @@ class ResumeOrder:
             own until `after_fetch`.
     """
 
-    def __init__(self, seed: Callable[[], int]) -> None:
+    def __init__(self) -> None:
         self.evaluation = EvaluationLoaders()
         self.is_replaying = False
-        self._seed = seed
         self._loader: FrameworkLoader | None = None
         self._may_skip = False
         self._restored_rng: dict[str, Any] = {}
@@ -119,7 +118,6 @@ class ResumeOrder:
         """See `Adapter.after_fetch`."""
         if self._loader is None:
             return
-        self._loader.restore_rng()
         if self.is_replaying:
             self.is_replaying = False
             self._loop.restore_errors.at_work = None
@@ -140,9 +138,7 @@ class ResumeOrder:
         if previous is not None:
             previous.remove()
         rank = dist.get_rank() if dist.is_initialized() else 0
-        self._loader = FrameworkLoader(
-            loader, self._seed(), rank, previous, digest_of=content_digest
-        )
+        self._loader = FrameworkLoader(loader, rank, previous, digest_of=content_digest)
         self._tolerate_errors()
 
     def _tolerate_errors(self) -> None:

@@ -97,9 +97,8 @@ class ModelState:
     Attributes:
         extended: False for a run created with capture version 1. See `TrainingState`.
         summed: Names of the integer buffers whose increments are added up over the units of a step.
-        first_ranks_buffers: The first rank's values of the buffers that differ between ranks, by
-            name. They are saved as the model's buffers, and the live values as this rank's own
-            state.
+        first_ranks_buffers: In a checkpoint of release 0.1.0, the first rank's values of the
+            buffers that differ between ranks. They are needed until that checkpoint is verified.
     """
 
     @unchanging()

@@ -10,7 +10,6 @@ from tests.rigs import noisy_loaders as scripts
 from tests.rigs.attached import Job
 from tests.rigs.noisy_loaders import Loading, after_failures
 from tests.scripts.noisy_ranks import CASES, RANKS
-from unbroken.data.framework import FrameworkLoader
 from unbroken.training.own_loops.own_loop import OwnLoop
 
 LOADINGS = {
@@ -72,25 +71,6 @@ def test_I19_so_it_does_with_the_frameworks_data_options(driver, loading, option
     assert after_failures(driver, directory, loading, (2, 4, 7, 11), **options) == driver(
         None, loading, **options
     )
-
-
-@LONG
-@pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning])
-def test_a_run_that_was_created_with_seeded_fetches_keeps_them(
-    driver, directory, tmp_path, monkeypatch
-):
-    create = FrameworkLoader.__init__
-
-    def create_seeded(self, *args, **given):
-        create(self, *args, **given)
-        self._seed_fetches()
-
-    with monkeypatch.context() as patch:
-        patch.setattr(FrameworkLoader, "__init__", create_seeded)
-        whole = driver(tmp_path / "whole", Loading())
-        with pytest.raises(scripts.Failure):
-            driver(directory, Loading(), 0)
-    assert after_failures(driver, directory, Loading(), [7]) == whole != driver(None, Loading())
 
 
 @pytest.mark.long

@@ -187,7 +187,7 @@ def train(kind, fetch, saved=None, **options):
     data, streams = kind(), RngState(0, torch.device("cpu"))
     shuffle = not isinstance(data, IterableDataset)
     loader = DataLoader(data, 2, shuffle, collate_fn=data.collate, **options)
-    placed = FrameworkLoader(loader, 0, 0, digest_of=content_digest)
+    placed = FrameworkLoader(loader, 0, digest_of=content_digest)
     seen, checkpoints = [], []
     first, done = saved["position"] if saved else (0, 0)
     if saved:
@@ -305,7 +305,7 @@ def test_torchdata_counts_the_batches_that_a_resume_has_skipped(num_workers):
         return StatefulDataLoader(range(SIZE), batch_sampler=batches, num_workers=num_workers)
 
     loader, later = new_loader(), new_loader()
-    placed = FrameworkLoader(loader, 0, 0, digest_of=content_digest)
+    placed = FrameworkLoader(loader, 0, digest_of=content_digest)
     placed.begin(0, RngState(0, torch.device("cpu")), skip=3)
     assert next(placed.iterate()).item() == 3
     later.load_state_dict(loader.state_dict())

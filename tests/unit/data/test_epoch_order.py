@@ -77,7 +77,7 @@ def test_I8_only_the_last_batch_is_padded_or_dropped(kind):
 
 def test_nothing_is_promised_for_an_unknown_order(capfd):
     loader = DataLoader(DATA, 2, sampler=WeightedRandomSampler([1] * len(DATA), len(DATA)))
-    position = PositionedLoader(loader, None, 0)
+    position = PositionedLoader(loader, 0)
     position.begin(0, RngState(0, torch.device("cpu")))
     next(iter(loader))
     sides = [{"batch": batch, "world_size": 1, "num_samples": len(DATA)} for batch in (2, 3)]
@@ -94,7 +94,7 @@ def test_I8_a_scripts_sampler_continues_inside_a_batch(known, done):
     change, rest = SplitChange(before, now), []
     for rank in range(2):
         loader = DataLoader(range(48), 2, sampler=list(range(rank, 48, 2)))
-        position = PositionedLoader(loader, None, rank)
+        position = PositionedLoader(loader, rank)
         position.begin(0, RngState(0, cpu))
         saved = position.state()
         assert position.resplit(saved, 0, done, change) is None

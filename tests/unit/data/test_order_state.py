@@ -48,7 +48,7 @@ def train(
         DataLoader(Augmented(), batch_size=6, sampler=sampler),
         RngState(0, torch.device("cpu")),
     )
-    placed = PositionedLoader(loader if is_tracked else [], 0, 0)
+    placed = PositionedLoader(loader if is_tracked else [], 0)
     seen, checkpoints = [], []
     first, done = saved["position"] if saved else (0, 0)
     for epoch in range(first, EPOCHS):
@@ -58,7 +58,6 @@ def train(
         else:
             placed.begin(epoch, streams)
         for batch in fetch(loader):
-            placed.restore_rng()
             if saved:
                 placed.catch_up(streams, saved["rng"], saved["loader"])
             saved, done = None, done + 1

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from accelerate import skip_first_batches
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from unbroken.data.positioned import PositionedLoader
@@ -18,23 +18,13 @@ from unbroken.state.rng import RngState
 BATCHES = 5
 
 
-class Noise(Dataset[torch.Tensor]):
-    """Each item is drawn anew; the whole part is the sample's number."""
-
-    def __len__(self) -> int:
-        return 2 * BATCHES
-
-    def __getitem__(self, index: int) -> torch.Tensor:
-        return index + torch.rand(()) / 2
-
-
 class Flow(IterableDataset[int]):
     def __iter__(self) -> Any:
         return iter(range(4))
 
 
 def loader_of(**settings: Any) -> DataLoader[torch.Tensor]:
-    return DataLoader(Noise(), batch_size=2, shuffle=True, **settings)
+    return DataLoader(torch.arange(2 * BATCHES), batch_size=2, shuffle=True, **settings)
 
 
 def read(loader: Any, placed: PositionedLoader, num: int = BATCHES) -> list[list[float]]:
@@ -42,7 +32,6 @@ def read(loader: Any, placed: PositionedLoader, num: int = BATCHES) -> list[list
     found, iterator = [], iter(loader)
     for _ in range(num):
         batch = next(iterator)
-        placed.restore_rng()
         torch.rand(3)
         found.append(batch.tolist())
     return found
@@ -58,7 +47,7 @@ def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_
     torch.manual_seed(1)
     settings = {"generator": torch.Generator().manual_seed(5)} if own else {}
     streams, loader = RngState(0, torch.device("cpu")), loader_of(**settings)
-    placed = PositionedLoader(loader, seed=3, rank=0)
+    placed = PositionedLoader(loader, rank=0)
     placed.begin(0, streams)
     first = read(loader, placed, done)
     saved, now = placed.state(), streams.read()
@@ -71,16 +60,14 @@ def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_
     torch.manual_seed(99)  # another process
     settings = {"generator": torch.Generator().manual_seed(6)} if own else {}
     streams, loader = RngState(0, torch.device("cpu")), loader_of(**settings)
-    placed = PositionedLoader(loader, seed=3, rank=0)
+    placed = PositionedLoader(loader, rank=0)
     placed.enter(0, streams, saved, skip=done if is_skipped_here else 0)
     iterator = iter(loader if is_skipped_here else skip_first_batches(loader, done))
     rest = [next(iterator)]
-    placed.restore_rng()
     placed.catch_up(streams, now, saved)
     for _ in range(BATCHES - done - 1):
         torch.rand(3)
         rest.append(next(iterator))
-        placed.restore_rng()
     torch.rand(3)
     assert [batch.tolist() for batch in rest] == whole[done:]
     assert (len(placed.state()["generators"]), torch.rand(1)) == (
@@ -90,29 +77,12 @@ def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_
     assert all(map(torch.equal, placed.state()["generators"], after_whole[0]))
 
 
-def test_ranks_and_passes_draw_differently_and_fetching_moves_no_stream() -> None:
-    def noise(rank: int, number: int) -> list[float]:
-        loader = DataLoader(Noise(), batch_size=2)
-        placed = PositionedLoader(loader, seed=3, rank=rank)
-        placed.begin(number, RngState(0, torch.device("cpu")))
-        torch.manual_seed(7)
-        iterator = iter(loader)
-        before = torch.get_rng_state()
-        batch = next(iterator)
-        placed.restore_rng()
-        assert torch.equal(torch.get_rng_state(), before)
-        return [value % 1 for value in batch.tolist()]
-
-    assert noise(0, 0) == noise(0, 0)
-    assert len({tuple(noise(rank, number)) for rank in (0, 1) for number in (0, 1)}) == 4
-
-
 def test_what_does_not_come_again_exactly_is_told_and_a_loader_gets_its_own_sampler_back() -> None:
-    assert "num_workers=0 keeps them" in PositionedLoader(loader_of(num_workers=1), 0, 0).inexact
-    assert "iterable" in PositionedLoader(DataLoader(Flow()), 0, 0).inexact
+    assert "num_workers=0 keeps them" in PositionedLoader(loader_of(num_workers=1), 0).inexact
+    assert "iterable" in PositionedLoader(DataLoader(Flow()), 0).inexact
     loader = loader_of()
     before = loader.batch_sampler
-    placed = PositionedLoader(loader, 0, 0)
+    placed = PositionedLoader(loader, 0)
     assert loader.batch_sampler is not before
     assert (placed.inexact, len(loader.batch_sampler), loader.batch_sampler.batch_size) == (
         "",
@@ -127,11 +97,11 @@ def test_what_does_not_come_again_exactly_is_told_and_a_loader_gets_its_own_samp
 @pytest.mark.long
 def test_batches_of_workers_are_left_out_by_number_for_one_pass() -> None:
     loader = DataLoader(range(2 * BATCHES), batch_size=2, num_workers=1)
-    placed = PositionedLoader(loader, 0, 0)
+    placed = PositionedLoader(loader, 0)
     placed.begin(0, RngState(0, torch.device("cpu")), skip=3)
     assert placed.can_skip
     assert [len(list(loader)) for _ in range(2)] == [BATCHES - 3, BATCHES]
-    assert not PositionedLoader(DataLoader(Flow()), 0, 0).can_skip
+    assert not PositionedLoader(DataLoader(Flow()), 0).can_skip
 
 
 @pytest.mark.long
@@ -147,5 +117,5 @@ def test_an_order_that_is_drawn_as_soon_as_a_pass_begins_is_the_loaders_own() ->
         )
 
     placed = fresh()
-    PositionedLoader(placed, 0, 0).begin(0, RngState(0, torch.device("cpu")))
+    PositionedLoader(placed, 0).begin(0, RngState(0, torch.device("cpu")))
     assert [batch.tolist() for batch in placed] == [batch.tolist() for batch in fresh()]

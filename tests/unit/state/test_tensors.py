@@ -7,7 +7,7 @@ from unbroken.snapshot.capture.copying import fingerprints
 from unbroken.state import tensors
 from unbroken.state.finite import fault_of
 from unbroken.state.tree import flatten
-from unbroken.training.collectives.live_buffers import tensor_bytes
+from unbroken.training.run_loop.step.live_buffers import tensor_bytes
 
 USES = {
     "snapshot": lambda tensor: fingerprints(flatten(tensor)),

@@ -352,7 +352,6 @@ class TrainerLoop(Adapter):
             self.leave(error)
             raise
         finally:
-            self.resume_order.loader.restore_rng()
             self._batches = self._repeated = None
             trainer.args.ignore_data_skip = self._ignores_data_skip
         self.resume_order.loader.end_epoch()

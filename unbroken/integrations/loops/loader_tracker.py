@@ -142,7 +142,7 @@ class LoaderTracker:
         self._new_pass = new_pass
         self.loader = loader
         self.path = self.variable = ""
-        self.positioner = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
+        self.positioner = FrameworkLoader(loader, process_rank(), digest_of=batch_digest)
         self.positioner.show_sampler_state()
         self.is_as_set_up = self.is_dropped = False
         self.settings: dict[str, Any] = {}

@@ -32,15 +32,9 @@ from unbroken.training.session.generation import Generation
 from unbroken.training.settings import RunSettings
 
 LOOP_VERSION = 3
-"""Recorded when a run is created.
+"""Recorded when a run is created. See `upgrade` for version 1, which had no such record.
 
-A run keeps the behaviour of its version, and so its bits and state roots.
-
-Version 1 overwrote every rank's buffers with the first rank's after each step, counted only
-`optimizer.step()` as an update, and under Accelerate took an epoch's last snapshot before the code
-at the end of the epoch.
-
-Up to version 2, `--loops` did not track the iterators that `loops.setup_iterators` describes.
+In a run of version 2, `--loops` does not track the iterators of `loops.setup_iterators`.
 """
 
 

@@ -26,7 +26,6 @@ from unbroken.state.parts import Parts, keyed_parts
 from unbroken.state.rng import RngState
 from unbroken.state.training_state import TrainingState
 from unbroken.state.walks import changing
-from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.config import RunConfig
 from unbroken.training.launches.recorded_launch import JobLogs
 from unbroken.training.live_state import device_of
@@ -44,8 +43,8 @@ from unbroken.training.own_loops.held.trial import write_fingerprints
 from unbroken.training.own_loops.identity.job import Job, JobCheck
 from unbroken.training.own_loops.named_state import NamedState
 from unbroken.training.own_loops.own_data import OwnLoopData, ranks_per_batch
-from unbroken.training.own_loops.replica_buffers import track_buffers
 from unbroken.training.own_loops.resized_streams import reseed_like, share_host_streams
+from unbroken.training.own_loops.upgrade import is_old, upgrade_finding
 from unbroken.training.rewind import Rewind
 from unbroken.training.session.older_checkpoints import is_initial
 from unbroken.training.session.session import Session
@@ -124,17 +123,13 @@ class LoopState:
             has_loaded=has_loaded,
         )
 
-    def adopt_options(self, plan: Plan, exchange: Exchange) -> None:
-        """A run keeps the rules that it was created with. Call on all ranks."""
-        self.version: int = plan.options.get("loop_version", 1)
-        """See `LOOP_VERSION`."""
+    def adopt_options(self, plan: Plan) -> None:
+        """Take over the options that the run was created with."""
         self.digest_elements: int | None = plan.options.get("digest_elements")
         """See `DIGEST_ELEMENTS`."""
         self.start_from = self._config.start_from if plan.source == "fresh" else None
         """The imported checkpoint, if this start created the run from one."""
-        self.buffers = None
-        if self.version == 1:
-            self.buffers = track_buffers(self.training, exchange, self._wrappers.values())
+        self._data.is_upgraded = is_old(plan.options)
 
     def resume(
         self, session: Session, seeded: dict[str, Any], completed: Callable[[], int]
@@ -154,6 +149,8 @@ class LoopState:
         self._is_unchecked = self._is_resumed = is_resumed
         if self._data.job is not None:
             self._data.job.end()
+        if self._data.is_upgraded and is_resumed:
+            self.findings.add(upgrade_finding(self._saved))
         if self._held is not None and is_resumed:
             self._resume_held(self._held, generation.split_change)
         self._follow_split(seeded, generation.split_change)
@@ -223,6 +220,7 @@ class LoopState:
 
     def before_boundary(self, *, last: bool) -> None:
         """With `last`, no step is repeated after this snapshot, which would show a missed write."""
+        self.training.models.first_ranks_buffers = {}
         if self._held is not None:
             trial = self._config.trial
             self._held.is_thorough = last or trial is not None
@@ -278,9 +276,8 @@ class LoopState:
             saved_buckets = {}
         for key, order in self._data.buckets.items():
             order.start(saved_buckets.get(key))
-        if self.version > 1:
-            self._data.wrappers = self._wrappers
-            skip_next_sync(self._wrappers, self._saved.get("unsynced", []))
+        self._data.wrappers = self._wrappers
+        skip_next_sync(self._wrappers, self._saved.get("unsynced", []))
 
     def _follow_split(self, seeded: dict[str, Any], change: SplitChange | None) -> None:
         exchange = self._session.exchange

@@ -26,6 +26,7 @@ from unbroken.training.config import Options, RunConfig, configure
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, unsynced
 from unbroken.training.own_loops.findings import ResumeFindings
 from unbroken.training.own_loops.identity.job import JobCheck
+from unbroken.training.own_loops.upgrade import IS_UPGRADED
 from unbroken.worker.link import Fits, tell
 
 _NOT_OURS = ("total_steps", "reduce", "units")
@@ -79,6 +80,8 @@ class OwnLoopData:
     """The source of the initial state, if the loop has loaded one itself."""
     max_steps: int | None = None
     """The step at which the loop ends at the latest, as it counts them. It is only reported."""
+    is_upgraded: bool = False
+    """See `upgrade`."""
     held: HeldRecord | None = None
     job: JobCheck | None = None
     pause: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -158,6 +161,8 @@ class OwnLoopData:
             state["job"] = self.job.stored
         if lengths := self.log_lengths():
             state["log_lengths"] = lengths
+        if self.is_upgraded:
+            state[IS_UPGRADED] = True
         if self.pause:
             state["pause"] = self.pause
         return state

@@ -232,7 +232,7 @@ class OwnLoop:
 
     def _adopt_options(self, generation: Generation) -> int:
         """Take over the settings of the run, which keeps those that it was created with."""
-        self.state.adopt_options(generation.plan, self.session.exchange)
+        self.state.adopt_options(generation.plan)
         return 0
 
     @property

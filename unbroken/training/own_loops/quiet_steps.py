@@ -126,7 +126,6 @@ def _totals(
             num_losses=num_losses,
             skipped=num_skipped > 0,
             flags=_NO_FLAGS,
-            wrote_buffers=False,
             norm=norm if norm > 0 else None,
         )
         for (samples, num_losses, num_skipped), loss_sum, norm in zip(

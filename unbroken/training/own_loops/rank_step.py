@@ -54,9 +54,7 @@ class RankStep(Struct):
             return self.own_loss()
         return unread
 
-    def report(
-        self, device: torch.device, flags: Flags, *, wrote_buffers: bool
-    ) -> tuple[StepReport, torch.Tensor | None]:
+    def report(self, device: torch.device, flags: Flags) -> tuple[StepReport, torch.Tensor | None]:
         """Return this rank's report, and its losses if they can stay on the device."""
         losses = self.losses(device)
         report = StepReport(
@@ -68,6 +66,5 @@ class RankStep(Struct):
             loss=bits(losses) if isinstance(losses, float) else "",
             skipped=self.skipped,
             flags=flags,
-            wrote_buffers=wrote_buffers,
         )
         return report, losses if isinstance(losses, torch.Tensor) else None

@@ -135,8 +135,6 @@ class StepQueue:
         flags = replace(flags, checks_deferred=not self._checks.is_affordable())
         total = self._read(self._send(step, flags, is_read_later=False))
         with self._connected():
-            if total.wrote_buffers and self._state.buffers is not None:
-                self._state.buffers.settle()
             self._state.check_restore()
         self.flags = total.flags
         self.num_quiet = 0
@@ -150,7 +148,7 @@ class StepQueue:
         self._overdue = None
         session.checkpointer.stepped(0, applied, self._met_s)
         session.checkpointer.log(step.metrics)
-        if self._checks.can_wait and self._state.buffers is None:
+        if self._checks.can_wait:
             self.num_quiet = num_quiet_steps(total.flags)
 
     def _count_quiet(self, steps: list[Applied]) -> None:
@@ -179,9 +177,7 @@ class StepQueue:
         self, step: RankStep, flags: Flags, *, is_read_later: bool
     ) -> Callable[[], StepTotal]:
         exchange = self._session.exchange
-        buffers = self._state.buffers
-        wrote_buffers = buffers is not None and buffers.were_written()
-        report, losses = step.report(exchange.device, flags, wrote_buffers=wrote_buffers)
+        report, losses = step.report(exchange.device, flags)
         failpoint("step.reduce")
         with self._connected():
             if self._gatherer is None:

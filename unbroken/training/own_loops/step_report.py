@@ -61,7 +61,6 @@ class StepReport(Struct, frozen=True, array_like=True):
     loss: str
     skipped: bool
     flags: Flags
-    wrote_buffers: bool
 
 
 class StepTotal(Struct, frozen=True):
@@ -79,7 +78,6 @@ class StepTotal(Struct, frozen=True):
     num_losses: int
     skipped: bool
     flags: Flags
-    wrote_buffers: bool
     norm: float | None
 
 
@@ -196,7 +194,7 @@ def add_reports(
     losses: torch.Tensor | None = None,
     norm: torch.Tensor | None = None,
 ) -> Callable[[], StepTotal]:
-    """Combine the reports with an all-reduce of 880 bytes.
+    """Combine the reports with an all-reduce of 872 bytes.
 
     One digest stands for all micro-batches. Otherwise like `ReportGatherer`.
     """
@@ -373,12 +371,12 @@ def _summands(losses: torch.Tensor) -> torch.Tensor:
 
 
 def _counts(report: StepReport) -> list[int]:
-    own = [report.samples, bool(report.loss), report.skipped, report.wrote_buffers]
+    own = [report.samples, bool(report.loss), report.skipped]
     return own + as_summands(report.flags)
 
 
 def _total(counts: list[int], units: tuple[str, ...], loss_sum: float, norm: float) -> StepTotal:
-    samples, num_losses, num_skipped, num_with_buffers, *flag_sums = counts
+    samples, num_losses, num_skipped, *flag_sums = counts
     return StepTotal(
         # The journal would fold many unknown digests into one that looks known.
         units=(UNKNOWN_UNIT,) if UNKNOWN_UNIT in units else units,
@@ -387,7 +385,6 @@ def _total(counts: list[int], units: tuple[str, ...], loss_sum: float, norm: flo
         num_losses=num_losses,
         skipped=num_skipped > 0,
         flags=from_sums(flag_sums),
-        wrote_buffers=num_with_buffers > 0,
         norm=norm if norm > 0 else None,
     )
 

@@ -32,14 +32,14 @@ class Updates:
 
     Attributes:
         interval: The iterations that the last `optimizer.step()` took. The weights are not sampled
-            earlier, while gradients accumulate. None turns the sampling off.
+            earlier, while gradients accumulate.
     """
 
     def __init__(self) -> None:
         self._optimizers: list[Any] = []
         self._on_any_rank: Callable[[bool], bool] = bool
         self._hooks: list[Any] = []
-        self.interval: int | None = 1
+        self.interval = 1
         self._has_stepped = False
         self._iterations = 0  # since the last `optimizer.step()`
         self._sampled: list[torch.Tensor] = []
@@ -66,7 +66,7 @@ class Updates:
 
     def state(self) -> dict[str, int]:
         """Return what a restart needs in order not to sample while gradients accumulate."""
-        if self.interval is None or self.interval == 1 or self._iterations >= self.interval:
+        if self.interval == 1 or self._iterations >= self.interval:
             return {}
         return {"update_interval": self.interval}
 
@@ -80,7 +80,7 @@ class Updates:
         `is_declared`: the script says itself when it has.
         """
         self._iterations += 1
-        if self.interval is None or self._iterations < self.interval or is_declared:
+        if self._iterations < self.interval or is_declared:
             return
         # The script may have frozen the tensors that were chosen.
         if self._iterations > self.interval or not self._sampled:
@@ -121,7 +121,7 @@ class Updates:
 
     def _optimizer_stepped(self, *_: Any) -> None:
         # Several optimizers may step in one iteration.
-        if self._iterations and self.interval is not None:
+        if self._iterations:
             self.interval = self._iterations
         self._has_stepped = True
         self._iterations = 0

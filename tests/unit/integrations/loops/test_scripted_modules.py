@@ -7,7 +7,7 @@ from torch import nn
 from tests.rigs.scripts_in_process import Script
 from tests.rigs.step_rank import CPU
 from unbroken.state.model_state import ModelState
-from unbroken.training.collectives.live_buffers import LiveBuffers
+from unbroken.training.run_loop.step.live_buffers import LiveBuffers
 
 # torch 2.16 has only private names for `torch.jit.script` and `trace`, which older jobs call.
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")

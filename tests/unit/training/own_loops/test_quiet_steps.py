@@ -56,7 +56,7 @@ def test_a_quiet_step_gets_the_total_of_a_meeting(world_size, is_small):
         dice = random.Random(exchange.rank)
         steps = [random_step(dice) for _ in range(60)]
         send = ReportGatherer() if is_small else add_reports
-        reports = [step.report(CPU, Flags(), wrote_buffers=False) for step in steps]
+        reports = [step.report(CPU, Flags()) for step in steps]
         met = [
             send(exchange, *report, step.norm)()
             for report, step in zip(reports, steps, strict=True)

@@ -50,9 +50,7 @@ def added(reports):
 
 def report(rank, loss):
     flags = Flags(stop=rank == 1, snapshot_next=rank == 0, poisoned=7 * (rank == 700))
-    return StepReport(
-        (f"{rank:032x}",), rank, "" if loss is None else bits(loss), rank == 9, flags, rank == 2
-    )
+    return StepReport((f"{rank:032x}",), rank, "" if loss is None else bits(loss), rank == 9, flags)
 
 
 @pytest.mark.parametrize("world_size", [2, 1024])
@@ -60,7 +58,7 @@ def test_one_collective_of_constant_size_gives_what_a_gather_gives(world_size):
     reports = [report(rank, (rank - 600) / 8 if rank else None) for rank in range(world_size)]
     total, sizes = added(reports)
     assert astuple(total)[1:] == astuple(combined(reports, ReportGatherer())[0])[1:]
-    assert (sizes, len(total.units)) == ([880], 1)
+    assert (sizes, len(total.units)) == ([872], 1)
     assert added(reports[::-1])[0].units != total.units, (
         "the digest covers which rank had which batch"
     )
@@ -96,7 +94,7 @@ def test_losses_that_stay_on_the_device_give_the_same_total(combine):
 def test_rows_grow_when_one_rank_has_many_micro_batches():
     def gather(exchange):
         gatherer, num = ReportGatherer(), 1 + 100 * (exchange.rank == 1)
-        own = StepReport(("f" * 32,) * num, num, "", False, Flags(), False)
+        own = StepReport(("f" * 32,) * num, num, "", False, Flags())
         return [
             (len(total.units), total.loss_sum)
             for total in (gatherer(exchange, own, torch.ones(num))() for _ in range(2))
@@ -134,7 +132,7 @@ def test_the_gradient_norm_and_the_requests_of_steering_reach_all_ranks(make, no
         own = norms[exchange.rank]
         flags = Flags(verify_ppm=500, distrusted=7) if exchange.rank == 0 else Flags()
         return make()(
-            exchange, StepReport((), 0, "", False, flags, False), None, own and torch.tensor(own)
+            exchange, StepReport((), 0, "", False, flags), None, own and torch.tensor(own)
         )()
 
     expected = math.hypot(*filter(None, norms)) / math.sqrt(3) or None
@@ -149,7 +147,7 @@ def test_the_gradient_norm_and_the_requests_of_steering_reach_all_ranks(make, no
 def test_one_rank_alone_can_read_a_deferred_report_that_did_not_fit():
     def gather(exchange):
         num = 1 + 100 * (exchange.rank == 1)
-        own = StepReport(("f" * 32,) * num, num, "", False, Flags(), False)
+        own = StepReport(("f" * 32,) * num, num, "", False, Flags())
         return ReportGatherer()(exchange, own, torch.ones(num), is_read_later=True)
 
     total = all_ranks(3, gather)[0]()

@@ -25,7 +25,7 @@ from unbroken.core.log import logger
 from unbroken.core.readable.amounts import abbreviate
 from unbroken.state.model_state import ModelState
 from unbroken.state.tensors import name_of
-from unbroken.training.collectives.live_buffers import (
+from unbroken.training.run_loop.step.live_buffers import (
     LiveBuffers,
     Packed,
     Replacements,

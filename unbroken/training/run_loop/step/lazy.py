@@ -15,7 +15,7 @@ from unbroken.patching.patch import Patch
 from unbroken.state.rng import seed_torch
 from unbroken.state.training_state import TrainingState
 from unbroken.training.collectives.exchange import Exchange
-from unbroken.training.collectives.live_buffers import LiveBuffers, Packed
+from unbroken.training.run_loop.step.live_buffers import LiveBuffers, Packed
 
 
 class LazyModules:

@@ -17,8 +17,8 @@ from unbroken.core.codec.losses import bits
 from unbroken.state.training_state import TrainingState
 from unbroken.training.collectives.exchange import Exchange
 from unbroken.training.collectives.flags import Flags
-from unbroken.training.collectives.live_buffers import REPLACED
 from unbroken.training.run_loop.step.facts import RankFacts, UnitFacts, share_facts
+from unbroken.training.run_loop.step.live_buffers import REPLACED
 from unbroken.training.run_loop.step.reduce import Reduced
 from unbroken.training.run_loop.step.update import Update, scaled
 

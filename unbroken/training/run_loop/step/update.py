@@ -26,13 +26,13 @@ from unbroken.state.sharded import alike, local
 from unbroken.state.training_state import TrainingState
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags
-from unbroken.training.collectives.live_buffers import LiveBuffers
 from unbroken.training.progress import Applied
 from unbroken.training.run_loop.step.buffer_merge import BufferMerge
 from unbroken.training.run_loop.step.extrapolation import extrapolate
 from unbroken.training.run_loop.step.facts import RankFacts, StepFacts, UnitFacts
 from unbroken.training.run_loop.step.flat import ALIGN, sum_type
 from unbroken.training.run_loop.step.lazy import LazyModules
+from unbroken.training.run_loop.step.live_buffers import LiveBuffers
 from unbroken.training.run_loop.step.optimizers import Allowed, Optimizers
 from unbroken.training.run_loop.step.overlap import EarlyStart, dense, outputs_are_reused
 from unbroken.training.run_loop.step.partial import shift_of

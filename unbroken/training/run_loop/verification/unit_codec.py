@@ -14,7 +14,7 @@ import torch
 from msgspec import msgpack
 
 from unbroken.data.source import Unit
-from unbroken.training.collectives.live_buffers import Packed
+from unbroken.training.run_loop.step.live_buffers import Packed
 
 
 def encode_unit(unit: Unit) -> bytes:

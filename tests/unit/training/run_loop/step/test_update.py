@@ -22,8 +22,8 @@ from tests.rigs.thread_exchange import all_ranks
 from unbroken.core.codec.losses import bits, from_bits
 from unbroken.training.collectives.exchange import Exchange, ExchangeFailed
 from unbroken.training.collectives.flags import Flags
-from unbroken.training.collectives.live_buffers import tensor_bytes
 from unbroken.training.progress import Applied
+from unbroken.training.run_loop.step.live_buffers import tensor_bytes
 from unbroken.training.run_loop.step.update import Update, refuse_scaled
 
 WORLDS = (1, 2, 3, 5)
